@@ -124,11 +124,13 @@ class ManagerNode:
             env, self.store, self._execs, self._audit.record, serve_archive
         )
         self.components.delete_volume_files = self._volumes.delete
-        self.components.list_optional_children = partial(list_optional_children, self._execs)
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._meter = UserMeter(env)
         self._history = TimeSeriesService(
             env, self.store, self.leader, me.control_address, history, self._meter
+        )
+        self.components.list_optional_children = partial(
+            list_optional_children, self._execs, self._history
         )
         self._sizes = sizes
         # These actors are created once, because they hold no state that a restart would fix.

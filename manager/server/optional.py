@@ -6,12 +6,14 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
+from skep.domain.ingress import is_router
 from skep.domain.messages.execution import VolumeRequest
 from skep.domain.rows.backups import BackupSeries, BackupSettings
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Volume
 from skep.domain.rows.operations import Operation
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.timeseries.service import TimeSeriesService
 from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.reconciler.on_demand import RowFilters, when_row_exists
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
@@ -33,7 +35,7 @@ _RETENTION_FILTERS: RowFilters = {
 }
 
 
-def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
+def list_optional_children(execs: ExecProxy, history: TimeSeriesService, term: int) -> list[Child]:
     """Return the supervisor entries for one term."""
 
     def defer(name: str, create: _Factory, filters: RowFilters) -> Child:
@@ -44,6 +46,7 @@ def list_optional_children(execs: ExecProxy, term: int) -> list[Child]:
     return [
         defer("relay", _create_relay_selector, {Cluster: lambda cluster: cluster.mesh_mtu}),
         defer("analysis", _create_canary_judge, {Service: lambda service: service.canary}),
+        defer("routes", partial(_create_route_monitor, history), {Service: _needs_route_monitor}),
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
         defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
@@ -71,6 +74,18 @@ def _create_canary_judge(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]
     from skep.manager.controllers.analysis.actor import CanaryJudge
 
     return CanaryJudge(execs.env, keys, execs.store, term, execs.leader)
+
+
+def _needs_route_monitor(service: Service) -> bool:
+    return is_router(service.spec) or bool(service.failing_routes)
+
+
+def _create_route_monitor(
+    history: TimeSeriesService, execs: ExecProxy, keys: _Keys, term: int
+) -> Actor[Any]:
+    from skep.manager.controllers.routes.actor import RouteMonitor
+
+    return RouteMonitor(execs.env, keys, execs.store, term, history)
 
 
 def _create_notifier(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -114,7 +114,9 @@ async def _fetch_regressions(
     nodes_by_id = {str(node.id): node for node in nodes}
     revisions = await Stacks(caller).history(view.stack.id)
     origins = {name: releases.find_introduction(revisions, row) for name, row in services.items()}
-    findings = []
+    findings: list[Observation | None] = [
+        *releases.describe_suspects(view.stack.name, list(services.values()), revisions)
+    ]
     for name, release in origins.items():
         service = services[name]
         if release is None or service.spec.mode.is_job:
@@ -137,13 +139,6 @@ async def _fetch_regressions(
             nodes_by_id.get,
         )
         findings.append(releases.find_crash_regression(finder, service, release))
-        if not finder.has_had_outage(service):
-            hosts = await slowness.fetch_hosts(
-                History(caller), service, release.created_at_ns, caller.clock.wall()
-            )
-            findings.append(
-                releases.find_error_regression(view.stack.name, service, release, hosts)
-            )
     return [finding for finding in findings if finding is not None]
 
 

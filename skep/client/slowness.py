@@ -7,13 +7,12 @@ from collections.abc import Iterable
 
 from skep.client.errors import ClientError
 from skep.client.history import History
-from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.history import GetHistoryResponse, HistoryScope
+from skep.domain.messages.history import HistoryScope
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Task
 from skep.explain.services import Observation
-from skep.explain.slowness import NO_DATA, RELEASES, ServiceMetrics, findings
+from skep.explain.slowness import RELEASES, ServiceMetrics, findings
 
 QUARTER_S, HOUR_S, DAY_S = 900, 3600, 86400
 
@@ -30,18 +29,18 @@ async def fetch_findings(
     slots = {
         f"{name}.{t.slot_name}": nodes_by_id[t.node_id] for t in live if t.node_id in nodes_by_id
     }
+    is_blamed = any(route.release for route in view.service.failing_routes)
     with contextlib.suppress(ClientError):
         since_s, step_s = await _query_range(history, view)
         metrics = ServiceMetrics(
             service=await history.get(HistoryScope.SERVICES, name, since_s=since_s, step_s=step_s),
             hosts=await history.get(HistoryScope.HOSTS, name, since_s=since_s, step_s=step_s),
-            recent_hosts=await history.get(HistoryScope.HOSTS, name, since_s=QUARTER_S, step_s=5),
             tasks=await history.get(HistoryScope.TASKS, *slots, since_s=60, step_s=5),
             nodes=await history.get(
                 HistoryScope.NODES, *{node.name for node in slots.values()}, since_s=60, step_s=5
             ),
         )
-        return findings(name, metrics, slots)
+        return findings(name, metrics, slots, is_blamed=is_blamed)
     return []
 
 
@@ -54,20 +53,6 @@ async def _query_range(history: History, view: ServiceView) -> tuple[int, int]:
         (mark.at_s for mark in response.annotations if mark.kind in RELEASES), default=0
     )
     return _range_covering(response.first_at_s + DAY_S - last_update_s)
-
-
-async def fetch_hosts(
-    history: History, service: Service, released_at_ns: int, now_ns: int
-) -> GetHistoryResponse:
-    """Return the series of a service's hostnames around a release, if they are available."""
-    age_s = (now_ns - released_at_ns) // SECOND_NS
-    since_s, step_s = _range_covering(age_s)
-    if age_s < DAY_S:
-        with contextlib.suppress(ClientError):
-            return await history.get(
-                HistoryScope.HOSTS, service.name, since_s=since_s, step_s=step_s
-            )
-    return NO_DATA
 
 
 def _range_covering(age_s: int) -> tuple[int, int]:

@@ -61,14 +61,6 @@ class CrashFinder:
         crashes = [task for task in crashes if _crashed_at_ns(task) >= recovered_at_ns]
         return sorted(crashes, key=_crashed_at_ns)
 
-    def has_had_outage(self, service: Service) -> bool:
-        """Return whether a service's nodes or dependencies may have been down since the release."""
-        return self._dependencies_recovered_at_ns(service.spec) > self.since_ns or any(
-            self._node_ready_at_ns(task) > self.since_ns
-            for task in self.get_tasks(service.id)
-            if task.revision == service.task_revision and task.node_id is not None
-        )
-
     def _dependencies_recovered_at_ns(self, spec: ServiceSpec) -> int:
         """Return when a service's dependencies last recovered from an outage.
 

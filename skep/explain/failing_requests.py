@@ -1,100 +1,44 @@
-"""Reports a service's failing requests, and the release that introduced them."""
+"""Describes the routes whose requests are failing. The leader decides which they are."""
 
 from __future__ import annotations
 
-import math
-from typing import NamedTuple
-
-from skep.domain.messages.history import Annotation, GetHistoryResponse
-from skep.explain.advice import logs_command, rollback_command
-from skep.explain.releases import MIN_ERROR_RATIO, MIN_ERRORS, REGRESSION_FACTOR
-from skep.explain.series import describe_release
-from skep.explain.services import Observation
-
-# The periods in which errors are reported. The longer one applies if the shorter has few requests.
-PERIODS_S = (60, 300)
-ENOUGH_REQUESTS = 100
+from skep.domain.rows.objects import Service
+from skep.domain.rows.routes import FailingRoute
+from skep.explain.advice import Advice, command, join, logs_command, rollback_command
+from skep.explain.text import format_duration, join_names
 
 
-class Failing(NamedTuple):
-    """A hostname with failing requests."""
-
-    finding: Observation
-    is_regression: bool
-    """Whether the errors started with the service's latest release."""
+def name_host(route: FailingRoute) -> str:
+    """Return a route's hostname for display."""
+    return "any host" if route.host == "*" else route.host
 
 
-class _Counts(NamedTuple):
-    requests: int
-    errors: int
-
-    @property
-    def ratio(self) -> float:
-        return self.errors / self.requests if self.requests else 0.0
+def summarize(service: Service) -> str:
+    """Return a short description of a service's failing routes, or "" if it has none."""
+    worst = max(service.failing_routes, key=lambda route: route.percent, default=None)
+    return f"{worst.percent}% of requests to {name_host(worst)} are failing" if worst else ""
 
 
-def find_failing_requests(
-    name: str, releases: list[Annotation], recent: GetHistoryResponse, longer: GetHistoryResponse
-) -> list[Failing]:
-    """Return the hostnames of a service on which a noticeable share of requests is failing.
-
-    Args:
-        name: The service's name.
-        releases: The service's releases and rollbacks, oldest first.
-        recent: The hostnames' series for at least the last five minutes, at the finest resolution.
-        longer: The same series for a range that includes the latest release.
-    """
-    released_s = releases[-1].at_s if releases else 0
-    results = []
-    for series in (series for series in recent.series if series.measure == "errors"):
-        end_s = recent.first_at_s + len(series.points) * recent.step_s
-        for period_s in PERIODS_S:
-            # The first sample after a release also covers the revision that it replaced.
-            start_s = max(end_s - period_s, released_s + recent.step_s)
-            if (now := _count(recent, series.name, start_s, end_s)).requests >= ENOUGH_REQUESTS:
-                break
-        if now.errors < MIN_ERRORS or now.ratio < MIN_ERROR_RATIO:
-            continue
-        history = recent if released_s - PERIODS_S[0] >= recent.first_at_s else longer
-        origin = _describe_origin(history, series.name, releases, now.ratio)
-        message = (
-            f"{now.ratio:.0%} of requests are failing ({now.errors} errors in the last "
-            f"{now.requests} requests){origin}"
-        )
-        advice = "check the logs: " + logs_command(name)
-        if origin:
-            advice = "to roll back: " + rollback_command(name)
-        results.append(Failing(Observation(series.name, message, advice), bool(origin)))
-    return results
+def describe(route: FailingRoute, now_ns: int) -> str:
+    """Describe a route's failures and their likely cause."""
+    age = format_duration(max(now_ns - route.since_ns, 0))
+    parts = [f"{route.percent}% of requests are failing (started {age} ago)"]
+    if route.release is not None:
+        names = join_names(route.release.services)
+        parts.append(f"the likely cause is revision {route.release.revision} of {names}")
+    if route.unavailable:
+        parts.append(f"no task of {join_names(route.unavailable)} is running")
+    return "; ".join(parts)
 
 
-def _describe_origin(
-    history: GetHistoryResponse, host: str, releases: list[Annotation], ratio: float
-) -> str:
-    """Return the end of a sentence that blames the latest release, or "" if it is not the cause."""
-    if not releases or releases[-1].kind != "release":
-        return ""
-    *earlier, release = releases
-    start_s = earlier[-1].at_s + history.step_s if earlier else 0
-    before = _count(history, host, start_s, release.at_s - history.step_s + 1)
-    since = _count(history, host, release.at_s, math.inf)
-    is_first = release.revision == 1
-    began_later = since.ratio * REGRESSION_FACTOR < ratio
-    if is_first or began_later or ratio < REGRESSION_FACTOR * before.ratio:
-        return ""
-    comparison = f", up from {before.ratio:.1%}" if before.requests else ""
-    return f" with {describe_release(release)}{comparison}"
-
-
-def _count(history: GetHistoryResponse, host: str, start_s: int, end_s: float) -> _Counts:
-    def total(measure: str) -> int:
-        rates = (
-            rate
-            for series in history.series
-            if (series.name, series.measure) == (host, measure)
-            for index, rate in enumerate(series.points)
-            if start_s <= history.first_at_s + index * history.step_s < end_s
-        )
-        return round(sum(filter(math.isfinite, rates)) * history.step_s)
-
-    return _Counts(total("requests"), total("errors"))
+def advise(service: Service, route: FailingRoute) -> Advice:
+    """Return the next steps for one of a service's failing routes."""
+    if route.release is None:
+        name = next((name for name in route.unavailable if name != service.name), "")
+        why = "diagnose it: " + command(f"skep service why {name}") if name else ""
+        return join((why, "check the logs: " + logs_command(service.name)))
+    name = route.release.services[0]
+    undo = "see what changed: " + command(f"skep service history {name}")
+    if route.release.can_roll_back:
+        undo = "to roll back: " + rollback_command(name)
+    return join(("check the logs: " + logs_command(name), undo))

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 from skep.domain.base import SECOND_NS
 from skep.domain.crashes import CrashFinder, is_crash
-from skep.domain.messages.history import GetHistoryResponse
 from skep.domain.releases import release_identity, with_preserved_fields
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -19,12 +17,6 @@ from skep.explain.text import format_duration, times
 
 # A problem that starts later than this after a release is not attributed to it.
 ONSET_NS = 3600 * SECOND_NS
-# HTTP errors are attributed to a release if there are enough of them, they are a noticeable share
-# of all responses, that share has multiplied, and they have not stopped.
-MIN_ERRORS = 5
-MIN_ERROR_RATIO = 0.01
-REGRESSION_FACTOR = 4.0
-RECENT_S = 300
 
 
 def describe_outcome(outcome: RevisionOutcome | None) -> str:
@@ -85,44 +77,20 @@ def find_crash_regression(
     if crashed_before or not (is_early or release.failure):
         return None
     message = f"{service.name} has crashed {times(len(crashes))} since {_describe(release)}"
-    return _finding(finder.stack.name, service, release, message)
+    return _finding(finder.stack.name, service.name, release, message)
 
 
-def find_error_regression(
-    stack: str, service: Service, release: StackRevision, hosts: GetHistoryResponse
-) -> Observation | None:
-    """Return a finding if a service's share of failed requests rose with a release.
-
-    `hosts` has the series of the service's hostnames.
-    """
-    index = (release.created_at_ns // SECOND_NS - hosts.first_at_s) // hosts.step_s
-    if index <= 0:
-        return None
-
-    def count(measure: str, start: int, stop: int | None) -> float:
-        series = (item for item in hosts.series if item.measure == measure)
-        rates = (rate for item in series for rate in item.points[start:stop])
-        return sum(rate for rate in rates if not math.isnan(rate)) * hosts.step_s
-
-    # Skip the step in which the release started, because it covers both versions.
-    steps = ONSET_NS // SECOND_NS // hosts.step_s
-    before, after = (max(index - steps, 0), index), (index + 1, index + 1 + steps)
-    errors, requests, old_requests = (
-        count("errors", *after),
-        count("requests", *after),
-        count("requests", *before),
-    )
-    is_ongoing = count("errors", -max(RECENT_S // hosts.step_s, 2), None) > 0
-    if errors < MIN_ERRORS or not requests or not old_requests or not is_ongoing:
-        return None
-    ratio, old_ratio = errors / requests, count("errors", *before) / old_requests
-    if ratio < max(MIN_ERROR_RATIO, REGRESSION_FACTOR * old_ratio):
-        return None
-    message = (
-        f"failed requests of {service.name} rose from {old_ratio:.1%} to {ratio:.1%} "
-        f"({errors:.0f} of {requests:.0f} requests) with {_describe(release)}"
-    )
-    return _finding(stack, service, release, message)
+def describe_suspects(
+    stack: str, services: Sequence[Service], revisions: Sequence[StackRevision]
+) -> list[Observation]:
+    """Return who deployed each stack revision that is the likely cause of failing requests."""
+    releases = (route.release for service in services for route in service.failing_routes)
+    suspects = {release.revision: release.services[0] for release in releases if release}
+    return [
+        _finding(stack, suspects[row.number], row, f"requests began to fail after {_describe(row)}")
+        for row in revisions
+        if row.number in suspects and row.predecessor
+    ]
 
 
 def describe_watch(stack: Stack, now_ns: int) -> str:
@@ -163,11 +131,11 @@ def _describe(release: StackRevision) -> str:
     return f"revision {release.number}{f' ({text})' if text else ''}"
 
 
-def _finding(stack: str, service: Service, release: StackRevision, message: str) -> Observation:
+def _finding(stack: str, service: str, release: StackRevision, message: str) -> Observation:
     changes = command(f"skep stack diff {stack} {release.predecessor} {release.number}")
     steps = (
         "see what changed: " + changes,
-        "check the logs: " + logs_command(service.name),
+        "check the logs: " + logs_command(service),
         "choose a revision to roll back to: " + command(f"skep stack history {stack}"),
     )
     return Observation(subject="release", message=message, advice=join(steps))

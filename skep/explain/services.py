@@ -21,7 +21,7 @@ from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
-from skep.explain import canary, listening, outages, remedies, sleep, slots, state
+from skep.explain import canary, failing_requests, listening, outages, remedies, sleep, slots, state
 from skep.explain.advice import (
     Action,
     Advice,
@@ -128,7 +128,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         findings = [
             Observation(subject="service", message=what) for what in state.problems(inputs.view)
         ]
-    findings += [*path_findings(inputs.view), *_sleep_findings(inputs)]
+    findings += [*_route_findings(inputs), *path_findings(inputs.view), *_sleep_findings(inputs)]
     if unused := listening.describe_unused_ports(inputs.view):
         findings.append(Observation(subject="ports", message=unused, advice=listening.ADVICE))
     is_healthy = inputs.view.is_converged and not findings
@@ -147,6 +147,17 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         findings=render_findings((*findings, *warnings), inputs.cli_flags),
         autoscaling=describe_history(service, inputs.now_ns),
     )
+
+
+def _route_findings(inputs: DiagnosisInput) -> list[Observation]:
+    return [
+        Observation(
+            subject=failing_requests.name_host(route),
+            message=failing_requests.describe(route, inputs.now_ns),
+            advice=failing_requests.advise(inputs.service, route),
+        )
+        for route in inputs.service.failing_routes
+    ]
 
 
 def render_findings(observations: Iterable[Observation], cli_flags: str) -> tuple[Finding, ...]:
@@ -213,7 +224,8 @@ def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
                 return f"{text}, {rollback}; converged"
         return f"{text}; converged"
     if view.is_converged:
-        return f"{text}; converged, with warnings"
+        problem = "but requests are failing" if service.failing_routes else "with warnings"
+        return f"{text}; converged, {problem}"
     if view.phase is Phase.UPDATING:
         return f"{text}; {'awaiting promotion' if view.is_awaiting_promotion else 'updating'}"
     return f"{text}; not converged"

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from skep.domain.messages.history import Annotation, GetHistoryResponse, Series
 from skep.domain.rows.nodes import Node
 from skep.explain.advice import command, restart_command, rollback_command
-from skep.explain.failing_requests import find_failing_requests
 from skep.explain.series import current_value, describe_release, format_value, group_by_name
 from skep.explain.services import Observation
 from skep.explain.text import join_names
@@ -36,26 +35,23 @@ class ServiceMetrics(NamedTuple):
     hosts: GetHistoryResponse = NO_DATA
     tasks: GetHistoryResponse = NO_DATA
     nodes: GetHistoryResponse = NO_DATA
-    recent_hosts: GetHistoryResponse = NO_DATA
 
 
-def findings(name: str, metrics: ServiceMetrics, nodes: Mapping[str, Node]) -> list[Observation]:
+def findings(
+    name: str, metrics: ServiceMetrics, nodes: Mapping[str, Node], *, is_blamed: bool = False
+) -> list[Observation]:
     """Return the performance problems that a service's metrics show.
 
-    `nodes` maps the name of each task to its node. If a release made requests fail, busy CPUs are
-    not reported, because they would distract from the cause.
+    `nodes` maps the name of each task to its node. If a release `is_blamed` for failing requests,
+    busy CPUs are not reported, because they would distract from the cause.
     """
-    marks = metrics.service.annotations
-    releases = [mark for mark in marks if mark.kind in RELEASES and mark.service == name]
-    failing = find_failing_requests(name, releases, metrics.recent_hosts, metrics.hosts)
     observations: list[Observation | None] = [
-        *(item.finding for item in failing),
         *(
             _find_regression(name, item, metrics.service.annotations, metrics.hosts)
             for item in metrics.hosts.series
         ),
     ]
-    if any(item.is_regression for item in failing):
+    if is_blamed:
         # The release may have lowered the CPU limit.
         return list(filter(None, (*observations, _find_throttling(name, metrics.tasks))))
     observations += [

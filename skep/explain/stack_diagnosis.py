@@ -13,7 +13,7 @@ from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain.advice import Advice, as_advice, command, join, logs_command
 from skep.explain.releases import describe_watch, watch_findings
 from skep.explain.services import Diagnosis, Finding, Observation, lines, render_findings
-from skep.explain.stacks import failure, waiting_reasons, with_reason
+from skep.explain.stacks import describe_failing_requests, failure, waiting_reasons, with_reason
 from skep.explain.text import format_duration
 
 
@@ -52,11 +52,12 @@ def explain(
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     waiting = sorted(waiting_reasons(view).items())
     findings += [Observation(subject=name, message=what) for name, what in waiting]
+    failing_names = {item.service.name for item in view.services if item.service.failing_routes}
     unhealthy = [
         diagnosis
         for diagnosis in diagnoses
         if not diagnosis.is_healthy
-        and diagnosis.service not in view.waiting
+        and (diagnosis.service not in view.waiting or diagnosis.service in failing_names)
         # The stack's finding already reports the rollback.
         and not (
             is_rolled_back
@@ -65,6 +66,8 @@ def explain(
         )
     ]
     summary = f"revision {stack.revision}, {_counts(view)}"
+    if failing := describe_failing_requests(view):
+        summary += f", but {failing}"
     if view.waiting and view.causes:
         summary += f"; blocked by {' and '.join(view.causes)}"
     if watching := describe_watch(stack, now_ns):

@@ -19,6 +19,7 @@ from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
 from skep.domain.tasktext import Text, join_text
 from skep.explain import state
+from skep.explain.failing_requests import name_host
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names
 
@@ -55,6 +56,19 @@ def status_line(view: StackView) -> tuple[str, str]:
 
     An example status is "Update paused: shop_web: 2 of 3 slots failed".
     """
+    severity, status = _describe_status(view)
+    failing = describe_failing_requests(view)
+    return ("bad", f"{status}; {failing}") if failing else (severity, status)
+
+
+def describe_failing_requests(view: StackView) -> str:
+    """Name the hosts of a stack whose requests are failing, or return "" if there are none."""
+    routes = (route for item in view.services for route in item.service.failing_routes)
+    hosts = sorted(set(map(name_host, routes)))
+    return f"requests to {join_names(hosts)} are failing" if hosts else ""
+
+
+def _describe_status(view: StackView) -> tuple[str, str]:
     if view.awaiting_promotion:
         return "busy", f"Awaiting promotion: {join_names(view.awaiting_promotion)}"
     severity, title = _STATUSES[view.status]

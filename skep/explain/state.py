@@ -11,6 +11,7 @@ from typing import NamedTuple
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase, Problem, ProblemCode
 from skep.domain.tasktext import Text
+from skep.explain import failing_requests
 from skep.explain.canary import describe_release
 from skep.explain.images import list_cache_warnings
 from skep.explain.listening import describe_unused_ports
@@ -103,7 +104,9 @@ def describe_service(view: ServiceView) -> Description:
     if (warnings or ProblemCode.ENGINE_UNAVAILABLE in codes) and severity == "good":
         severity = "busy"
     reasons += (*warnings, *list_cache_warnings(view.cached_images)[:1])
-    return Description("bad" if is_failing(view) else severity, title, "; ".join(reasons))
+    reasons += tuple(filter(None, [failing_requests.summarize(view.service)]))
+    is_bad = is_failing(view) or view.service.failing_routes
+    return Description("bad" if is_bad else severity, title, "; ".join(reasons))
 
 
 def count_text(view: ServiceView) -> str:

@@ -121,6 +121,7 @@ SCENARIOS = {
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
     "shrinking-backups": "tests.sim.scenarios.backups:shrinking_backups",
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",
+    "failing-routes": "tests.sim.scenarios.failing_routes:failing_routes",
     "notifications": "tests.sim.scenarios.notifications:notifications",
     "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",
     "eager-checks": "tests.sim.scenarios.agent_time:eager_checks",

@@ -254,6 +254,7 @@ STEPS = (
     "stacks",
     "overlapping-monitors",
     "notifications",
+    "failing-routes",
     "staggered-kills",
     "eager-checks",
     "unresponsive-routers",

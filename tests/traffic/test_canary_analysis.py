@@ -131,9 +131,27 @@ def failing_rolling_update(site: Site, name: str) -> None:
         assert shop.deploy("2", "failing")[0] == 0
         eventually(lambda: "requests are failing" in str(site.sdk.services.why(shop.name)), WAIT_S)
         output = site.cluster.skep("service", "why", shop.name)
-    assert re.search(r"of requests are failing .* with revision 2", " ".join(output.split()))
+    assert re.search(
+        r"of requests are failing .* likely cause is revision 2", " ".join(output.split())
+    )
     assert f"skep service rollback {shop.name}" in output
     assert "CPU" not in output
+
+
+def abandoned_uploads(site: Site, name: str) -> None:
+    shop = Shop(site, name).start()
+    # The router counts an upload with an invalid chunk as a server error.
+    upload = partial(shop.get, "/hang", "Transfer-Encoding: chunked\r\n\r\nbroken\r\n", 0.5)
+
+    def count_steps() -> int:
+        return sum(
+            point > 0 for point in read_points(shop, HistoryScope.HOSTS, shop.host, "errors")
+        )
+
+    with steady_load(upload, PER_S):
+        eventually(lambda: count_steps() > 5, WAIT_S)
+    assert not site.sdk.history.get(HistoryScope.FAILURES, shop.name).series
+    assert site.sdk.services.why(shop.name).summary.endswith("converged")
 
 
 def grpc_metrics(site: Site, name: str) -> None:
@@ -171,6 +189,7 @@ SCENARIOS: dict[str, Callable[[Site, str], None]] = {
     "unrouted": unrouted_canary,
     "grpc": grpc_metrics,
     "rolling": failing_rolling_update,
+    "uploads": abandoned_uploads,
 }
 
 

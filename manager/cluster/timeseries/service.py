@@ -14,6 +14,7 @@ from functools import partial
 from skep.api import codec
 from skep.domain.base import SECOND_NS
 from skep.domain.identity import current_caller
+from skep.domain.ingress import is_router
 from skep.domain.messages.history import (
     STEP_S,
     Annotation,
@@ -23,6 +24,7 @@ from skep.domain.messages.history import (
     HistoryReport,
     HistoryReportResponse,
     SampleBatch,
+    Subject,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
@@ -34,10 +36,13 @@ from skep.manager.cluster.timeseries.core.minutes import MINUTE_S, MinuteBuffer
 from skep.manager.cluster.timeseries.core.retention import (
     HOUR_S,
     QUARTER_S,
+    RangeQuery,
+    Table,
     TimeSeriesStorage,
 )
 from skep.manager.cluster.timeseries.queries import Queries, find_node_name
 from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.services.metric_accounts import find_account
@@ -90,6 +95,7 @@ class TimeSeriesService:
         self._mark_hour = 0
         self._marks: list[Annotation] = []
         self._backlog = Backlog(env.ids.new_id())
+        self._failing: set[str] = set()
         self.is_open = asyncio.Event()
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -146,6 +152,25 @@ class TimeSeriesService:
                 log.warning("history written=no why=%s", error)
             await disk.close()
 
+    async def read(self, query: RangeQuery) -> Table:
+        """Run a query for one of the leader's actors.
+
+        Raises:
+            OSError: There is no history, or the query is too large.
+        """
+        disk, names = self._disk, query.names
+        if disk is None or not self.is_open.is_set():
+            raise OSError("metrics history is not available")
+        recent = tuple(item for item in self._minutes.all() if item.series.service in names)
+        if await disk.fit(query, recent) != query:
+            raise OSError("the query has too many series")
+        return await disk.read(query, recent)
+
+    def pop_failing_services(self) -> list[str]:
+        """Return the services for which routers have reported failures since the previous call."""
+        names, self._failing = sorted(self._failing), set()
+        return names
+
     def _now_s(self) -> int:
         return self._env.wall() // SECOND_NS
 
@@ -163,7 +188,14 @@ class TimeSeriesService:
             node, now_s = caller.identity.name, self._now_s()
             batches = self._minutes.ingest(node, _normalize_batches(report, now_s))
             self._backlog.add(node, HistoryReport(now_s=now_s, batches=batches), self._env.now())
+            self._record_failures(node, batches)
         return codec.encode(HistoryReportResponse())
+
+    def _record_failures(self, node_id: str, batches: tuple[SampleBatch, ...]) -> None:
+        view, samples = self._store.tables, (item for batch in batches for item in batch.samples)
+        names = {sample.service for sample in samples if sample.subject is Subject.FAILURE}
+        if names and _runs_router(view, node_id):
+            self._failing |= {name for name in names if view.named(Service, name) is not None}
 
     async def _serve_backlog(self, data: bytes) -> bytes:
         """Return the reports that another manager is missing."""
@@ -229,6 +261,12 @@ class TimeSeriesService:
             raise CallError(Code.UNAVAILABLE, "metrics history is not available on this manager")
         response = await self._queries.run(self._disk, request, self._marks)
         return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(response))
+
+
+def _runs_router(view: View, node_id: str) -> bool:
+    tasks = (task for task in view.tasks_of_node(node_id) if not task.is_terminal)
+    services = (view.get(Service, task.service_id) for task in tasks)
+    return any(service is not None and is_router(service.spec) for service in services)
 
 
 def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[SampleBatch, ...]:

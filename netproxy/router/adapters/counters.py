@@ -33,7 +33,7 @@ MIN_PERIOD_S, MAX_PERIOD_S, PERIOD_S_PER_SERIES = 1.0, 10.0, 0.002
 class RequestCounters:
     """The request counters of the router, which listens on one of `hosts` if `has_router`.
 
-    `on_limited` is called when `limiter` requires a new configuration.
+    `on_limited` is called when `limiter` or `traced` requires a new configuration.
     """
 
     def __init__(
@@ -59,6 +59,11 @@ class RequestCounters:
         self.limiter = SeriesLimiter()
         self.latest: tuple[TrafficCount, ...] = ()
         """The latest successful result of `read_history`."""
+
+    @property
+    def traced(self) -> frozenset[ServiceId]:
+        """The services whose errors the router must attribute to clients or to tasks."""
+        return self._totals.failures.traced
 
     async def read_history(self) -> tuple[TrafficCount, ...]:
         """Return the totals for the time-series store, or () if they are unavailable."""
@@ -133,7 +138,10 @@ class RequestCounters:
         self._suspended = suspended
         # A suspended service has no data, which must not be mistaken for having no requests.
         metered = (row for row in services if row.name not in suspended)
+        traced = self.traced
         self._totals.add(scrape, metered, time.monotonic())
+        if self.traced != traced:
+            self._on_limited()
         period_s = min(max(PERIOD_S_PER_SERIES * len(scrape.series), MIN_PERIOD_S), MAX_PERIOD_S)
         self._period_s = period_s if any(row.account for row in services) else MAX_PERIOD_S
 

@@ -216,6 +216,7 @@ class RouterServer:
                 self._listing,
                 self.counters.limiter,
                 has_progress=self._has_progress,
+                traced=self.counters.traced,
             )
             self._is_current = True
         return self._listing

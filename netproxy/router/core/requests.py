@@ -19,6 +19,7 @@ from skep.domain.messages.livemetrics import SLOW_S, BucketCounts, RouterCounter
 from skep.domain.metric_accounts import interleave
 from skep.domain.rows.analysis import RouteCounts
 from skep.domain.spec import routing
+from skep.netproxy.router.core.failures import FailureCounter
 from skep.netproxy.router.core.outcomes import Outcome
 from skep.netproxy.router.core.scrape import Increase, Scrape, list_increases
 
@@ -56,6 +57,7 @@ class RequestTotals:
     def __init__(self, started_at_s: float) -> None:
         self.buckets: Mapping[str, Bucket] = {}
         """The buckets, by Traefik service name. Add a scrape before changing them."""
+        self.failures = FailureCounter[_Route]()
         self._started_at_s = started_at_s
         self._restarts = 0
         self._scrape: Scrape | None = None
@@ -95,7 +97,10 @@ class RequestTotals:
         if previous and abs(previous.started_at_s - scrape.started_at_s) > _START_TOLERANCE_S:
             previous = None
             self._restarts += 1
-        for increase in list_increases(previous, scrape):
+        increases = list_increases(previous, scrape)
+        owners = {router: (route.service_id, route) for router, route in routes.items()}
+        self.failures.add(increases, owners, now_s)
+        for increase in increases:
             if (route := routes.get(increase.router)) is not None:
                 _add(self._by_service, route.service_id, increase.outcomes)
                 _add(self._recent, route.service_id, increase.outcomes)
@@ -114,6 +119,8 @@ class RequestTotals:
         for ((_, name, host, _), protocol), values in self._by_protocol.items():
             _add(sums, (Subject.HOST, name, host), values)
             _add(sums, (Subject.PROTOCOL, name, f"{host} {protocol}"), values)
+        for route, count in self.failures.totals.items():
+            _add(sums, (Subject.FAILURE, route.service_name, route.host), (count,))
         for bucket in {*self.buckets.values(), *self._by_bucket}:
             if bucket.service_id in self._names:
                 key = (Subject.REVISION, self._names[bucket.service_id], str(bucket.revision))

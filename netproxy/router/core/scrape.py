@@ -56,6 +56,7 @@ class Increase(NamedTuple):
     """Counts in the order of `MEASURES[Subject.HOST]`."""
     outcomes: tuple[int, ...]
     """The number of requests with each `Outcome`."""
+    code: str
 
 
 class ScrapeParser:
@@ -109,8 +110,8 @@ def list_increases(old: Scrape | None, new: Scrape) -> list[Increase]:
         added = added if min(added) >= 0 else counts
         (requests, *cumulative), outcomes = added[:_FIRST_OUTCOME], tuple(added[_FIRST_OUTCOME:])
         labels = dict(_LABEL.findall(key))
-        protocol = labels.get("protocol", HTTP)
-        errors = requests if is_error(protocol, labels.get("code", "")) else 0
+        protocol, code = labels.get("protocol", HTTP), labels.get("code", "")
+        errors = requests if is_error(protocol, code) else 0
         # The duration of a stream is its lifetime, and any gRPC call may be a stream.
         latencies = (
             max(0, b - a) if protocol == HTTP else 0
@@ -121,7 +122,7 @@ def list_increases(old: Scrape | None, new: Scrape) -> list[Increase]:
             for name in ("router", "service")
         )
         values = (requests, errors, *latencies)
-        increases.append(Increase(router, service, protocol, values, outcomes))
+        increases.append(Increase(router, service, protocol, values, outcomes, code))
     return increases
 
 

@@ -86,7 +86,7 @@ class SeriesLimiter:
     def list_purged(self, services: Iterable[ServiceEndpoints]) -> list[Name]:
         """Return the names that the configuration must define, although no service has them."""
         current = {self.suffix_of(service.service_id) for service in services}
-        return [name for name in self._purged if _find_suffix(name) not in current]
+        return [name for name in self._purged if find_suffix(name) not in current]
 
     def record_dependents(self, service_ids: Iterable[ServiceId], now: float) -> None:
         """Record that autoscaling, canary analysis or scale to zero uses the services' metrics."""
@@ -101,7 +101,7 @@ class SeriesLimiter:
         codes = defaultdict[ServiceId, set[str]](set)
         for match in filter(None, map(_SERIES.match, scrape.series)):
             name = match[2], match[3]
-            if (service := by_suffix.get(suffix := _find_suffix(name))) is not None:
+            if (service := by_suffix.get(suffix := find_suffix(name))) is not None:
                 counts[service.service_id] += 1
                 codes[service.service_id].add(match[1])
             elif suffix:
@@ -181,6 +181,7 @@ def account_of(service: ServiceEndpoints) -> str:
     return service.account or f"/{service.stack or service.name}"
 
 
-def _find_suffix(name: Name) -> str:
+def find_suffix(name: Name) -> str:
+    """Return the end of a name that identifies its service, or "" if there is none."""
     match = _OWNER.search(name[1])
     return match[1] if match else ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from skep.domain.base import ServiceId, replace
@@ -87,10 +87,12 @@ def build_listing(  # noqa: PLR0913 - independent inputs
     limiter: SeriesLimiter | None = None,
     *,
     has_progress: bool = False,
+    traced: Collection[ServiceId] = (),
 ) -> Listing:
     """Build the Docker API responses for the targets and ACME challenge tokens.
 
     Returns `before` if nothing has changed. `has_progress` means that the router has that plugin.
+    It is added to split traffic, and to all routes of the `traced` services.
     """
     listed: list[dict[str, Any]] = []
     targets, limiter = tuple(targets), limiter or SeriesLimiter()
@@ -114,8 +116,10 @@ def build_listing(  # noqa: PLR0913 - independent inputs
             listed += _split_service(target, labels, splitters[service.name], own_ports.closed)
         else:
             listed += _plain_service(target, labels, own_ports.closed)
-    for entry in listed if splitters and has_progress else ():
-        entry["Spec"]["Labels"] |= track_progress(entry["Spec"]["Labels"])
+    traced_names = {row.name for row in services if row.service_id in traced}
+    for entry in listed if (splitters or traced) and has_progress else ():
+        labels, is_traced = entry["Spec"]["Labels"], entry["Spec"]["Name"] in traced_names
+        labels |= track_progress(labels, _list_routers(labels) if is_traced else ())
     ids = frozenset(entry["ID"] for entry in listed)
     if purged := limiter.list_purged(services):
         listed.append(_service(_PURGED, _PURGED, _define(purged, own_ports.closed), LOOPBACK))

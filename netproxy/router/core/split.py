@@ -13,6 +13,7 @@ the share. Every bucket must always have a server, or else the whole route fails
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from skep.domain.base import Pairs, ServiceId, pairs
@@ -105,17 +106,18 @@ def define_parents(parents: Iterable[str]) -> dict[str, object]:
     return services
 
 
-def track_progress(labels: Labels) -> dict[str, str]:
-    """Return labels that add the `progress` plugin to the routers that divide requests.
+def track_progress(labels: Labels, routers: Iterable[str] = ()) -> dict[str, str]:
+    """Return labels that add the `progress` plugin to `routers`, and where traffic is split.
 
     It must be the last middleware, because others replace the request's headers.
     """
-    names = (
+    names: Iterable[str] = (
         f"{label.removesuffix('service')}middlewares"
         for label, value in labels.items()
         if label.startswith(_ROUTERS) and label.endswith(".service")
         if value.endswith(f"{PARENT_SUFFIX}@file")
     )
+    names = itertools.chain(names, (f"{router}.middlewares" for router in routers))
     return {name: ",".join(filter(None, (labels.get(name), progress.MIDDLEWARE))) for name in names}
 
 

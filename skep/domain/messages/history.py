@@ -27,6 +27,7 @@ class Subject(enum.Enum):
     HOST = "host"
     PROTOCOL = "protocol"
     REVISION = "revision"
+    FAILURE = "failure"
 
 
 REQUEST_SUBJECTS = (Subject.HOST, Subject.PROTOCOL, Subject.REVISION)
@@ -41,6 +42,7 @@ MEASURES: Mapping[Subject, tuple[str, ...]] = {
     Subject.TASK: ("cpu", "memory", "received", "sent", "read", "written", "throttled"),
     Subject.NODE: ("cpu", "memory", "received", "sent", "read", "written", "disk"),
     Subject.PORT: ("connections", "refused", "bytes"),
+    Subject.FAILURE: ("failures",),
     **dict.fromkeys(REQUEST_SUBJECTS, _REQUEST_MEASURES),
 }
 """The values in a sample, by subject. "cpu" is the number of CPUs in use, and "throttled" is the
@@ -134,6 +136,8 @@ class HistoryScope(enum.Enum):
     """A host's requests of one protocol, named as in "shop.example.org websocket"."""
     REVISIONS = "revisions"
     """A revision's requests while traffic is split, named as in "shop_web revision 7"."""
+    FAILURES = "failures"
+    """The errors of a host that no client can have fabricated. Times without any have no points."""
 
 
 class GetHistoryRequest(Struct, frozen=True, kw_only=True):

@@ -45,6 +45,7 @@ from skep.domain.rows.listening import Listening, ListenRecord
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
 from skep.domain.rows.problems import Cause, TaskReason
+from skep.domain.rows.routes import FailingRoute
 from skep.domain.rows.sleep import SleepStatus
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
 from skep.domain.rows.stop_checks import StopCheckRequest, StopCheckResult
@@ -275,6 +276,8 @@ class Service(Object, frozen=True, kw_only=True):
     """The status of scaling to zero. Absent until there is something to report."""
     writers: tuple[WriterRecord, ...] = ()
     """How the service has used its current and former storage; see `skep.domain.writers`."""
+    failing_routes: tuple[FailingRoute, ...] = ()
+    """The hostnames on which a substantial share of the service's requests is failing."""
 
     @property
     def is_sleeping(self) -> bool:

@@ -36,13 +36,13 @@ async def notifications(world: World) -> None:
         await client.wait_converged([(await client.services.create(SPEC)).id], timeout_s=60)
         agent, crashed_at = cluster.workers[0].agent, world.now()
         agent.crash()
-        await _restart_leader(cluster, rng.uniform(0.0, 25.0))
+        await restart_leader(cluster, rng.uniform(0.0, 25.0))
         remaining_s = crashed_at + NOTIFIED_WITHIN_S - world.now()
         await world.eventually("it is reported", lambda: bool(inbox.titles()), within_s=remaining_s)
-        await _restart_leader(cluster, rng.uniform(0.0, 1.0))
+        await restart_leader(cluster, rng.uniform(0.0, 1.0))
         await asyncio.sleep(40.0)
         agent.boot()
-        await _restart_leader(cluster, rng.uniform(0.0, 15.0))
+        await restart_leader(cluster, rng.uniform(0.0, 15.0))
         inbox.broken.clear()
         await asyncio.sleep(30.0)
         for name in ("webhook", "flaky"):
@@ -52,7 +52,8 @@ async def notifications(world: World) -> None:
         await _check_heartbeats(cluster, inbox)
 
 
-async def _restart_leader(cluster: SimCluster, delay_s: float) -> None:
+async def restart_leader(cluster: SimCluster, delay_s: float) -> None:
+    """Crash the leader after a delay, and boot it again."""
     await asyncio.sleep(delay_s)
     await cluster.world.eventually("a leader exists", lambda: bool(cluster.leader()), within_s=20)
     name = next(name for name, node in cluster.managers.items() if node is cluster.leader())

@@ -114,3 +114,12 @@ def test_quiet_prints_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     progress.keep()
     progress.done("well")
     assert screen.getvalue() == ""
+
+
+def test_note_stays_above_the_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen = terminal(monkeypatch)
+    progress = Progress()
+    progress.lines(["a 0/1", "b 0/1"])
+    progress.note("a is done")
+    progress.lines(["b 0/1"])
+    assert screen.rows == ["a is done", "b 0/1"]

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 
 import pytest
 
 from skep.domain.base import ServiceId
 from skep.domain.messages.endpoints import ServiceEndpoints
-from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES
+from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES, Subject
 from skep.domain.rows.analysis import RouteCounts
+from skep.netproxy.router.core.failures import TRACE_S
 from skep.netproxy.router.core.requests import RECENT_S, Bucket, RequestTotals
 from skep.netproxy.router.core.scrape import Scrape, ScrapeParser
 
@@ -163,3 +165,32 @@ def test_recent_results_of_routes_fade() -> None:
     [live] = totals.report_live([ID]).services
     assert live.total == RouteCounts(successes=100, errors=30, others=4)
     assert live.recent == RouteCounts(successes=37, errors=11, others=4)
+
+
+def count_failures(totals: RequestTotals, now_s: float, *requests: tuple[int, str, str]) -> float:
+    """Add a scrape with the count, status and progress of requests. Return the total failures."""
+    by_code = Counter[str]()
+    for count, code, _ in requests:
+        by_code[code] += count
+    seen = (series(count, code=code) for code, count in by_code.items())
+    attempts = (
+        series(count, code=code, router="", service="web-s1@swarm", progress=stage)
+        for count, code, stage in requests
+    )
+    page = f"process_start_time_seconds 10\n{''.join((*seen, *attempts))}"
+    totals.add(parse_scrape(page), [SHOP], now_s)
+    return sum(c.values[0] for c in totals.report_history() if c.subject is Subject.FAILURE)
+
+
+def test_errors_are_traced_and_count_as_failures_only_if_the_task_caused_them() -> None:
+    totals = RequestTotals(0)
+    assert not count_failures(totals, 1, (9, "200", ""), (9, "404", ""), (9, "499", ""))
+    assert not totals.failures.traced
+    fabricated = ((5, "500", ""), (7, "502", "send-"), (3, "501", "sent-"), (9, "499", "hang-"))
+    assert not count_failures(totals, 2, *fabricated)
+    assert totals.failures.traced == {ID}
+    assert count_failures(totals, 3, (4, "500", "sent-"), *fabricated) == 4
+    # Nothing has succeeded for a while.
+    assert count_failures(totals, 40, (8, "499", "sent-"), (11, "499", "hang-")) == 6
+    count_failures(totals, 40 + TRACE_S)
+    assert not totals.failures.traced

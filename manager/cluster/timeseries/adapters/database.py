@@ -81,6 +81,7 @@ _NAME_EXPRESSIONS = {
     HistoryScope.PORTS: "service || ':' || name",
     HistoryScope.HOSTS: "name",
     HistoryScope.PROTOCOLS: "name",
+    HistoryScope.FAILURES: "name",
     HistoryScope.REVISIONS: "service || ' revision ' || name",
 }
 

@@ -34,6 +34,7 @@ SERIES_LIMITS: Mapping[Subject, int] = {
     Subject.HOST: 2000,
     Subject.PROTOCOL: 2000,
     Subject.REVISION: 1000,
+    Subject.FAILURE: 2000,
 }
 SERIES_PERIOD_S = 3600
 # Maximum number of unwritten minutes per node. A series has up to three.

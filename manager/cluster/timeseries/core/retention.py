@@ -23,6 +23,7 @@ SUBJECTS: Mapping[HistoryScope, Subject] = {
     HistoryScope.HOSTS: Subject.HOST,
     HistoryScope.PROTOCOLS: Subject.PROTOCOL,
     HistoryScope.REVISIONS: Subject.REVISION,
+    HistoryScope.FAILURES: Subject.FAILURE,
 }
 
 Table = dict[str, list[list[float]]]

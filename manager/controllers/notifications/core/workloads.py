@@ -8,12 +8,14 @@ from functools import partial
 from skep.domain.base import SECOND_NS
 from skep.domain.crashes import CrashFinder, is_crash
 from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.notifications import Incident
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, TaskState
 from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import StackSpec
 from skep.domain.stackstatus import has_failed
+from skep.explain import failing_requests
 from skep.explain.canary import describe_release
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.diagnosis import describe_service
@@ -28,6 +30,8 @@ UNKNOWN_DELAY_S = 60.0
 ROLLOUT_DELAY_S = 120.0
 # For tasks that are starting without errors, which may include pulling an image.
 STARTUP_DELAY_S = 300.0
+# A route counts as failing for 30 s after its last failure, so a burst does not last this long.
+REQUESTS_DELAY_S = 45.0
 # A backup, restore or move that stops a service for longer than this may be stuck.
 HOLD_LIMIT_S = 1800.0
 
@@ -62,7 +66,9 @@ class Workloads:
                 if service.update is not None and service.update.canary is not None:
                     yield _check_canary(service)
                 if service.spec.replicas or service.is_sleeping or not service.spec.mode.is_counted:
-                    yield self._check_service(service, owner)
+                    yield (health := self._check_service(service, owner))
+                    if service.failing_routes or self._view.get(Incident, f"route/{service.id}"):
+                        yield self._check_routes(service, owner, health.state)
 
     def observe_release(self, row: Stack | Service) -> Condition | None:
         """Return the condition of a row's latest release, or None if it is not monitored."""
@@ -149,6 +155,18 @@ class Workloads:
             delay_s = FAILURE_DELAY_S
         title = f"Service {service.name} is {'crash-looping' if is_looping else 'down'}"
         return Condition(key, State.FAILING, title, self._describe(service), delay_s)
+
+    def _check_routes(self, service: Service, stack: Stack | None, health: State) -> Condition:
+        key = f"route/{service.id}"
+        if not service.failing_routes:
+            title = f"Requests to service {service.name} are no longer failing"
+            return Condition(key, State.HEALTHY, title, delay_s=REQUESTS_DELAY_S)
+        if health is not State.HEALTHY:
+            return Condition(key, State.UNKNOWN)  # The service's own condition reports it.
+        if self._is_failure_expected(service, stack):
+            return Condition(key, State.SUPPRESSED)
+        title = f"Service {service.name}: {failing_requests.summarize(service)}"
+        return Condition(key, State.FAILING, title, self._describe(service), REQUESTS_DELAY_S)
 
     def _is_failure_expected(self, service: Service, stack: Stack | None) -> bool:
         """Return whether a lost node or a hold has stopped a service or one of its dependencies."""

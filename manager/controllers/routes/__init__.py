@@ -1,0 +1,1 @@
+"""Detects the routes whose requests are failing."""

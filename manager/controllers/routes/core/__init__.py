@@ -1,0 +1,1 @@
+"""Decides whether a route is failing, and finds the likely cause."""

@@ -1,0 +1,28 @@
+"""The status of a route whose requests are failing."""
+
+from __future__ import annotations
+
+from skep.domain.base import Struct
+
+
+class SuspectRelease(Struct, frozen=True, kw_only=True):
+    """The release that is the likely cause of failing requests."""
+
+    revision: int
+    services: tuple[str, ...]
+    """The services that it changed: the route's service, or services that it depends on."""
+    can_roll_back: bool = False
+    """Whether it changed only one service, which has no data that a rollback could endanger."""
+
+
+class FailingRoute(Struct, frozen=True, kw_only=True):
+    """A hostname on which a service fails requests. The leader sets it from the routers' counts."""
+
+    host: str
+    """The hostname, or "*" for a route that matches all hosts."""
+    percent: int
+    """The share of failed requests. It is updated only when it changes substantially."""
+    since_ns: int
+    release: SuspectRelease | None = None
+    unavailable: tuple[str, ...] = ()
+    """The services that have no running task: the route's service, or its dependencies."""

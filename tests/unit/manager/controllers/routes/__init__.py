@@ -1,0 +1,1 @@
+"""Tests for the detection of failing routes."""

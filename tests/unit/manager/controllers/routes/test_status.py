@@ -1,0 +1,106 @@
+"""When a route counts as failing, what is blamed, and how the front ends report it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.history import STEP_S
+from skep.domain.rows.routes import FailingRoute
+from skep.manager.controllers.routes.core import rule
+from skep.manager.controllers.routes.core.status import update_routes
+from tests.support.inprocess.shell import Shell
+
+STACK = """\
+name: shop
+services:
+  db: {command: db}
+  api: {command: VERSION}
+  web: {command: serve, depends_on: [db], x-http: shop.test}
+"""
+
+
+def build_steps(ratios: Sequence[float], end_s: int = 1000, per_s: float = 20.0) -> list[rule.Step]:
+    first_at_s = end_s - (len(ratios) - 1) * STEP_S
+    return rule.build_steps(first_at_s, [per_s] * len(ratios), [per_s * x for x in ratios])
+
+
+@pytest.mark.parametrize(
+    ("ratios", "per_s", "was_failing", "percent"),
+    [
+        ([0.0] * 20 + [0.91] * 4, 20.0, False, 91),
+        ([0.0] * 20 + [1.0] * 2, 20.0, False, None),
+        ([0.04] * 20, 20.0, False, None),
+        ([0.04] * 20, 20.0, True, 4),
+        ([0.9] * 20 + [0.01] * 6, 20.0, True, None),
+        ([1.0] * 4, 0.2, False, None),
+        ([1.0] * 5, 0.2, False, 100),
+        ([0.9] * 20 + [float("nan")] * 12, 20.0, True, None),
+    ],
+    ids=["failing", "burst", "low", "hysteresis", "recovered", "few", "quiet", "no failures"],
+)
+def test_thresholds(
+    ratios: list[float], per_s: float, was_failing: bool, percent: int | None
+) -> None:
+    failure = rule.judge(build_steps(ratios, per_s=per_s), was_failing=was_failing)
+    assert (failure and round(failure.ratio * 100)) == percent
+
+
+def deploy(shell: Shell, version: str) -> None:
+    assert shell.skep(f"deploy -m {version} -c", shell.file(STACK.replace("VERSION", version))) == 0
+
+
+def report(
+    shell: Shell, ratios: Sequence[float], host: str = "shop.test", *, is_warm: bool = False
+) -> tuple[FailingRoute, ...]:
+    steps = {host: build_steps(ratios, shell.cluster.wall_ns() // SECOND_NS)}
+    service_id = shell.cluster.service("shop_web").id
+    shell.cluster.write(lambda tx: update_routes(tx, service_id, steps, is_warm=is_warm))
+    return shell.cluster.service("shop_web").failing_routes
+
+
+@pytest.fixture
+def shop(shell: Shell) -> Shell:
+    deploy(shell, "v1")
+    shell.cluster.advance(30.0)
+    return shell
+
+
+def test_release_of_a_back_end_is_blamed_until_it_is_rolled_back(shop: Shell) -> None:
+    (before,) = report(shop, [0.06] * 6)
+    assert before.release is None
+    deploy(shop, "v2")
+    shop.cluster.advance(30.0)
+    report(shop, [0.06] * 20 + [0.91] * 6)
+    shop.skep("stack why shop")
+    assert "3 of 3 services converged, but requests to shop.test are failing" in shop.out
+    assert "requests began to fail after revision 2 (" in shop.out
+    assert "91% of requests are failing" in shop.out
+    assert "the likely cause is revision 2 of shop_api" in shop.out
+    for line in ("service ls --no-trunc", "stack ls --no-trunc"):
+        shop.skep(line)
+        assert "requests to shop.test are failing" in shop.out
+    assert shop.skep("service rollback shop_api") == 0
+    assert [route.release for route in report(shop, [0.91] * 20)] == [None]
+    assert not report(shop, [0.91] * 20 + [0.0] * 6)
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_release_is_not_blamed_for_earlier_failures_or_an_outage(
+    shop: Shell, is_outage: bool
+) -> None:
+    deploy(shop, "v2")
+    if is_outage:
+        assert shop.skep("service scale shop_db=0") == 0
+    shop.cluster.advance(30.0)
+    (route,) = report(shop, [0.9] * (4 if is_outage else 30))
+    assert (route.release, route.unavailable) == (None, ("shop_db",) * is_outage)
+
+
+def test_unknown_hosts_are_ignored_and_silence_is_not_a_recovery_at_first(shop: Shell) -> None:
+    assert not report(shop, [1.0] * 6, "other.test")
+    assert report(shop, [1.0] * 6)
+    assert report(shop, [])
+    assert not report(shop, [], is_warm=True)
