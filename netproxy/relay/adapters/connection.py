@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable
 
 from skep.domain.base import TaskId
+from skep.netproxy.core.keepalive import KeepAliveEnder
 from skep.netproxy.ipc.adapters.loop import (
     ENDED,
     FAILED,
@@ -104,7 +105,7 @@ class End:
         loop.forget(self.fd)
         (sockets.close_orderly if graceful else sockets.close_by_reset)(self.socket)
 
-    def pump(self, events: int = READABLE) -> None:
+    def pump(self, events: int = READABLE) -> None:  # noqa: C901 - calls would slow the hot path
         """Handle the socket's events, forwarding any available data to the other side."""
         connection = self.connection
         if (
@@ -113,7 +114,7 @@ class End:
             or connection.pipe.paused & self.bit
         ):
             return
-        if self.splice_pipe is not None:
+        if self.splice_pipe is not None and self._keeps_splicing(connection):
             self._pump_bulk(connection, self.splice_pipe)
             return
         buffer = connection.buffer
@@ -130,6 +131,8 @@ class End:
                 connection.on_eof(self)
                 return
             connection.received[self.side] += count
+            if connection.ender is not None:
+                connection.ender.inspect(buffer[:count], is_response=self.side == TASK)
             try:
                 flags = _MORE_FOLLOWS if self.is_hung_up else _DONT_WAIT
                 sent = self.other.socket.send(buffer[:count], flags)
@@ -175,7 +178,7 @@ class End:
     def _try_start_splice(self, connection: Connection) -> bool:
         """Count a large chunk, and return whether this direction has switched to splice."""
         self.bulk_chunks += 1
-        if self.bulk_chunks < BULK_CHUNKS:
+        if self.bulk_chunks < BULK_CHUNKS or connection.ender is not None:
             return False
         self.bulk_chunks = 0
         self.splice_pipe = connection.pipe_pool.acquire()
@@ -185,6 +188,13 @@ class End:
         self.socket.setblocking(False)
         self.other.socket.setblocking(False)
         return True
+
+    def _keeps_splicing(self, connection: Connection) -> bool:
+        """Stop splicing if the data must be inspected. The pipe is empty, as reading may resume."""
+        if connection.ender is not None and self.splice_pipe is not None:
+            connection.pipe_pool.release(self.splice_pipe)
+            self.splice_pipe = None
+        return self.splice_pipe is not None
 
     def _pump_bulk(self, connection: Connection, splice_pipe: SplicePipe) -> None:
         peer = self.other
@@ -237,6 +247,7 @@ class Connection:
         "buffer",
         "client",
         "counts",
+        "ender",
         "loop",
         "pipe",
         "pipe_pool",
@@ -258,6 +269,7 @@ class Connection:
         self.pipe_pool = shared.pipe_pool
         self._on_end = shared.on_end
         self._has_keepalive = False
+        self.ender: KeepAliveEnder | None = None  # set while the task has no traffic
         self.pipe = Pipe()
         self.counts = counts
         self.received = counts.received

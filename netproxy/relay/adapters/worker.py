@@ -5,7 +5,8 @@ tasks are canceled at the same time, and their clients are connected to other ta
 is sent, no new connection can reach a removed task.
 
 Updates never close established connections, even to a removed service. Its tasks are told to stop
-and can finish their responses, and the connections close when the tasks exit.
+and can finish their responses, and the connections close when the tasks exit. HTTP/1.1 clients are
+asked to leave earlier; see `skep.netproxy.core.keepalive`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from functools import partial
 
 from skep.domain.address import Address, format_address
 from skep.domain.base import TaskId
+from skep.netproxy.core.keepalive import KeepAliveEnder
 from skep.netproxy.ipc.adapters.loop import READABLE, Loop
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.relay.adapters.accept import AcceptedClient, AcceptQueue
@@ -85,6 +87,7 @@ class Worker:
         self._datagrams.configure(bound)  # This also closes removed listeners.
         if change.changed or change.removed:
             self._datagrams.tables_changed()
+            self._end_keep_alive()
         return Applied()
 
     def drain(self) -> None:
@@ -113,6 +116,19 @@ class Worker:
             pending.abort()
         for connection in tuple(self._connections):
             connection.reset()
+
+    def _end_keep_alive(self) -> None:
+        """Move HTTP clients off the tasks that no longer get new connections.
+
+        Clients stay if their listener has no other task for them.
+        """
+        serving = self._tables.serving_tasks()
+        for connection in self._connections:
+            task_ids = serving.get(connection.balancer)
+            if task_ids is not None and (not task_ids or connection.task_id in task_ids):
+                connection.ender = None
+            elif connection.ender is None:
+                connection.ender = KeepAliveEnder()
 
     def _withdraw(self, pending: PendingConnection) -> None:
         # Handling an earlier task removal may have already closed this connection.

@@ -35,7 +35,7 @@ _PROGRAM_FD, _PROGRAM_NAME, _FLAGS, _PROGRAM_ID = 6, 7, 8, 11
 _DIRECT_ACTION = 1
 _ETH_P_ALL, _ETH_P_IP = 0x0003, 0x0800
 # The priority and handle of Skep's filters.
-_PRIORITY, _HANDLE = 0x5CE5, 1
+PRIORITY, _HANDLE = 0x5CE5, 1
 # A guard runs before all other filters.
 _GUARD_PRIORITY = 1
 
@@ -54,6 +54,15 @@ class Filter:
     direction: Direction
     name: str
     program_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """A place for a filter on the interface with `index`. Lower priorities run first."""
+
+    index: int
+    direction: Direction
+    priority: int = PRIORITY
 
 
 def list_filters(netlink: Netlink, index: int) -> tuple[Filter, ...]:
@@ -76,10 +85,21 @@ def attach(netlink: Netlink, index: int, direction: Direction, program: int, nam
     `program` is the program's file descriptor. Raises OSError, for example if a conflicting qdisc
     exists.
     """
-    _ensure_qdisc(netlink, index)
+    attach_at(netlink, Position(index, direction), program, name)
+
+
+def attach_at(netlink: Netlink, position: Position, program: int, name: str) -> None:
+    """Attach a program at any priority, replacing the program there. Raises OSError."""
+    _ensure_qdisc(netlink, position.index)
     options = attribute(_PROGRAM_FD, struct.pack("=I", program))
     options += attribute(_PROGRAM_NAME, name.encode() + b"\0")
-    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, index, direction, _bpf(options))])
+    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, position, _bpf(options))])
+
+
+def detach_at(netlink: Netlink, position: Position) -> None:
+    """Remove the program at a position, if there is one. Raises OSError."""
+    drop = _filter(_DROP_FILTER, 0, position, attribute(_KIND, b"bpf\0"))
+    netlink.execute([drop], ignore=(errno.ENOENT, errno.EINVAL, errno.ENODEV))
 
 
 def set_guard(netlink: Netlink, index: int, code: bytes) -> None:
@@ -112,9 +132,7 @@ def detach(netlink: Netlink, index: int) -> None:
     for direction in Direction:
         for _, position in _filters(netlink, index, direction):
             if _is_own(position):
-                netlink.execute(
-                    [_filter(_DROP_FILTER, 0, index, direction, attribute(_KIND, b"bpf\0"))]
-                )
+                detach_at(netlink, Position(index, direction))
             else:
                 is_shared = True
     if not is_shared:
@@ -137,12 +155,13 @@ def _bpf(options: bytes) -> bytes:
 
 
 def _is_own(position: tuple[int, int]) -> bool:
-    return position == (_PRIORITY, _HANDLE)
+    return position == (PRIORITY, _HANDLE)
 
 
-def _filter(number: int, flags: int, index: int, direction: Direction, kind: bytes) -> Message:
-    info = _PRIORITY << 16 | socket.htons(_ETH_P_IP)
-    return message(number, flags, _FIELDS.pack(0, index, _HANDLE, direction, info), kind)
+def _filter(number: int, flags: int, position: Position, kind: bytes) -> Message:
+    info = position.priority << 16 | socket.htons(_ETH_P_IP)
+    fields = _FIELDS.pack(0, position.index, _HANDLE, position.direction, info)
+    return message(number, flags, fields, kind)
 
 
 def _filters(

@@ -105,6 +105,37 @@ def test_task_that_refuses_is_skipped(loop: str) -> None:
     run(loop, scenario())
 
 
+async def respond_with_keep_alive(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    """Respond to each request line, which ends with the size of the body to send."""
+    while line := await reader.readline():
+        writer.write(b"HTTP/1.1 200 OK\r\nConnection: keep-alive\r\n\r\n" + bytes(int(line[5:])))
+
+
+def test_http_client_is_asked_to_leave_a_task_that_another_replaces(loop: str) -> None:
+    async def scenario() -> None:
+        async with cluster("a") as (manager, [a]):
+            old, new = await FakeTask("t1", "a").start(respond_with_keep_alive), FakeTask("t2", "a")
+            await publish(manager, [a], full_snapshot(5, service(old), nodes=(a,)))
+            async with connected(a) as (reader, writer):
+
+                async def get(size: int = 0) -> bytes:
+                    writer.write(b"GET /%d\n" % size)
+                    head = await reader.readuntil(b"\r\n\r\n")
+                    assert await reader.readexactly(size) == bytes(size)
+                    return head.split()[-1]
+
+                assert await get(16 * 1024 * 1024) == b"keep-alive"  # which is spliced
+                steps = (((), b"keep-alive"), ((new,), b"close"), ((old, new), b"keep-alive"))
+                for version, (tasks, expected) in enumerate(steps, 6):
+                    await publish(manager, [a], full_snapshot(version, service(*tasks), nodes=(a,)))
+                    assert await get() == expected
+            await old.stop()
+
+    run(loop, scenario())
+
+
 async def count_bytes(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Respond with the number of bytes received, as a task's connection handler."""
     writer.write(b"%d" % len(await reader.read()))

@@ -1,0 +1,1 @@
+"""Kernel access for ending keep-alive."""
