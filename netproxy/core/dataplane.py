@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from skep.domain.base import NodeId, TaskId
-from skep.domain.messages.attach import AttachRequest
+from skep.domain.messages.attach import AttachRequest, CheckBusyResponse
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
 from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.rows.datapaths import PathReport, PathSuspects
 from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.addressing import Addressing
-from skep.netproxy.core.peers import Peers
+from skep.netproxy.core.peers import Callers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
 
 
@@ -188,10 +188,18 @@ class Dataplane(Protocol):
     async def attached(self) -> frozenset[TaskId]:
         """Return the tasks that have network resources, regardless of in-memory state."""
 
-    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
-        """Return whether a local task has an in-flight request on any TCP connection.
+    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
+        """Set the local tasks that have lost their traffic, and start moving their clients.
 
-        Connections from `peers` are ignored. See `skep.domain.messages.attach.CheckBusyRequest`.
+        See `skep.netproxy.core.keepalive`.
+        """
+
+    async def check_busy(
+        self, task_id: TaskId, address: str, callers: Callers
+    ) -> CheckBusyResponse:
+        """Return how many of a local task's TCP connections have a request in flight.
+
+        See `skep.domain.messages.attach.CheckBusyRequest`.
         """
 
     async def probe(

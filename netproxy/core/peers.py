@@ -6,6 +6,7 @@ connections carry replication and heartbeats, and never become idle.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 
 from skep.domain.base import TaskId
@@ -23,6 +24,21 @@ class Peers:
     """Their addresses on the task's networks, in the kernel data plane."""
     exclusive_vips: tuple[Vip, ...] = ()
     """The virtual IPs of the task's service, if they lead to no other task."""
+
+
+@dataclass(frozen=True, slots=True)
+class Callers:
+    """The callers of a task for which the state of a connection does not decide if it is busy."""
+
+    peers: Peers = Peers()
+    routed_ports: Container[int] = frozenset()
+    """The task's ports that ingress routers connect to. A router closes its idle connections after
+    a second, so any that is open may carry a request, however quiet it is.
+    """
+    router_addresses: frozenset[str] = frozenset()
+    """The addresses that routers connect from, in the kernel data plane."""
+    can_move: bool = False
+    """Whether other tasks serve in the meantime, so that waiting for idle clients is harmless."""
 
 
 def find_peers(task: AttachRequest, snapshot: ClusterSnapshot) -> Peers:

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from skep.domain.messages.attach import CheckBusyResponse
 from skep.netproxy.core.addressing import TASK_DNS
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
@@ -47,6 +48,8 @@ _LOCAL_ADDRESS = 7
 
 # Data sent or received within this time indicates an ongoing transfer, such as a download.
 RECENT_MS = 1000
+# Node.js, among others, keeps an idle connection in its pool for this long.
+POOLED_MS = 5000
 # The kernel retransmits a SYN after 1, 3 and 7 s, which is too rare to tell loss from failure.
 ATTEMPT_PERIOD_S = 0.5
 
@@ -108,6 +111,23 @@ SelectClients = Callable[[Sequence[Connection]], Sequence[Connection]]
 def except_from(hosts: Container[str], connections: Sequence[Connection]) -> list[Connection]:
     """Return the connections that do not come from one of `hosts`."""
     return [connection for connection in connections if connection.remote_host not in hosts]
+
+
+def only_from(hosts: Container[str], connections: Sequence[Connection]) -> list[Connection]:
+    """Return the connections that come from one of `hosts`."""
+    return [connection for connection in connections if connection.remote_host in hosts]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BusyRules:
+    """The exceptions to `has_work` for one task; see `skep.netproxy.core.peers.Callers`."""
+
+    select: SelectClients = list
+    routed_ports: Container[int] = ()
+    select_routed: SelectClients = list
+    """Selects a router's connections from those to `routed_ports`. They are always busy."""
+    awaits_reuse: bool = False
+    """Whether to look for idle connections that are probably still in a client's pool."""
 
 
 def parse_connection(message: bytes, tcp_info: bytes) -> Connection:
@@ -182,41 +202,46 @@ def _is_loopback(family: int, address: bytes) -> bool:
     return address == b"\0" * 15 + b"\1"
 
 
-async def is_busy(namespace: str | None, address: str = "", select: SelectClients = list) -> bool:
-    """Return whether any client connection to a task is busy.
+async def check_busy(namespace: str | None, address: str, rules: BusyRules) -> CheckBusyResponse:
+    """Return the state of a task's client connections.
 
     The task is identified by its network `namespace` file, or by its `address` in this process's
-    namespace. Returns False if the kernel query fails, because the caller could otherwise never
+    namespace. Reports none if the kernel query fails, because the caller could otherwise never
     detect that the task is idle.
     """
-    inspect = functools.partial(run_inside, namespace, functools.partial(_is_busy, address, select))
+    check = functools.partial(_check_busy, address, rules)
     try:
-        return await asyncio.get_running_loop().run_in_executor(None, inspect)
+        return await asyncio.get_running_loop().run_in_executor(None, run_inside, namespace, check)
     except FileNotFoundError:
-        return False  # The task has exited, or its namespace is not managed by Skep.
+        return CheckBusyResponse()  # The task has exited, or Skep does not manage its namespace.
     except OSError as error:
         log.warning("connections=unknown at=%s why=%r", namespace or address, str(error))
-        return False
+        return CheckBusyResponse()
 
 
-def _is_busy(address: str, select: SelectClients) -> bool:
+def _check_busy(address: str, rules: BusyRules) -> CheckBusyResponse:
     # Takes a few milliseconds, depending on the size of the kernel's connection table.
-    with contextlib.closing(Netlink(NETLINK_SOCK_DIAG)) as netlink:
-        ports = {sock.port for sock in _sockets(netlink, (LISTENING,), "")}
-        candidates = [
-            sock
-            for sock in _sockets(netlink, OPEN, address)
-            if sock.port in ports
-            and (address or not sock.is_internal)
-            and sock.host != TASK_DNS[0]  # The task is the client of a held connection.
-            and has_work(sock) is not False
-        ]
+    # On the DNS address, the task is the client of a held connection.
+    clients = [sock for sock in list_clients(address) if sock.host != TASK_DNS[0]]
+    routable = [s for s in clients if s.state == ESTABLISHED and s.port in rules.routed_ports]
+    routed = set(rules.select_routed(routable) if routable else ())
+    candidates = [sock for sock in clients if sock not in routed and has_work(sock) is not False]
+    count = len(routed)
     ambiguous: dict[int, set[int]] = {}
-    for sock in select(candidates) if candidates else ():
+    for sock in rules.select(candidates) if candidates else ():
         if has_work(sock):
-            return True
-        ambiguous.setdefault(sock.family, set()).add(sock.inode)
-    return any(_is_any_unanswered(family, inodes) for family, inodes in ambiguous.items())
+            count += 1
+        else:
+            ambiguous.setdefault(sock.family, set()).add(sock.inode)
+    count += sum(_count_unanswered(family, inodes) for family, inodes in ambiguous.items())
+    if count or not rules.awaits_reuse:
+        return CheckBusyResponse(connections=count)
+    pooled = [
+        sock
+        for sock in clients
+        if sock.state == ESTABLISHED and sock.received_bytes and sock.sent_ms < POOLED_MS
+    ]
+    return CheckBusyResponse(may_be_reused=bool(pooled and rules.select(pooled)))
 
 
 def list_clients(address: str) -> list[Connection]:
@@ -254,9 +279,9 @@ def _filter(address: str) -> bytes:
     return _FILTER.pack(_LOCAL_ADDRESS, size, size + 4, socket.AF_INET, 32, -1, packed)
 
 
-def _is_any_unanswered(family: int, inodes: set[int]) -> bool:
+def _count_unanswered(family: int, inodes: set[int]) -> int:
     with open(TABLES[family]) as table:
-        return not inodes.isdisjoint(map(unanswered_inode, table))
+        return len(inodes.intersection(map(unanswered_inode, table)))
 
 
 async def time_connection(

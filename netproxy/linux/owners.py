@@ -13,9 +13,12 @@ import re
 from collections.abc import Collection, Container, Iterator, Sequence
 from pathlib import Path
 
+from skep.domain.messages.attach import ROUTER_SOCKET
 from skep.netproxy.linux.connections import Connection, has_work, list_connections
 
 _PROC = Path("/proc")
+# Every router reads its services from this socket.
+_ROUTER_FLAG = f"/proc/self/cwd/{ROUTER_SOCKET}".encode()
 _SOCKET = re.compile(r"socket:\[([0-9]+)\]")
 
 
@@ -39,6 +42,20 @@ def except_from_tasks(
         for sock in sockets
     )
     return remaining if len(remaining) > relayed else ()
+
+
+def only_from_routers(connections: Sequence[Connection]) -> Sequence[Connection]:
+    """Return the connections that an ingress router on this machine opened. Raises OSError."""
+    inodes = {inode for pid in _list_routers() for inode in _list_sockets(pid)}
+    opened = {_ends(sock) for sock in list_connections() if sock.inode in inodes}
+    return [sock for sock in connections if _ends(sock)[::-1] in opened]
+
+
+def _list_routers() -> Iterator[int]:
+    for pid in map(int, filter(str.isdecimal, os.listdir(_PROC))):
+        with contextlib.suppress(OSError):  # The process has exited.
+            if _ROUTER_FLAG in (_PROC / f"{pid}/cmdline").read_bytes():
+                yield pid
 
 
 def _ends(sock: Connection) -> tuple[tuple[str, int], tuple[str, int]]:

@@ -8,7 +8,6 @@ from skep.domain.messages.attach import (
     AttachmentResult,
     AttachRequest,
     CheckBusyRequest,
-    CheckBusyResponse,
     DetachRequest,
     HoldTasksRequest,
 )
@@ -36,8 +35,8 @@ def worker_calls(network: NodeNetwork, node_id: NodeId, plane: Dataplane) -> Ser
 
     async def busy(data: bytes) -> bytes:
         task = codec.decode(CheckBusyRequest, data)
-        is_busy = await plane.is_busy(task.task_id, task.address, network.peers_of(task.task_id))
-        return codec.encode(CheckBusyResponse(is_busy=is_busy))
+        callers = network.callers_of(task.task_id)
+        return codec.encode(await plane.check_busy(task.task_id, task.address, callers))
 
     async def check_paths(data: bytes) -> bytes:
         codec.decode(CheckPathsRequest, data)

@@ -30,7 +30,7 @@ from skep.domain.rows.datapaths import PathCheck
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.netproxy.core.addressing import TASK_DNS
 from skep.netproxy.core.dataplane import AttachResult, Dataplane
-from skep.netproxy.core.peers import Peers, find_peers
+from skep.netproxy.core.peers import Callers
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError
 from skep.netproxy.dns.core.resolv import resolv_conf
@@ -51,6 +51,7 @@ from skep.netproxy.network.core.attachments import (
 from skep.netproxy.network.core.names import ZoneBuilder, lookup
 from skep.netproxy.network.core.own_names import OwnZones
 from skep.netproxy.network.core.renumbering import iter_renumbered, with_current_address
+from skep.netproxy.network.core.withdrawals import Withdrawals
 from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.departures import DepartureWatcher
 from skep.netproxy.network.explain import NameDiagnoser
@@ -66,6 +67,7 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+Errors = tuple[NetproxyError, ...]
 
 # A DNS update takes milliseconds. A hung DNS process is killed and replaced, but the data plane
 # does not wait for that.
@@ -133,14 +135,15 @@ class NodeNetwork:
         self._forgotten = ForgottenTasks(
             is_recovering=not is_complete, waits_until=env.now() + FORGOTTEN_S
         )
+        self._withdrawals = Withdrawals(self.attached.by_task)
         self.zones: dict[NetworkId, NetworkZone] = {}
         self.checks = DriftChecker(env, plane)
         self.paths = PathMonitor(env, self._node_id)
         self.dead_nodes = DeadNodeProber(env, self._node_id, plane, self.paths.find_allowance_s)
         self.departures = DepartureWatcher(env, plane, self.paths.find_allowance_s, self._lock)
         self.holder = LazyHolder(self.attached, self._results)
-        # Called with each snapshot, as part of applying it.
-        self.on_applied: Callable[[ClusterSnapshot], Awaitable[None]] | None = None
+        # Called with each snapshot, as part of applying it. Returns further errors.
+        self.on_applied: Callable[[ClusterSnapshot], Awaitable[Errors]] | None = None
         self.find_warnings: Callable[[], Awaitable[tuple[str, ...]]] | None = None
         self.run_exchange: Callable[[ProbeExchange], Awaitable[ExchangeResult | None]] | None = None
         self.on_router_files: Callable[[RouterFiles], None] = lambda files: None
@@ -168,6 +171,8 @@ class NodeNetwork:
             problems = await self._reattach()
             with contextlib.suppress(Retryable):  # The next process can renumber the tasks again.
                 await self._save()
+            requests = (task.request for task in self.attached.by_task.values())
+            self._plane.set_withdrawn(self._withdrawals.update(requests, snapshot.services))
             self._snapshot = await self.holder.divert(self._snapshot)
             snapshot = replace(snapshot, services=self._snapshot.services)
             problems += self.holder.errors
@@ -188,9 +193,7 @@ class NodeNetwork:
             errors = tuple(
                 dict.fromkeys((*problems, *dns_errors, *plane_result, *self.checks.drift))
             )
-        if self.on_applied is not None:
-            await self.on_applied(snapshot)
-        return errors
+        return errors if self.on_applied is None else errors + await self.on_applied(snapshot)
 
     @property
     def service_ports(self) -> tuple[int, ...]:
@@ -204,10 +207,11 @@ class NodeNetwork:
         own = self._snapshot.nodes.get(self._node_id)
         return own is not None and bool(own.ingress_address)
 
-    def peers_of(self, task_id: TaskId) -> Peers:
-        """Return the peers of a task, which are known only while it is attached."""
-        attached = self.attached.by_task.get(task_id)
-        return Peers() if attached is None else find_peers(attached.request, self._snapshot)
+    def callers_of(self, task_id: TaskId) -> Callers:
+        """Return the peers and routers of a task, which are known only while it is attached."""
+        if (attached := self.attached.by_task.get(task_id)) is None:
+            return Callers()
+        return self._withdrawals.find_callers(attached.request, self._snapshot)
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         self.dead_nodes.report(node_ids)

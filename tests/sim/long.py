@@ -167,6 +167,7 @@ SCENARIOS = {
     "standby": "tests.sim.scenarios.standby:standby",
     "history": "tests.sim.scenarios.history:history",
     "canary-evidence": "tests.sim.scenarios.canary_evidence:canary_evidence",
+    "callers": "tests.sim.scenarios.callers:callers",
     "judged-canaries": "tests.sim.scenarios.judged_canaries:judged_canaries",
     "everywhere": "tests.sim.scenarios.global_services:everywhere",
     "hostile": "tests.sim.scenarios.hostile:hostile",

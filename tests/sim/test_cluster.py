@@ -212,6 +212,7 @@ STEPS = (
     "history",
     "interrupted-backups",
     "shrinking-backups",
+    "callers",
     "judged-canaries",
     "canary-evidence",
     "last-moment",

@@ -31,6 +31,7 @@ from skep.worker.core.events import (
     CallBlocked,
     CallFailed,
     CallSucceeded,
+    DrainProgressed,
     PrepareProgressed,
     StartCall,
     TaskEvent,
@@ -179,7 +180,9 @@ class EngineCalls:
                 await self._run_hooks(engine, call, assignment)
             case Call.DRAIN:
                 if self.network is not None:
-                    await self.network.wait_until_idle(assignment.task)
+                    await self.network.wait_until_idle(
+                        assignment.task, lambda count: self.report(DrainProgressed(task_id, count))
+                    )
             case Call.STOP:
                 await engine.stop(task_id, policy_of(assignment))
                 await self.copies.after_exit(task_id)

@@ -102,6 +102,14 @@ class PrepareProgressed:
 
 
 @dataclass(frozen=True, slots=True)
+class DrainProgressed:
+    """A DRAIN call has found a different number of busy connections."""
+
+    task_id: TaskId
+    connections: int
+
+
+@dataclass(frozen=True, slots=True)
 class CallDue:
     """The timer has fired for a call scheduled at monotonic time `due`.
 
@@ -113,7 +121,7 @@ class CallDue:
     due: float
 
 
-TaskEvent = CallSucceeded | CallFailed | CallBlocked | PrepareProgressed | CallDue
+TaskEvent = CallSucceeded | CallFailed | CallBlocked | PrepareProgressed | DrainProgressed | CallDue
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.principal import UNKNOWN_PRINCIPAL
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.worker.engine.protocol import ExistingTask
@@ -18,6 +19,8 @@ from skep.worker.engine.protocol import ExistingTask
 DRAIN_DEADLINE_S = 5.0
 # Allows for in-flight requests and UDP replies, which are not tracked.
 DRAIN_WINDOW_S = 0.2
+# How often the connections of an idle task are checked again while it waits for the routers.
+RECHECK_PERIOD_S = 1.0
 
 
 def policy_of(assignment: Assignment) -> StopPolicy | None:
@@ -93,6 +96,15 @@ def has_clients(assignment: Assignment, state: TaskState) -> bool:
     """Return whether a task may have clients, through published ports or networks."""
     is_reachable = assignment.spec.ports or assignment.task.attachments
     return state is TaskState.RUNNING and bool(is_reachable) and assignment.task.origin is None
+
+
+def is_routed(assignment: Assignment) -> bool:
+    """Return whether ingress routers send requests to a task.
+
+    A router cannot retry on a task that it does not know yet, so the task waits for all routers
+    beyond `DRAIN_DEADLINE_S`, until its drain timeout.
+    """
+    return bool(routing_of(assignment.spec).ports)
 
 
 def assignment_of_orphan(orphan: ExistingTask) -> Assignment:

@@ -37,6 +37,7 @@ from skep.worker.core.events import (
     CallDue,
     CallFailed,
     CallSucceeded,
+    DrainProgressed,
     EventTime,
     ForgetTask,
     LogTransition,
@@ -111,6 +112,7 @@ class TaskMachine:
         self._is_existing = False
         self._is_acknowledged = False
         self._is_drained = False
+        self._busy_connections = 0
         self._has_new_addresses = False
         self._stop: Stop | None = None
         self._unhealthy_at: float | None = None
@@ -178,8 +180,8 @@ class TaskMachine:
                 self._failed(at, event)
             case CallBlocked(_, call, reason):
                 self._blocked(at, call, reason)
-            case PrepareProgressed(_, progress):
-                self._progressed(progress)
+            case PrepareProgressed() | DrainProgressed():
+                self._progressed(event)
             case CallDue(_, call, due):
                 self._handle_due(at, call, due)
             case CallSucceeded(_, Call.START, Started() as started):
@@ -217,7 +219,7 @@ class TaskMachine:
             if Call.STOP in self._calls.busy:
                 self._effects.append(StartCall(Call.STOP, updated))
             for call, timeout_s in _TIMEOUTS_S.items():
-                if call in self._calls.busy:
+                if call in self._calls.busy or {call, Call.STOP} <= self._calls.due.keys():
                     extension_s = timeout_s(updated) - timeout_s(previous)
                     self._schedule(at, Call.STOP, self._calls.due[Call.STOP] + extension_s - at.now)
         if assignment.listen != self.assignment.listen and assignment.task.revision != ORPHANED:
@@ -400,7 +402,7 @@ class TaskMachine:
                 self._update_status(reason=TaskReason.IN_PROGRESS, message="")
                 self._start_checks(at, self._program, at.now)
             case Call.DRAIN:
-                self._stop_process(at)
+                self._became_idle(at)
             case Call.PRE_STOP:
                 self._call(Call.STOP)
             case Call.STOP if Call.WAIT not in self._calls.busy:
@@ -409,11 +411,23 @@ class TaskMachine:
                 self.is_forgotten = True
                 self._effects.append(ForgetTask(self.assignment.task.id))
 
-    def _progressed(self, progress: str) -> None:
+    def _became_idle(self, at: EventTime) -> None:
+        self._busy_connections = 0
+        if not self._is_drained and stopping.is_routed(self.assignment):
+            self._schedule(at, Call.DRAIN, stopping.RECHECK_PERIOD_S)
+        else:
+            self._stop_process(at)
+
+    def _progressed(self, event: PrepareProgressed | DrainProgressed) -> None:
+        if isinstance(event, DrainProgressed):
+            if Call.DRAIN in self._calls.busy:
+                self._busy_connections = event.connections
+            return
         # Do not overwrite the message of a task that is stopping or already prepared.
         is_current = Call.PREPARE in self._calls.busy and self._stop is None
         if is_current and self.status.state is TaskState.PREPARING:
-            self._set_status(replace(self.status, reason=TaskReason.IN_PROGRESS, message=progress))
+            status = replace(self.status, reason=TaskReason.IN_PROGRESS, message=event.progress)
+            self._set_status(status)
 
     def _blocked(self, at: EventTime, call: Call, reason: str) -> None:
         self._calls.busy.discard(call)
@@ -633,7 +647,7 @@ class TaskMachine:
                     self._effects.append(StartCall(call, self.assignment, self._stop_check.check))
             case _:
                 self._call(call)
-        if call is Call.DRAIN:
+        if call is Call.DRAIN and Call.STOP not in self._calls.due:
             self._schedule(at, Call.STOP, stopping.drain_s(self.assignment))
 
     def _wait_if_blocked(self, at: EventTime) -> bool:
@@ -685,6 +699,9 @@ class TaskMachine:
         changes = {"reason": final.reason, "error": final.error, "exit_code": final.exit_code}
         changes |= {"pid": None, "is_leader": False, "check_error": "", "is_health_unknown": False}
         changes["is_unlisted"] = False
+        # Without a drain timeout, the user has asked not to wait for connections.
+        if stopping.drain_s(self.assignment):
+            changes["busy_connections"] = self._busy_connections
         self._transition(at, final.state, final.why, **changes, cause=final.cause)
         self._calls.finish()
 

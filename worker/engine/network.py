@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import NamedTuple
 
 from skep.api import codec
@@ -186,19 +186,23 @@ class TaskNetwork:
             log.warning("task=%s detached=no why=%r", task_id, error.message)
             self._start_hold()
 
-    async def wait_until_idle(self, task: Task) -> None:
-        """Wait until a task has no in-flight requests.
+    async def wait_until_idle(self, task: Task, report: Callable[[int], Awaitable[None]]) -> None:
+        """Wait until a task has no in-flight requests. `report` gets the busy connection count.
 
         Gives up if netproxy does not respond for `UNRESPONSIVE_TIMEOUT_S`. Raises Retryable if the
         node has no netproxy.
         """
         request = codec.encode(CheckBusyRequest(task_id=task.id, address=task.address))
-        last_response_at = self._env.now()
+        last_response_at, reported = self._env.now(), 0
         while self._env.now() - last_response_at < UNRESPONSIVE_TIMEOUT_S:
             try:
                 data = await self._call("CheckBusy", request, UNRESPONSIVE_TIMEOUT_S)
-                if not codec.decode(CheckBusyResponse, data).is_busy:
+                state = codec.decode(CheckBusyResponse, data)
+                if not (state.connections or state.may_be_reused):
                     return
+                if state.connections != reported:
+                    reported = state.connections
+                    await report(reported)
                 last_response_at = self._env.now()
             except CallError as error:
                 log.info("task=%s connections=unknown why=%r", task.id, error.message)

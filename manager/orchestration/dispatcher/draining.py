@@ -8,10 +8,16 @@ from dataclasses import dataclass
 from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.states import DesiredState
+from skep.domain.spec.routing import routing_of
 from skep.manager.database.store.store import Store
-from skep.manager.orchestration.dispatcher.core.drain import DrainTracker, port_problems
+from skep.manager.orchestration.dispatcher.core.drain import (
+    DrainTracker,
+    port_problems,
+    runs_router,
+)
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 
 
@@ -59,6 +65,7 @@ class DrainCoordinator:
             task.id
             for task in stopping
             if not self._feed.has_endpoint(task) and self.is_applied_everywhere(task.service_id)
+            if not self._awaits_routers(task.service_id)
         )
         return DrainedTasks(ready, is_waiting=len(ready) < len(stopping))
 
@@ -66,6 +73,17 @@ class DrainCoordinator:
         """Return the problems that make a service's published ports unreachable on some nodes."""
         tables, nodes = self._store.tables, self._netproxy_nodes()
         return port_problems(tables, self._tracker, self._now(), service_name, nodes)
+
+    def _awaits_routers(self, service_id: ServiceId) -> bool:
+        """Return whether a service has routes, and some router may have outdated ones."""
+        tables, now = self._store.tables, self._now()
+        service = tables.get(Service, service_id)
+        if service is None or not routing_of(service.spec).ports:
+            return False
+        # A router keeps running with its last routes while its netproxy is down.
+        silent = self._tracker.silent_nodes(now, self._netproxy_nodes())
+        suspects = silent.union(self._tracker.nodes_with_late_router(now))
+        return any(runs_router(tables, node_id) for node_id in suspects)
 
     def _netproxy_nodes(self) -> tuple[NodeId, ...]:
         if self._nodes is None:

@@ -15,13 +15,13 @@ import concurrent.futures
 import functools
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
 from skep.domain.base import NodeId, TaskId
-from skep.domain.messages.attach import AttachRequest
+from skep.domain.messages.attach import AttachRequest, CheckBusyResponse
 from skep.domain.messages.endpoints import NetworkEntry
 from skep.domain.messages.netproxy_errors import (
     NetproxyError,
@@ -33,7 +33,7 @@ from skep.errors import Rejected, Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult
 from skep.netproxy.core.holding import HOLDER_ID
-from skep.netproxy.core.peers import Peers
+from skep.netproxy.core.peers import Callers
 from skep.netproxy.core.snapshot import ClusterSnapshot, check_encryption, has_external_access
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.kernel.adapters.connections import TaskConnections
@@ -48,6 +48,7 @@ from skep.netproxy.kernel.host.adapters.host import Host
 from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress, differences
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
+from skep.netproxy.kernel.keepalive.adapters.programs import WithdrawnTasks
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import TaskLink
@@ -56,7 +57,13 @@ from skep.netproxy.kernel.vips.adapters.modes import ModeSwitch, VipMode
 from skep.netproxy.kernel.vips.core.scopes import TaskScope
 from skep.netproxy.kernel.wireguard.adapters.device import Encryption
 from skep.netproxy.kernel.wireguard.mesh import MeshPath, describe_paths
-from skep.netproxy.linux.connections import except_from, is_busy, time_connection
+from skep.netproxy.linux.connections import (
+    BusyRules,
+    check_busy,
+    except_from,
+    only_from,
+    time_connection,
+)
 from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.protocol import Key
 from skep.runtime.env import Env
@@ -119,6 +126,7 @@ class KernelPlane:
         self.mode_descriptions: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
         # Kernel state must not be garbage collected before the first `apply`.
         self._is_applied = False
+        self._withdrawn = WithdrawnTasks(env, lambda: self._tasks)
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
     async def open(
@@ -160,6 +168,7 @@ class KernelPlane:
         )
         self.mode_descriptions = (modes.describe(vips), ports_description)
         self._background.append(self._env.spawn("host", host.watch()))
+        self._background.append(self._env.spawn("withdrawn", self._withdrawn.run()))
         log.info("plane=kernel node=%s means=%r", node, self.mode_descriptions)
 
     @property
@@ -244,11 +253,20 @@ class KernelPlane:
         except OSError as error:
             raise Retryable(f"failed to read task namespaces: {error}") from error
 
-    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
-        """Return whether any client connection in the task's namespace is busy."""
-        return await is_busy(
-            str(self._config.task(task_id)), "", partial(except_from, peers.addresses)
+    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
+        self._withdrawn.set(task_ids)
+
+    async def check_busy(
+        self, task_id: TaskId, address: str, callers: Callers
+    ) -> CheckBusyResponse:
+        """Return the state of the client connections in the task's namespace."""
+        rules = BusyRules(
+            select=partial(except_from, callers.peers.addresses),
+            awaits_reuse=callers.can_move,
+            routed_ports=callers.routed_ports,
+            select_routed=partial(only_from, callers.router_addresses),
         )
+        return await check_busy(str(self._config.task(task_id)), "", rules)
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float

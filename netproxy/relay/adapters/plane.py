@@ -11,15 +11,15 @@ from functools import partial
 
 from skep.domain.address import relay_dns, relay_vip
 from skep.domain.base import NodeId, TaskId
-from skep.domain.messages.attach import AttachRequest
+from skep.domain.messages.attach import AttachRequest, CheckBusyResponse
 from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
 from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.dataplane import AttachResult, NoConnections
-from skep.netproxy.core.peers import Peers
+from skep.netproxy.core.peers import Callers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, check_encryption
-from skep.netproxy.linux.connections import is_busy, time_connection
-from skep.netproxy.linux.owners import except_from_tasks
+from skep.netproxy.linux.connections import BusyRules, check_busy, time_connection
+from skep.netproxy.linux.owners import except_from_tasks, only_from_routers
 from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.listeners import ListenerTable
 
@@ -85,15 +85,25 @@ class RelayPlane:
     async def attached(self) -> frozenset[TaskId]:
         return frozenset()
 
-    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
-        """Return whether the task at `address` has a busy client connection."""
+    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
+        """Do nothing, because the relay on each client's node finds these tasks itself."""
+
+    async def check_busy(
+        self, task_id: TaskId, address: str, callers: Callers
+    ) -> CheckBusyResponse:
+        """Return the state of the client connections of the task at `address`."""
         vips = {
             relay_vip(self._block, number, vip.index)
-            for vip in peers.exclusive_vips
+            for vip in callers.peers.exclusive_vips
             for number in range(1, _NODE_NUMBERS)
         }
-        select = partial(except_from_tasks, peers.task_ids, vips)
-        return bool(address) and await is_busy(None, address, select)
+        rules = BusyRules(
+            select=partial(except_from_tasks, callers.peers.task_ids, vips),
+            awaits_reuse=callers.can_move,
+            routed_ports=callers.routed_ports,
+            select_routed=only_from_routers,
+        )
+        return await check_busy(None, address, rules) if address else CheckBusyResponse()
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float

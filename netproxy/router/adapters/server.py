@@ -19,6 +19,7 @@ from pathlib import Path
 from skep.domain.ingress import PING_PORT
 from skep.domain.messages.attach import ROUTER_FILE, ROUTER_SOCKET
 from skep.domain.messages.endpoints import RouterFiles
+from skep.domain.messages.netproxy_errors import ErrorScope, NetproxyError
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
@@ -34,6 +35,7 @@ from skep.netproxy.router.core.services import (
     LocalPorts,
     build_listing,
     certificates_file,
+    has_lost_tasks,
     has_routes,
     targets,
 )
@@ -44,9 +46,14 @@ log = logging.getLogger(__name__)
 
 # Timeouts for an idle connection, and for a long poll with no changes.
 IDLE_S, HOLD_S = 60.0, 30.0
-# How long to wait for the router to apply a change, which normally takes milliseconds. Giving up is
-# safe, because a hung router forwards no requests.
+# How long to wait for the router to apply a change, which normally takes milliseconds. After that,
+# the router is reported as behind, so that it delays only the stops of routed tasks.
 APPLY_TIMEOUT_S, FIRST_POLL_S, POLL_BACKOFF_FACTOR = 3.0, 0.002, 1.5
+# Each later update checks a router that is behind for at most this time.
+RECHECK_TIMEOUT_S = 0.25
+BEHIND = NetproxyError(
+    message="the ingress router has not applied its latest configuration", scope=ErrorScope.ROUTER
+)
 OK = 200
 # How long to wait for a new router to load its certificates and start listening.
 START_TIMEOUT_S, START_POLL_S = 60.0, 0.05
@@ -85,7 +92,7 @@ class RouterServer:
         self._is_current = False  # The listing is rebuilt lazily.
         self._changed = asyncio.Event()  # Replaced after each change.
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
-        self._is_unresponsive = False
+        self._is_behind = False
         # A route with a middleware that the router does not have responds with 404.
         self._has_progress = False
         self._challenges: Mapping[str, str] = {}
@@ -122,24 +129,29 @@ class RouterServer:
         sockets = (responder.sockets[0], self._closed)
         self._ports = LocalPorts(*(sock.getsockname()[1] for sock in sockets))
 
-    async def update(self, snapshot: ClusterSnapshot) -> None:
+    async def update(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Update the router's backends from a snapshot. The tasks must already be reachable.
 
-        After this returns, the router sends no new requests to removed tasks, unless it is hung.
+        Returns:
+            `BEHIND` if the router may still send new requests to removed tasks. Calling this again
+            repeats the check.
         """
         before, self._snapshot = self._snapshot, snapshot
         both = (before.services, snapshot.services)
-        touched = (services.get(key) for key in changed(*both) for services in both)
-        if (
-            not before.version
-            or before.networks != snapshot.networks
-            or any(service and service.router_labels for service in touched)
-        ):
+        touched = [[services.get(key) for services in both] for key in changed(*both)]
+        routed = [pair for pair in touched if any(item and item.router_labels for item in pair)]
+        if not before.version or before.networks != snapshot.networks or routed:
             old = self._listing if self._is_current else None
             self._invalidate()
             # Wait only if tasks were removed; additions are not urgent.
-            if self._has_router() and (old is None or old.ids - self._current().ids):
-                await self._wait_for_router()
+            if not self._has_router():
+                # A router keeps its routes while netproxy restarts.
+                self._is_behind |= any(has_lost_tasks(*pair) for pair in routed)
+            elif not self._is_behind and (old is None or old.ids - self._current().ids):
+                self._is_behind = not await self._wait_for_router()
+        if self._is_behind:
+            self._is_behind = not await self._has_caught_up()
+        return (BEHIND,) if self._is_behind else ()
 
     def _invalidate(self) -> None:
         self._is_current = False
@@ -149,20 +161,29 @@ class RouterServer:
     def _has_router(self) -> bool:
         return any(not reader.at_eof() for reader in self._routers)
 
-    async def _wait_for_router(self) -> None:
-        if self._is_unresponsive:
-            return
+    async def _wait_for_router(self) -> bool:
+        """Return whether the router applies the listing before it times out or disconnects."""
         pause_s = FIRST_POLL_S
-        try:
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(APPLY_TIMEOUT_S):
                 while self._has_router():
                     if await self._has_applied(self._current().applied_path):
-                        return
+                        return True
                     await asyncio.sleep(pause_s)
                     pause_s = next_delay(pause_s, APPLY_TIMEOUT_S, factor=POLL_BACKOFF_FACTOR)
-        except TimeoutError:
-            self._is_unresponsive = True
-            log.warning("router=unresponsive after=%g s; no longer waiting for it", APPLY_TIMEOUT_S)
+        return False
+
+    async def _has_caught_up(self) -> bool:
+        """Return whether the router has applied the listing, or is not running."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECHECK_TIMEOUT_S):
+                path = self._current().applied_path
+                statuses = {await _status((host, PING_PORT), path) for host in self._hosts}
+                if OK in statuses or statuses == {0}:
+                    return True
+                # The router normally has the listing by now, unless it has only just changed.
+                return await self._wait_for_router()
+        return False
 
     async def _has_applied(self, *paths: str) -> bool:
         """Return whether the router serves any of these listings' `applied_path`."""
@@ -239,7 +260,6 @@ class RouterServer:
             nonlocal last_sent
             name = f"/{path.rpartition('/')[2]}"
             if name == "/services":
-                self._is_unresponsive = False
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(HOLD_S):
                         while not self._has_new_listing(last_sent) and not writer.is_closing():

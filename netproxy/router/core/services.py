@@ -330,6 +330,15 @@ def has_routes(snapshot: ClusterSnapshot, *, is_router_node: bool) -> bool:
     return any(service.router_labels for service in snapshot.services.values())
 
 
+def has_lost_tasks(before: ServiceEndpoints | None, after: ServiceEndpoints | None) -> bool:
+    """Return whether a change to a service removes a task from its routes."""
+    old, new = (
+        {task.task_id for task in (*service.endpoints, *service.canaries)} if service else set()
+        for service in (before, after)
+    )
+    return not old <= new
+
+
 def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Target]:
     """Yield the services that have router labels.
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from typing import NamedTuple
 
+from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.cli.views import convergence
+from skep.cli.views.busy_stops import BusyStopWarnings
 from skep.client import ClientError, Cluster
 from skep.client.convergence import has_crashed
 from skep.domain.messages.control import ServiceView
@@ -41,6 +43,7 @@ class RolloutProgress:
 
     def __init__(self, cluster: Cluster, *, quiet: bool) -> None:
         self.display = Progress(quiet=quiet)
+        self.busy_stops = BusyStopWarnings()
         self._cluster = cluster
         self._quiet = quiet
         self._first_seen_at: dict[Hashable, float] = {}
@@ -51,6 +54,12 @@ class RolloutProgress:
         """Print a permanent line, even in quiet mode."""
         self.display.note(text)
         self._logged_at = self._cluster.clock.now()
+
+    def finish(self) -> None:
+        """Keep what is displayed, and print the warnings that apply however the wait has ended."""
+        self.display.keep()
+        for line in self.busy_stops.take():
+            output.warn(line)
 
     async def show(
         self, views: Iterable[ServiceView], stable_s: float = 0.0, extra: Sequence[Status] = ()

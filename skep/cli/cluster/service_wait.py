@@ -81,6 +81,7 @@ async def converge(
     )
 
     async def report(views: tuple[ServiceView, ...]) -> None:
+        progress.busy_stops.observe(views)
         await progress.show(views, stable_s)
         if leftovers is not None:
             leftovers.check(views)
@@ -96,7 +97,7 @@ async def converge(
     except _WAIT_FAILURES as error:
         raise await explain_failure(cluster, error) from None
     finally:
-        progress.display.keep()
+        progress.finish()
     await print_warnings(cluster, views, views)
     print_outcome(progress.display, convergence.converged_summary(views), views)
     return views

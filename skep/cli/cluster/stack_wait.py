@@ -66,7 +66,7 @@ async def wait(  # noqa: PLR0913 - three are options
     except client.WaitError as error:
         raise await _explain(cluster, error, reporter.stack or stack, deploy) from None
     finally:
-        reporter.progress.display.keep()
+        reporter.progress.finish()
     await _conclude(cluster, reporter, view, stack, deploy)
     return view
 
@@ -166,6 +166,7 @@ class Reporter:
         """Display the stack's progress. Raises NotConverged if it has stalled for too long."""
         self.stack, update, now = view.stack, view.stack.update, self._cluster.clock.now()
         active = update if update is not None and update.state.is_active else None
+        self.progress.busy_stops.observe(view.services)
         for line in self.changes.observe(view):
             self.progress.note(line)
         changes = () if active is None else active.services
@@ -194,8 +195,9 @@ class Reporter:
             raise timeout_error(view, round(now - self._started))
 
     def close(self) -> None:
-        """Erase the progress lines."""
+        """Erase the progress lines, and print the warnings about stopped tasks."""
         self.progress.display.done()
+        self.progress.finish()
 
     async def wait_until_removed(self) -> None:
         """Wait until the pruned services are gone. Raises NotConverged on timeout."""

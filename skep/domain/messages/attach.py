@@ -90,12 +90,12 @@ class DetachRequest(Struct, frozen=True, kw_only=True):
 
 
 class CheckBusyRequest(Struct, frozen=True, kw_only=True):
-    """Queries whether any connection to a task is busy.
+    """Queries how many connections to a task are busy.
 
     A connection is busy if its client is waiting for a response or it transferred data within the
     last second. Idle connections and the task's outgoing connections are ignored. So are
     connections from other tasks of its service or disruption budget group, such as replication
-    streams, which never become idle.
+    streams, which never become idle. Every open connection from an ingress router is busy.
     """
 
     task_id: TaskId
@@ -104,9 +104,13 @@ class CheckBusyRequest(Struct, frozen=True, kw_only=True):
 
 
 class CheckBusyResponse(Struct, frozen=True, kw_only=True):
-    """Reports whether any connection is currently busy."""
+    """Reports the number of connections that are currently busy."""
 
-    is_busy: bool = False
+    connections: int = 0
+    may_be_reused: bool = False
+    """Whether an idle connection was used so recently that its client may be about to send another
+    request. Set only if other tasks serve in the meantime.
+    """
 
 
 class HoldTasksRequest(Struct, frozen=True, kw_only=True):

@@ -17,6 +17,8 @@ class ErrorScope(enum.Enum):
     """All published ports of the node."""
     INGRESS_NETWORK = "ingress_network"
     """All published ports, because the node is not attached to the ingress network."""
+    ROUTER = "router"
+    """All routes, because the node's ingress router may still send requests to removed tasks."""
 
 
 class NetproxyError(Struct, frozen=True, kw_only=True):

@@ -30,6 +30,7 @@ from skep.domain.confidential import Confidential
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.principal import UNKNOWN_PRINCIPAL, DataRestriction, Principal
 from skep.domain.rows.autoscale import AutoscaleStatus
+from skep.domain.rows.busy_stops import BusyStops
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.copies import (
     CopyState,
@@ -278,6 +279,8 @@ class Service(Object, frozen=True, kw_only=True):
     """How the service has used its current and former storage; see `skep.domain.writers`."""
     failing_routes: tuple[FailingRoute, ...] = ()
     """The hostnames on which a substantial share of the service's requests is failing."""
+    busy_stops: BusyStops | None = None
+    """The tasks that were stopped with busy connections, if there have been any."""
 
     @property
     def is_sleeping(self) -> bool:
@@ -460,6 +463,8 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """The last reported result of the safe-to-stop check. See `Task.stop_check_result`."""
     is_unlisted: bool = False
     """Whether the task is running although its engine has lost track of its container."""
+    busy_connections: int = 0
+    """In a final status, the connections that were still busy when the task stopped draining."""
 
     @property
     def is_unready(self) -> bool:

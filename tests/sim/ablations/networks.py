@@ -43,7 +43,7 @@ def name_only_serving_tasks(patch: pytest.MonkeyPatch) -> None:
 def skip_idle_wait(patch: pytest.MonkeyPatch) -> None:
     """Stop a task as soon as no netproxy routes to it, even with requests in flight."""
 
-    async def return_immediately(self: TaskNetwork, task: Task) -> None: ...
+    async def return_immediately(self: TaskNetwork, task: Task, report: object) -> None: ...
 
     patch.setattr(TaskNetwork, "wait_until_idle", return_immediately)
 

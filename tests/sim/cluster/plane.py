@@ -7,12 +7,12 @@ plane has latency and sometimes fails. The plans that it applies come from the p
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field
 from random import Random
 
 from skep.domain.base import NetworkId, NodeId, TaskId
-from skep.domain.messages.attach import AttachRequest
+from skep.domain.messages.attach import AttachRequest, CheckBusyResponse
 from skep.domain.messages.netproxy_errors import (
     NetproxyError,
     node_error,
@@ -20,7 +20,7 @@ from skep.domain.messages.netproxy_errors import (
 from skep.errors import Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult, Connections
-from skep.netproxy.core.peers import Peers
+from skep.netproxy.core.peers import Callers
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError
 from skep.netproxy.dns.core.zones import NetworkZone
@@ -63,6 +63,8 @@ class Kernel:
     listens: dict[str, Listen] = field(default_factory=dict)
     on_attach: Callable[[AttachRequest], None] = lambda request: None
     is_busy: Callable[[TaskId], bool] = lambda task_id: False
+    withdrawn: Set[TaskId] = frozenset()
+    """The tasks that tell their keep-alive clients to reconnect."""
 
     def power_lost(self) -> None:
         """Clear all state."""
@@ -137,8 +139,13 @@ class FakePlane:
     async def attached(self) -> frozenset[TaskId]:
         return frozenset(self._kernel.attached)
 
-    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
-        return self._kernel.is_busy(task_id)
+    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
+        self._kernel.withdrawn = task_ids
+
+    async def check_busy(
+        self, task_id: TaskId, address: str, callers: Callers
+    ) -> CheckBusyResponse:
+        return CheckBusyResponse(connections=int(self._kernel.is_busy(task_id)))
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float

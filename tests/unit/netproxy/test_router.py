@@ -290,6 +290,39 @@ def test_hung_router_is_waited_for_only_once(
     asyncio.run(asyncio.wait_for(scenario(), 30.0))
 
 
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_running_router_is_behind_until_it_applies_a_removal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_connected: bool
+) -> None:
+    monkeypatch.setattr(module, "APPLY_TIMEOUT_S", 0.01)
+
+    async def scenario() -> None:
+        status = 404
+
+        async def ping(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await reader.readline()
+            writer.write(f"HTTP/1.1 {status} -\r\n".encode())
+            writer.close()
+
+        async with serving(tmp_path) as (server, host):
+            assert await server.update(snapshot("here", "here")) == ()
+            router = await connect_as_router(tmp_path) if is_connected else None
+            if router is not None:
+                await http_get(*router, "/services")
+            async with await asyncio.start_server(ping, host, PING_PORT):
+                smaller = snapshot("here", version=2)
+                assert [await server.update(smaller) for _ in range(2)] == [(module.BEHIND,)] * 2
+                status = 200
+                monkeypatch.setattr(module, "RECHECK_TIMEOUT_S", 30.0)
+                assert await server.update(smaller) == ()
+            # A router that has exited sends no requests.
+            assert await server.update(snapshot(version=3)) == ()
+            if router is not None:
+                router[1].close()
+
+    asyncio.run(asyncio.wait_for(scenario(), 30.0))
+
+
 def test_missing_routes_are_distinguished_from_no_routes() -> None:
     assert has_routes(snapshot("here"), is_router_node=False)
     assert has_routes(ClusterSnapshot(1), is_router_node=True)

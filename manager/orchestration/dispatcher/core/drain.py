@@ -13,8 +13,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId
+from skep.domain.ingress import is_router
 from skep.domain.messages.managers import NetproxyProgress
-from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
+from skep.domain.messages.netproxy_errors import ErrorScope, NetproxyError, all_ports_error
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.spec.service import PortMode
@@ -151,8 +152,23 @@ class DrainTracker:
                     errors_by_node[node_id] = tuple(errors)
         return errors_by_node
 
+    def nodes_with_late_router(self, now: float) -> list[NodeId]:
+        """Return the nodes that report that their ingress router has not applied its routes."""
+        return [
+            node_id
+            for node_id, errors in self.errors_about(now, "").items()
+            if any(error.scope is ErrorScope.ROUTER for error in errors)
+        ]
+
     def _is_grace_expired(self, now: float, node_id: NodeId) -> bool:
         return now > self._reported_at.get(node_id, self.started) + SILENT_GRACE_S
+
+
+def runs_router(view: View, node_id: NodeId) -> bool:
+    """Return whether a node has a running task of the ingress router."""
+    tasks = (task for task in view.tasks_of_node(node_id) if task.status.is_up)
+    services = (view.get(Service, task.service_id) for task in tasks)
+    return any(service is not None and is_router(service.spec) for service in services)
 
 
 SILENT = all_ports_error(

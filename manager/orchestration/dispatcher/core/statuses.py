@@ -20,6 +20,7 @@ from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.rows.stop_checks import StopCheckResult
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core.busy_stops import record_busy_stop
 from skep.manager.orchestration.dispatcher.core.kills import choose_kill_delay_ns
 from skep.manager.orchestration.services.listening import record_listening
 from skep.manager.orchestration.services.oneshots import record_completion
@@ -86,6 +87,7 @@ def store_reports(
             reported = replace(reported, kill_delay_ns=choose_kill_delay_ns(tx, task, tx.now_ns))
         tx.update(record_completion(tx, reported) if reported.is_terminal else reported)
         record_listening(tx, reported)
+        record_busy_stop(tx, reported)
         changed.append(task)
     return changed
 

@@ -12,7 +12,15 @@ from functools import partial
 
 import pytest
 
-from skep.netproxy.linux.connections import RECENT_MS, except_from, is_busy
+from skep.netproxy.linux import connections
+from skep.netproxy.linux.connections import (
+    RECENT_MS,
+    BusyRules,
+    SelectClients,
+    check_busy,
+    except_from,
+    only_from,
+)
 from skep.netproxy.linux.owners import except_from_tasks
 from tests.support import netns
 from tests.support.local_cluster import eventually
@@ -22,6 +30,10 @@ pytestmark = pytest.mark.process
 TASK, OTHER = "127.77.16.1", "127.77.16.2"
 # Allows for the kernel's clock ticks and a machine busy with other tests.
 TIMEOUT_S = 10 * RECENT_MS / 1000
+
+
+async def is_busy(namespace: str | None, address: str = "", select: SelectClients = list) -> bool:
+    return (await check_busy(namespace, address, BusyRules(select=select))).connections > 0
 
 
 def busy(address: str = TASK) -> bool:
@@ -86,6 +98,35 @@ def test_request_is_pending_until_response(pair: Pair) -> None:
     assert not busy(OTHER)
     pair.respond()
     eventually(lambda: not busy(), TIMEOUT_S)
+
+
+def test_quiet_connection_from_a_router_is_busy(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count(router: str, port: int = pair.task.getsockname()[1]) -> int:
+        rules = BusyRules(routed_ports={port}, select_routed=partial(only_from, {router}))
+        return asyncio.run(check_busy(None, TASK, rules)).connections
+
+    monkeypatch.setattr(connections, "RECENT_MS", 0)
+    router = pair.client.getsockname()[0]
+    assert (count(router), count(OTHER), count(router, port=1)) == (1, 0, 0)
+
+
+def test_idle_connection_may_be_reused_for_a_while(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def may_be_reused(*, can_move: bool = True) -> bool:
+        return asyncio.run(check_busy(None, TASK, BusyRules(awaits_reuse=can_move))).may_be_reused
+
+    monkeypatch.setattr(connections, "RECENT_MS", 0)
+    monkeypatch.setattr(connections, "POOLED_MS", 3_600_000)
+    assert not may_be_reused()
+    pair.request()
+    pair.respond()
+    eventually(may_be_reused, TIMEOUT_S)
+    assert not may_be_reused(can_move=False)
+    monkeypatch.setattr(connections, "POOLED_MS", 0)
+    assert not may_be_reused()
 
 
 def test_request_right_after_a_response_is_pending(pair: Pair) -> None:

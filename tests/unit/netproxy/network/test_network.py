@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Set
 from pathlib import Path
 from unittest import mock
 
@@ -32,7 +32,7 @@ from skep.domain.spec.service import ExposedPort, Port
 from skep.errors import CallError, Code, Retryable
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.core.dataplane import AttachResult, Connections
-from skep.netproxy.core.peers import Peers
+from skep.netproxy.core.peers import Callers
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError, full_change
 from skep.netproxy.dns.core.zones import NetworkZone
@@ -111,8 +111,13 @@ class FakeDataplane:
     async def attached(self) -> frozenset[TaskId]:
         return frozenset(self.attached_ids)
 
-    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
-        return task_id in self.attached_ids
+    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
+        pass
+
+    async def check_busy(
+        self, task_id: TaskId, address: str, callers: Callers
+    ) -> CheckBusyResponse:
+        return CheckBusyResponse(connections=int(task_id in self.attached_ids))
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float
@@ -656,10 +661,10 @@ def test_busy_check_responds_during_an_apply(tmp_path: Path) -> None:
             "skep.v1.Netproxy/CheckBusy"
         ]
         async with process.network._lock:
-            for task_id, is_busy in ((TaskId("t1"), True), (TaskId("t2"), False)):
+            for task_id, count in ((TaskId("t1"), 1), (TaskId("t2"), 0)):
                 response = await call_busy(codec.encode(CheckBusyRequest(task_id=task_id)))
                 assert codec.decode(CheckBusyResponse, response) == CheckBusyResponse(
-                    is_busy=is_busy
+                    connections=count
                 )
 
     run(tmp_path, steps)

@@ -11,7 +11,7 @@ from skep.domain.messages.session import ORPHANED, Assignment
 from skep.domain.rows.objects import Attachment, TaskStatus
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
-from skep.domain.spec.service import HealthCheck
+from skep.domain.spec.service import HealthCheck, HttpRoute
 from skep.domain.tasktext import reveal
 from skep.explain.conditions import describe_status
 from skep.worker.core.calls import MAX_ATTEMPTS
@@ -20,6 +20,7 @@ from skep.worker.core.events import (
     CallDue,
     CallFailed,
     CallSucceeded,
+    DrainProgressed,
     ForgetTask,
     LogTransition,
     PrepareProgressed,
@@ -28,7 +29,7 @@ from skep.worker.core.events import (
     TaskEffect,
 )
 from skep.worker.core.final_status import summarize_output
-from skep.worker.core.stopping import DRAIN_DEADLINE_S, DRAIN_WINDOW_S
+from skep.worker.core.stopping import DRAIN_DEADLINE_S, DRAIN_WINDOW_S, RECHECK_PERIOD_S
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.core.causes import describe_timeout
 from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Healthy, Started
@@ -477,6 +478,41 @@ def test_updated_drain_timeout_counts_from_start_of_wait() -> None:
     task.want(DesiredState.SHUTDOWN, 10.0)
     task.due(Call.DRAIN, 10.0)
     assert task.machine.assign(at(12.0), latest) == [ScheduleCall(Call.STOP, T1, 13.0)]
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_idle_routed_task_waits_for_the_routers_until_its_timeout(*, is_confirmed: bool) -> None:
+    task = running_task(is_published=True)
+    assigned = task.machine.assignment
+    spec = replace(assigned.spec, routes=(HttpRoute(host="example.org", port=80),))
+    task.machine.assignment = replace(assigned, spec=spec)
+    task.want(DesiredState.SHUTDOWN, 0.0)
+    now, timeout_at = DRAIN_DEADLINE_S, DRAIN_DEADLINE_S + 10.0
+    assert task.due(Call.DRAIN, now)[-1] == ScheduleCall(Call.STOP, T1, timeout_at)
+    assert task.done(Call.DRAIN, now) == [ScheduleCall(Call.DRAIN, T1, now + RECHECK_PERIOD_S)]
+    if is_confirmed:
+        task.drain(now)
+        assert task.due(Call.DRAIN, now + DRAIN_WINDOW_S) == [task.call(Call.DRAIN)]
+        assert task.done(Call.DRAIN) == [task.call(Call.STOP)]
+    else:
+        assert task.due(Call.STOP, timeout_at) == [task.call(Call.STOP)]
+
+
+@pytest.mark.parametrize(("becomes_idle", "reported"), [(True, 0), (False, 2)])
+def test_final_status_has_the_connections_that_stayed_busy(
+    *, becomes_idle: bool, reported: int
+) -> None:
+    task = running_task(is_published=True)
+    task.drain(9.0)
+    task.want(DesiredState.SHUTDOWN, 10.0)
+    task.due(Call.DRAIN, 10.0)
+    for count in (5, 2):
+        assert task.machine.step(at(11.0), DrainProgressed(T1, count)) == []
+    stop = task.done(Call.DRAIN) if becomes_idle else task.due(Call.STOP, 20.0)
+    assert stop == [task.call(Call.STOP)]
+    task.ended(0)
+    task.done(Call.STOP)
+    assert (task.status.state, task.status.busy_connections) == (S.SHUTDOWN, reported)
 
 
 def test_without_a_netproxy_a_task_is_stopped_at_once() -> None:

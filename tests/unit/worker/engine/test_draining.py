@@ -20,11 +20,15 @@ ADDRESS = "unix:/run/attach.sock"
 TASK = replace(assignment().task, address="127.32.16.5")
 
 
+async def ignore(count: int) -> None:
+    pass
+
+
 async def wait(env: Env, handler: Callable[[bytes], Coroutine[None, None, bytes]]) -> float:
     """Wait for the task's requests to finish and return the elapsed time in seconds."""
     await env.transport.listen(ADDRESS, Service({"skep.v1.Netproxy/CheckBusy": handler}))
     started_at = env.now()
-    await TaskNetwork(env, ADDRESS).wait_until_idle(TASK)
+    await TaskNetwork(env, ADDRESS).wait_until_idle(TASK, ignore)
     return env.now() - started_at
 
 
@@ -34,7 +38,11 @@ def test_stop_waits_for_in_flight_requests() -> None:
 
         async def handle(data: bytes) -> bytes:
             requests.append(codec.decode(CheckBusyRequest, data))
-            return codec.encode(CheckBusyResponse(is_busy=len(requests) <= 50))
+            return codec.encode(
+                CheckBusyResponse(
+                    connections=int(len(requests) <= 25), may_be_reused=len(requests) <= 50
+                )
+            )
 
         elapsed_s = await wait(env, handle)
         assert set(requests) == {CheckBusyRequest(task_id=TASK.id, address=TASK.address)}
@@ -60,16 +68,18 @@ def test_request_is_retried_after_netproxy_restart() -> None:
         listener = await env.transport.listen(ADDRESS, Service({}))
         await listener.close()
         network = TaskNetwork(env, ADDRESS)
-        waiting = env.spawn("wait", network.wait_until_idle(TASK))
+        counts = asyncio.Queue[int]()
+        waiting = env.spawn("wait", network.wait_until_idle(TASK, counts.put))
         await env.clock.sleep(UNRESPONSIVE_TIMEOUT_S / 2)
-        responses = iter((True, True, False))
+        responses = iter((3, 3, 1, 0))
 
         async def handle(_: bytes) -> bytes:
-            return codec.encode(CheckBusyResponse(is_busy=next(responses)))
+            return codec.encode(CheckBusyResponse(connections=next(responses)))
 
         await env.transport.listen(ADDRESS, Service({"skep.v1.Netproxy/CheckBusy": handle}))
         await waiting
         assert next(responses, None) is None
+        assert [counts.get_nowait() for _ in range(counts.qsize())] == [3, 1]
 
     in_simulation(body)
 
@@ -77,6 +87,6 @@ def test_request_is_retried_after_netproxy_restart() -> None:
 def test_wait_fails_without_netproxy() -> None:
     async def body(env: Env) -> None:
         with pytest.raises(Retryable):
-            await TaskNetwork(env).wait_until_idle(TASK)
+            await TaskNetwork(env).wait_until_idle(TASK, ignore)
 
     in_simulation(body)
