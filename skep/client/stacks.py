@@ -52,7 +52,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
-from skep.domain.stackhistory import default_rollback_target
+from skep.domain.undo import default_rollback_target
 from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.stacks import missing_revision, no_rollback_target
 
@@ -477,6 +477,7 @@ class Stacks(StackLifecycle):
         preview: PreviewSpec | None = None,
         keep_images: bool = False,
         promotion: Promotion | None = None,
+        undo_from: int = 0,
     ) -> PlanStackResponse:
         """Compute what `deploy` would do, without changing anything.
 
@@ -492,6 +493,8 @@ class Stacks(StackLifecycle):
             preview: Plan the stack as a preview, isolated from other stacks.
             keep_images: Use the images that the services are running instead of those specified.
             promotion: Use the running images of another stack; see `promote`.
+            undo_from: With `rollback`, plan to undo the latest deploy of the stack, which must be
+                at this revision; see `rollback`.
 
         Returns:
             The planned changes.
@@ -509,6 +512,7 @@ class Stacks(StackLifecycle):
             prune=prune,
             resolve_image=resolve_image,
             rollback=rollback,
+            undo_from=undo_from,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
             keep_images=keep_images,
@@ -593,18 +597,25 @@ class Stacks(StackLifecycle):
         return (await self._caller.call("ListRevisions", request, ListRevisionsResponse)).revisions
 
     async def rollback(
-        self, ref: str, revision: int | None = None, *, force: bool = False, message: str = ""
+        self,
+        ref: str,
+        revision: int | None = None,
+        *,
+        force: bool = False,
+        message: str = "",
+        undo_from: int | None = None,
     ) -> DeployStackResponse:
-        """Start rolling a stack back, which also removes services that were added since.
+        """Start rolling a stack back, which also removes the services that it no longer has.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
-            revision: Defaults to the latest earlier release that has not failed or been rolled
-                back, so repeated rollbacks go further back. After a partial automatic rollback,
-                defaults to the revision from before the failed deploy.
+            revision: The revision to restore in full. By default, only the latest deploy is undone:
+                its services return to their last fully released versions, and later changes stay.
+                Repeated rollbacks go further back.
             force: Roll back even if that starts an earlier version of a service on data that a
                 later version may have changed.
             message: The reason for the rollback, shown in the stack's history.
+            undo_from: Without `revision`, fail unless this is still the stack's revision.
 
         Returns:
             The stack, which has a new revision number, and which services were changed.
@@ -613,15 +624,16 @@ class Stacks(StackLifecycle):
             NotFound: The stack does not exist, the revision is not retained, or there is no
                 default revision.
             AlreadyExists: A name or a published port of that revision is now in use.
-            FailedPrecondition: The revision can no longer be deployed, or the rollback needs
-                `force`. In the latter case, `details["downgrades"]` lists the affected services,
-                separated by commas.
+            FailedPrecondition: The revision can no longer be deployed, the latest deploy cannot be
+                undone without undoing a later change, or the rollback needs `force`. In the last
+                case, `details["downgrades"]` lists the affected services, separated by commas.
 
         Example:
             response = await cluster.stacks.rollback("shop")
             await cluster.stacks.wait("shop", revision=response.stack.revision, timeout_s=300)
         """
         revisions = await self.history(ref)
+        undo_from = 0 if revision is not None else undo_from or revisions[0].number
         if revision is None and (revision := default_rollback_target(revisions)) is None:
             raise NotFound(no_rollback_target(ref, revisions))
         for row in revisions:
@@ -636,25 +648,27 @@ class Stacks(StackLifecycle):
                     rollback=True,
                     reject_downgrade=not force,
                     rollback_to=revision,
+                    undo_from=undo_from,
                     message=message,
                 )
                 return await self._caller.call("DeployStack", request, DeployStackResponse)
         raise NotFound(missing_revision(ref, revision, revisions, await self.service_history(ref)))
 
-    async def list_downgrades(self, ref: str, revision: int) -> tuple[str, ...]:
+    async def list_downgrades(self, ref: str, revision: int | None = None) -> tuple[str, ...]:
         """List the services that would require `force` to roll back.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
-            revision: The revision to roll back to.
+            revision: The revision to roll back to; see `rollback`.
 
         Returns:
             The names of the services.
 
         Raises:
-            NotFound: The stack does not exist.
+            NotFound: The stack does not exist, or there is no default revision.
+            FailedPrecondition: The latest deploy cannot be undone on its own.
         """
-        request = ListStackRevisionsRequest(stack=ref, rollback_to=revision)
+        request = ListStackRevisionsRequest(stack=ref, rollback_to=revision or 0, undo=not revision)
         response = await self._caller.call(
             "ListStackRevisions", request, ListStackRevisionsResponse
         )

@@ -71,11 +71,10 @@ class StackWaiter:
                 f"{stack.revision}",
                 view.services,
             )
+        if update and update.rollback_message and update.interrupted_revision == self._revision:
+            raise RolledBack(f"{stack.name}: {update.rollback_message}", view.services)
         if view.awaiting_promotion:
-            awaiting = view.select(view.awaiting_promotion)
-            outcomes = ((item, outcome_of_release(item.service)) for item in awaiting)
-            if paused := [(item, outcome) for item, outcome in outcomes if outcome.error]:
-                raise most_severe_error(paused, view.services)
+            _reject_paused_canaries(view)
             return True
         if view.verdict is StackVerdict.SUCCEEDED:
             return held_s >= self._required_stable_s(view)
@@ -114,6 +113,13 @@ class StackWaiter:
         if self.view.verdict in _ERRORS:
             return _service_failure(self.view)
         return timeout_error(self.view, timeout_s)
+
+
+def _reject_paused_canaries(view: StackView) -> None:
+    awaiting = view.select(view.awaiting_promotion)
+    outcomes = ((item, outcome_of_release(item.service)) for item in awaiting)
+    if paused := [(item, outcome) for item, outcome in outcomes if outcome.error]:
+        raise most_severe_error(paused, view.services)
 
 
 def timeout_error(view: StackView, timeout_s: float) -> NotConverged:

@@ -84,6 +84,13 @@ def with_preserved_fields(
     return with_replicas_of(new, old) if is_kept else new
 
 
+def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether two specs run the same tasks. A forced restart is not a new version."""
+    return release_identity(with_preserved_fields(old, new)) == release_identity(
+        with_preserved_fields(new, old)
+    )
+
+
 def _sorted_files(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
     """Sort file references, because their order in a stack file is not significant."""
     return tuple(sorted(uses, key=lambda use: (use.target, use.name, use.id)))

@@ -119,10 +119,13 @@ def has_failed(update: StackUpdate) -> bool:
 def is_superseded(stack: Stack, revision: int) -> bool:
     """Return whether a later deploy has replaced `revision`.
 
-    A rollback of `revision` itself does not count as a later deploy.
+    An automatic rollback does not count as a later deploy.
     """
     update = stack.update
-    is_rolled_back = update is not None and update.state.is_rollback and update.revision == revision
+    is_rolled_back = update is not None and (
+        update.interrupted_revision == revision
+        or (update.state.is_rollback and update.revision == revision)
+    )
     return stack.revision != revision and not is_rolled_back
 
 

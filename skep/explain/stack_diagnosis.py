@@ -13,7 +13,15 @@ from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain.advice import Advice, as_advice, command, join, logs_command
 from skep.explain.releases import describe_watch, watch_findings
 from skep.explain.services import Diagnosis, Finding, Observation, lines, render_findings
-from skep.explain.stacks import describe_failing_requests, failure, waiting_reasons, with_reason
+from skep.explain.stacks import (
+    describe_failing_requests,
+    describe_kept,
+    failure,
+    rollback_command,
+    suggest_rollback,
+    waiting_reasons,
+    with_reason,
+)
 from skep.explain.text import format_duration
 
 
@@ -110,9 +118,10 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
     elapsed = format_duration(now_ns - update.started_at_ns)
     partial = update.partial
     base = update.base_revision if partial is None else partial.rollback_to
-    line = f"skep stack rollback {name} --to {base}"
-    rollback = command(line, "rollback-stack", name, revision=str(base))
-    rollback_advice = "to roll back: " + rollback if base else Advice()
+    target, effect = suggest_rollback(stack) or (0, "")
+    arguments = {"revision": str(target)} if target else {}
+    rollback = command(rollback_command(name, target), "rollback-stack", name, **arguments)
+    rollback_advice = f"to {effect}: " + rollback if effect else Advice()
     diff_advice = "see what changed: " + command(f"skep stack diff {name}")
     logs_advice = "check the logs: " + logs_command(update.failed) if update.failed else Advice()
     redeploy = "fix the problem and deploy the stack again"
@@ -145,10 +154,13 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
                 what += f"; the other services were rolled back to revision {update.base_revision}"
             elif base:
                 what += f"; rolled back to revision {base}"
+            what += describe_kept(update.kept)
             advice = join((redeploy, diff_advice, logs_advice))
         case _:
             return []
     findings = [Observation(subject="update", message=what, advice=advice)]
+    if update.rollback_message and update.state.is_on_trial:
+        findings.append(Observation(subject="rollback", message=str(update.rollback_message)))
     if partial is not None:
         advice = "if the earlier version can read the data: " + rollback
         findings.append(Observation(subject="storage", message=str(partial.message), advice=advice))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from skep.domain.messages.control import (
     ServiceView,
@@ -13,11 +13,12 @@ from skep.domain.messages.control import (
 )
 from skep.domain.revisions import is_service_number
 from skep.domain.rows.objects import Revision
-from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
 from skep.domain.tasktext import Text, join_text
+from skep.domain.undo import Undo
 from skep.explain import state
 from skep.explain.failing_requests import name_host
 from skep.explain.sleep import find_wake_blocker
@@ -199,6 +200,48 @@ def missing_revision(
         )
     numbers = ", ".join(str(row.number) for row in revisions) or "none"
     return f"revision {number} of stack {name!r} not found; available revisions: {numbers}"
+
+
+def describe_inseparable(name: str, undo: Undo, conflicts: Mapping[str, str]) -> str:
+    """Explain why a deploy of a stack cannot be undone on its own, and what to do instead."""
+    base = undo.base.number
+    return (
+        f"revision {max(undo.deploys, default=base)} cannot be undone without undoing a later "
+        f"change: {'; '.join(conflicts.values())}; deploy the stack file with the changes that you "
+        f"want to keep, or undo the later changes too: skep stack rollback {name} --to {base}"
+    )
+
+
+def suggest_rollback(stack: Stack) -> tuple[int, str] | None:
+    """Return the manual rollback that undoes a stack's unfinished or partly rolled back deploy.
+
+    Returns:
+        The revision for `--to`, or 0 for the default rollback, and what that does. None if there is
+            nothing to roll back.
+    """
+    update = stack.update
+    if update is None or not update.base_revision:
+        return None
+    if update.partial is not None and update.state.is_rollback:
+        return 0 if update.kept else update.partial.rollback_to, "roll back"
+    if not update.state.is_on_trial:
+        return None
+    failed = [change.revision for change in update.services if change.name == update.failed]
+    if update.base_revision == stack.revision or failed not in ([], [stack.revision]):
+        # The default rollback would undo another deploy.
+        base = update.base_revision
+        return base, f"restore all of revision {base}, without any later changes"
+    return 0, "undo the latest deploy"
+
+
+def rollback_command(name: str, target: int) -> str:
+    """Return the command for a result of `suggest_rollback`."""
+    return f"skep stack rollback {name}" + (f" --to {target}" if target else "")
+
+
+def describe_kept(names: Sequence[str]) -> str:
+    """Return a clause that names the services with changes that a rollback keeps, or ""."""
+    return f", keeping the later changes to {', '.join(names)}" if names else ""
 
 
 def partial_note(revision: StackRevision) -> str:

@@ -23,13 +23,18 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
-from skep.domain.stackhistory import default_rollback_target
+from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
-from skep.explain.stacks import downgrade_warning, missing_revision, no_rollback_target
+from skep.explain.stacks import (
+    downgrade_warning,
+    missing_revision,
+    no_rollback_target,
+    rollback_command,
+)
 from skep.explain.storage import anonymous_volume_notes, may_have_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
@@ -322,7 +327,11 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     await _check_permission(cluster, stack.name)
     history = await cluster.stacks.history(stack.id)
     specs = {row.number: row.spec for row in history}
-    revision = optional_int(params, "revision") or default_rollback_target(history)
+    target = optional_int(params, "revision") or None
+    revision, undo_from = (
+        target or default_rollback_target(history),
+        0 if target else stack.revision,
+    )
     if revision is None:
         raise BadRequest(no_rollback_target(stack.name, history))
     spec = specs.get(revision)
@@ -330,14 +339,15 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         changes = await cluster.stacks.service_history(stack.id)
         raise BadRequest(missing_revision(stack.name, revision, history, changes))
     plan = await cluster.stacks.plan(
-        spec, prune=True, resolve_image=ResolveImage.NEVER, rollback=True
+        spec, prune=True, resolve_image=ResolveImage.NEVER, rollback=True, undo_from=undo_from
     )
     services = await compute(_describe_services, plan)
-    downgrades = await cluster.stacks.list_downgrades(stack.id, revision)
+    downgrades = await cluster.stacks.list_downgrades(stack.id, target)
+    goal = f"revision {revision}" if target else f"revision {revision}, keeping any later changes"
     return Plan(
         effects=(
             *([downgrade_warning(downgrades)] if downgrades else []),
-            f"{stack.name} will be rolled back to revision {revision}; volume data is not affected",
+            f"{stack.name} will be rolled back to {goal}; volume data is not affected",
             *_describe_effects(plan),
             *await _read_storage_notes(cluster, plan),
             *(
@@ -347,10 +357,12 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
                 for line in (f"{service.name}:", *service.lines)
             ),
         ),
-        command=f"skep stack rollback {stack.name} --to {revision}",
+        command=rollback_command(stack.name, target or 0),
         is_dangerous=_removes_services(plan) or bool(downgrades),
         # The user has confirmed the effects above, including the warning.
-        apply=lambda: cluster.stacks.rollback(stack.id, revision, force=bool(downgrades)),
+        apply=lambda: cluster.stacks.rollback(
+            stack.id, target, force=bool(downgrades), undo_from=undo_from
+        ),
     )
 
 

@@ -30,9 +30,9 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
-from skep.domain.stackhistory import default_rollback_target
 from skep.domain.stackstatus import evaluate
 from skep.domain.tasktext import reveal
+from skep.domain.undo import default_rollback_target
 from skep.errors import CallError
 from skep.explain.stack_diagnosis import explain
 from skep.explain.stacks import status_line

@@ -29,7 +29,8 @@ from skep.domain.spec.service import (
     StackSpec,
     UpdatePolicy,
 )
-from skep.domain.stackhistory import default_rollback_target, with_outcomes
+from skep.domain.stackhistory import with_outcomes
+from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.manager.api.control.core.services import rollback_service
 from skep.manager.workloads.resources.core.checks import mark_removed
@@ -71,11 +72,14 @@ def outcomes(stage: Stage) -> str:
 
 def roll_back(stage: Stage, to: int | None = None) -> int | None:
     """Roll back like a client, and return the version of web, or None if there is no target."""
+    undo_from = 0 if to else stage.stack().revision
     to = to or default_rollback_target(history(stage))
     if to is None:
         return None
     spec = next(row.spec for row in history(stage) if row.number == to)
-    stage.deploy(spec, prune=True, rollback=True, keep_on_failure=True, rollback_to=to)
+    stage.deploy(
+        spec, prune=True, rollback=True, keep_on_failure=True, rollback_to=to, undo_from=undo_from
+    )
     run(stage)
     return version(stage)
 
@@ -414,7 +418,7 @@ def test_repeated_rollbacks_go_further_back(stage: Stage) -> None:
     for number in (1, 2, 3):
         deploy(stage, service("web", number))
     assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
-    assert outcomes(stage) == "superseded superseded rolled_back rolled_back current"
+    assert outcomes(stage) == "superseded rolled_back rolled_back rolled_back current"
     assert roll_back(stage, to=3) == 3
     assert outcomes(stage).endswith("superseded current")
 

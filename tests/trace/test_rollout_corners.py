@@ -465,7 +465,7 @@ def test_a_rollback_to_an_earlier_release_respects_the_parallelism(stage: Stage)
     stage.run()
     assert state_of(stage) is UpdateState.ROLLBACK_COMPLETED
     stage.advance(10)
-    stage.roll_back("web")
+    stage.roll_back("web", 2)
     stage.settle()
     stage.work()
     stage.settle()

@@ -50,6 +50,7 @@ from skep.manager.workloads.resources.core.status import with_phase
 from skep.manager.workloads.resources.core.status_cache import StatusCache
 from skep.manager.workloads.resources.core.urls import UrlFinder
 from skep.manager.workloads.stacks.core import oneoffs
+from skep.manager.workloads.stacks.core.deploy_scope import plan_undo
 from skep.manager.workloads.stacks.core.docker_stacks import find_failure
 from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
 from skep.runtime.env import Env
@@ -293,10 +294,16 @@ class Reads:
             # This is not stored until the next revision.
             rows[0] = replace(rows[0], failure=failure, abandoned_at_ns=rows[0].updated_at_ns)
         target = next((row.spec for row in rows if row.number == request.rollback_to), None)
+        written = None
+        if request.undo:
+            scope = plan_undo(self._tables, stack, stack.revision)
+            target, written = scope.spec, scope.written
         return control.ListStackRevisionsResponse(
             revisions=outcomes.list_stack_history(self._tables, stack, rows),
             version=self._version,
-            downgrades=() if target is None else downgraded_services(self._tables, stack, target),
+            downgrades=()
+            if target is None
+            else downgraded_services(self._tables, stack, target, written),
         )
 
     # -------------------------------------------------------------------------- resources

@@ -46,7 +46,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
     may_have_unrecorded_storage,
     record_storage,
 )
-from skep.manager.orchestration.services import ahead, canary, failed_images
+from skep.manager.orchestration.services import ahead, canary, failed_images, released
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT, retire_numbers
 from skep.manager.orchestration.services.revisions import (
     RollbackGuard,
@@ -343,6 +343,7 @@ class Reaper(ServiceReconciler):
             needed.update((service.task_revision, service.started_revision))
             numbers = sorted(row.number for row in tx.revisions_of(service_id))
             needed.update(numbers[-REVISION_HISTORY_LIMIT:])
+            needed.update(released.list_stack_targets(tx, service))
             if service.previous_revision is not None:
                 needed.add(service.previous_revision)
             if service.update is not None:
@@ -411,7 +412,8 @@ def _roll_back(tx: Transaction, service: Service, reason: Text, guard: RollbackG
     elif base.task_revision == service.task_revision:
         problem = "the new version has started with writable storage"
     else:
-        problem = find_rollback_blocker(tx, base.spec) or guard(tx, service, base)
+        problem = find_rollback_blocker(tx, base.spec) or released.find_conflict(tx, service)
+        problem = problem or guard(tx, service, base)
     if base is not None and not problem:
         failed = tx.get(Revision, revision_id(service.id, service.revision))
         act_for(tx, "" if failed is None else failed.author)

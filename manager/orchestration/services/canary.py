@@ -13,7 +13,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.authors import act_for, audit_deferred
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services import released, revisions
 from skep.manager.orchestration.services.canary_status import as_promoted, as_resumed
 
 
@@ -63,7 +63,7 @@ def abort(
     base = revisions.rollback_target(tx, service)
     problem = revisions.find_rollback_blocker(tx, base.spec) if base else "it has no previous spec"
     if base is not None and not problem:
-        problem = guard(tx, service, base)
+        problem = released.find_conflict(tx, service) or guard(tx, service, base)
     if base is None or problem:
         reason = f"not rolled back because {problem}; " + verdict
         paused = replace(

@@ -17,6 +17,7 @@ from skep.domain.spec.canary import BUCKETS, FULL_SHARE
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.released import with_later_changes
 
 
 def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bool) -> Service:
@@ -24,15 +25,13 @@ def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bo
     status, earlier = new.update, old.canary
     if status is None:
         return new
-    if new.revision != old.revision:
-        new = replace(new, previous_revision=revision_to_restore(old))
+    new = with_later_changes(tx, old, new)
+    status = new.update or status
     # Resuming an update that was paused by an abort tries the canary again.
     was_aborted = old.update is not None and old.task_revision in old.update.retired_revisions
     if new.task_revision == old.task_revision and not (was_aborted and status.state.is_active):
         return replace(new, update=_continued(old, new, status, tx.now_ns))
     is_promoted = earlier is not None and not earlier.phase.is_undecided
-    if is_promoted and old.update is not None and old.update.state.is_active:
-        status = replace(status, base_revision=old.revision)
     canary = None if is_rollback else _start(tx, new, status)
     retired = _find_retired(tx, old, new, is_promoted=is_promoted)
     return replace(new, update=replace(status, canary=canary, retired_revisions=retired))
@@ -55,13 +54,6 @@ def after_rollback(tx: Transaction, old: Service, new: Service) -> Service:
         status = replace(status, canary=aborted)
     retired = _find_retired(tx, old, new, is_promoted=is_promoted)
     return replace(new, update=replace(status, retired_revisions=retired))
-
-
-def revision_to_restore(service: Service) -> int:
-    """Return the revision that undoes the next change, which is never an unpromoted canary."""
-    status, canary = service.update, service.canary
-    is_undecided = canary is not None and canary.phase.is_undecided
-    return status.base_revision if status and is_undecided else service.revision
 
 
 def as_promoted(service: Service, verdict: str, now_ns: int) -> CanaryStatus:

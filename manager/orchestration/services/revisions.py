@@ -33,7 +33,7 @@ from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import canary_status, failed_images
+from skep.manager.orchestration.services import canary_status, failed_images, released
 from skep.manager.orchestration.services.numbering import evaluate_ending, next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
@@ -144,7 +144,7 @@ def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec, release: in
         writers=with_writers(tx, replace(service, spec=spec)).writers,
         revision=number,
         task_revision=task_revision,
-        previous_revision=service.revision,
+        previous_revision=service.released_revision,
         autoscale=autoscale_status_after(service, spec),
         claims=claims_after(service, spec, tx.now_ns),
     )
@@ -270,7 +270,7 @@ def roll_back(  # noqa: PLR0913 - independent options
     )
     status = _with_resolved_policy(tx, service, status, spec)
     rolled_back = replace(rolled_back, update=status, image_problem="")
-    if automatic:
+    if automatic or rolled_back.previous_revision == to.number:
         rolled_back = replace(rolled_back, previous_revision=None)
     if automatic and service.is_stopped:
         # Only a user may start a service that a user has stopped. It has no tasks to replace.
@@ -321,10 +321,7 @@ def rollback_target(tx: Transaction, service: Service) -> Revision | None:
 
     Return None if that revision is no longer stored or has the same tasks as the current spec.
     """
-    status = service.update
-    if status is None:
-        return None
-    row = tx.get(Revision, revision_id(service.id, status.base_revision))
+    row = released.find_base(tx, service)
     is_same = row is None or release_identity(row.spec) == release_identity(service.spec)
     return None if is_same else row
 
@@ -533,17 +530,11 @@ def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
 def _new_update_status(
     tx: Transaction, service: Service, before: Service | None = None
 ) -> UpdateStatus:
-    """Build the status of a new update.
-
-    If an earlier update has not succeeded, its rollback target is carried over.
-    """
-    before = before or service
-    status = before.update
-    on_trial = status is not None and status.state.is_on_trial
+    """Build the status of a new update, which rolls back to the last fully released revision."""
     new_status = UpdateStatus(
         state=UpdateState.UPDATING,
         revision=service.revision,
-        base_revision=status.base_revision if status and on_trial else before.revision,
+        base_revision=(before or service).released_revision,
         policy=service.spec.update,
         started_at_ns=tx.now_ns,
         message="update in progress",
@@ -636,8 +627,11 @@ def derive_principal(tx: Transaction, service: Service | None, spec: ServiceSpec
         if same_tasks(row.spec, spec):
             return row.principal
     principal = caller_principal(tx.caller)
-    if earlier and earlier[0].spec.task.run.mounts == spec.task.run.mounts:
-        principal = principal.limited_by(earlier[0].principal)
+    for row in earlier:
+        # A rollback may restore an earlier version with later labels or settings.
+        is_source = row is earlier[0] or not needs_new_tasks(row.spec, spec)
+        if is_source and row.spec.task.run.mounts == spec.task.run.mounts:
+            principal = principal.limited_by(row.principal)
     stack = None if service is None else tx.get(Stack, service.stack_id or "")
     current = stack and tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     return limit_by_stack_revision(principal, current, spec) if current else principal
@@ -647,6 +641,9 @@ def limit_by_stack_revision(
     principal: Principal, revision: StackRevision, spec: ServiceSpec
 ) -> Principal:
     """Limit a principal by the deployer who wrote a service with the same name and mounts."""
+    for old in revision.released:
+        if old.name == spec.name and old.spec and old.spec.task.run.mounts == spec.task.run.mounts:
+            principal = principal.limited_by(old.principal)
     entry = next((entry for entry in revision.principals if entry.service == spec.name), None)
     if entry is not None and any(
         old.name == spec.name and old.task.run.mounts == spec.task.run.mounts

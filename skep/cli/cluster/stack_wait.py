@@ -23,11 +23,10 @@ from skep.client.wait import default_timeout_s, timeout_error
 from skep.domain.messages.control import DeployStackResponse, ServiceView, StackView
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import RunState
 from skep.domain.stackstatus import is_automatic_rollback, is_settled, is_superseded
 from skep.explain.stacks import failure as failure_of
-from skep.explain.stacks import warning_lines
+from skep.explain.stacks import rollback_command, suggest_rollback, warning_lines
 from skep.explain.text import format_duration, format_time, printable
 
 
@@ -228,26 +227,17 @@ async def _explain(
     )
     if deploy is not None and is_rollback:
         failure.evidence += await _completed_job_notes(cluster, deploy.stack)
+    has_changed = deploy is None or bool(deploy.created or deploy.updated or deploy.removed)
+    if (suggestion := suggest_rollback(stack)) is None:
+        return failure
+    command, effect = rollback_command(stack.name, suggestion[0]), suggestion[1]
     if partial is not None:
-        step = (
-            f"skep stack rollback {stack.name} --to {partial.rollback_to}",
-            f"roll back {', '.join(partial.services)}, if the earlier version can read the data",
-        )
+        names = ", ".join(partial.services)
+        step = (command, f"roll back {names}, if the earlier version can read the data")
         failure.steps = (step, *failure.steps) if partial.failed else (*failure.steps, step)
-    elif not is_rollback and (target := _rollback_target(stack, deploy)):
-        command = f"skep stack rollback {stack.name} --to {target}"
-        failure.steps += ((command, "roll back all services of this deploy"),)
+    elif has_changed:
+        failure.steps += ((command, effect),)
     return failure
-
-
-def _rollback_target(stack: Stack, deploy: DeployStackResponse | None) -> int:
-    """Return the revision to suggest for a manual rollback, or 0 if there is none."""
-    update = stack.update
-    base = 0 if update is None else update.base_revision or 0
-    if deploy is None:
-        return 0 if update is None or update.state is UpdateState.COMPLETED else base
-    has_changed = bool(deploy.created or deploy.updated or deploy.removed)
-    return base if has_changed else 0
 
 
 async def _completed_job_notes(cluster: Cluster, stack: Stack) -> tuple[str, ...]:

@@ -46,7 +46,10 @@ async def abort(cluster: Cluster, options: CanaryOptions) -> None:
         try:
             with contextlib.closing(reporter):
                 await cluster.stacks.wait(
-                    stack.id, timeout_s=limits.total_s, progress=reporter.report
+                    stack.id,
+                    timeout_s=limits.total_s,
+                    progress=reporter.report,
+                    revision=stack.revision,
                 )
         except RolledBack as error:
             update = (await cluster.stacks.get(stack.id)).update

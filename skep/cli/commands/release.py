@@ -23,11 +23,11 @@ from skep.cli.views.table import show
 from skep.client import Cluster, FailedPrecondition
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.stackhistory import default_rollback_target
+from skep.domain.undo import default_rollback_target
 from skep.explain import diff as differ
 from skep.explain import releases, text
 from skep.explain.changelog import Release, list_releases
-from skep.explain.stacks import downgrade_warning, missing_revision
+from skep.explain.stacks import describe_kept, downgrade_warning, missing_revision
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 
@@ -169,9 +169,15 @@ async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
         question = f"Roll back {options.ref} to revision {revision} anyway?"
         deletion.confirm(question, "nothing was rolled back")
         response = await cluster.stacks.rollback(
-            options.ref, revision, force=True, message=options.message
+            options.ref,
+            options.to,
+            force=True,
+            message=options.message,
+            undo_from=revisions[0].number,
         )
-    output.note(f"rolling back {response.stack.name} as revision {response.stack.revision}")
+    stack = response.stack
+    kept = describe_kept(() if stack.update is None else stack.update.kept)
+    output.note(f"rolling back {stack.name} as revision {stack.revision}{kept}")
     print_urls(await report_and_wait(cluster, response, options))
 
 

@@ -271,7 +271,7 @@ def _add_history_commands(service: Subparsers) -> None:
     rollback.switch("-q --quiet", QUIET)
     budget_override(rollback)
     rollback.argument("ref", "SERVICE")
-    text = "revision to roll back to (default: the revision before the last update)"
+    text = "revision to roll back to (default: the last released one before the last update)"
     rollback.value("--to", "REVISION", text, type=count)
     text = "list the revisions of a service"
     history = command(

@@ -231,7 +231,7 @@ def _add_history_commands(stack: Subparsers) -> None:
     rollback.switch("-f --force", text)
     budget_override(rollback, has_force=True)
     rollback.argument("ref", "STACK")
-    text = "revision to roll back to (default: the last earlier release that was not abandoned)"
+    text = "revision to restore in full (default: undo the latest deploy, and keep later changes)"
     rollback.value("--to", "REVISION", text, type=count)
     rollback.value("-m --message", "TEXT", "reason to show in the stack's history", default="")
     text = "list the revisions of a stack"

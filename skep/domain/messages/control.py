@@ -600,6 +600,10 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     version has written. The error lists the services in its detail "downgrades"."""
     rollback_to: int = 0
     """For a rollback, the revision that `spec` comes from. Defaults to the latest match."""
+    undo_from: int = 0
+    """For a rollback without an explicit target, the stack's current revision. Managers then undo
+    its latest deploy and keep later changes; `spec` only tells them which host paths to probe.
+    """
     message: str = ""
     """Describes the release in the stack's history. Managers reduce it to one line of at most 500
     characters.
@@ -623,6 +627,8 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
     allow_stale: bool = False
     rollback_to: int = 0
     """The revision to check for `downgrades`, or 0 to skip the check."""
+    undo: bool = False
+    """Check a rollback without an explicit target for `downgrades` instead."""
     paginate: bool = False
     """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
     page_token: str = ""

@@ -222,7 +222,9 @@ class Service(Object, frozen=True, kw_only=True):
     is_removing: bool = False
     """The service is marked for removal, and is deleted once its tasks have exited."""
     previous_revision: int | None = None
-    """The revision before the current one, which is the default target of a rollback."""
+    """The default target of a rollback: the last revision that had been fully released before the
+    current one.
+    """
     update: UpdateStatus | None = None
     vips: tuple[Vip, ...] = ()
     """The virtual IPs allocated so far on the service's networks. Empty in dnsrr mode."""
@@ -325,6 +327,15 @@ class Service(Object, frozen=True, kw_only=True):
         if update is None or update.canary is None or not update.state.is_on_trial:
             return None
         return None if update.canary.phase is CanaryPhase.ABORTED else update.canary
+
+    @property
+    def released_revision(self) -> int:
+        """The last revision that was fully released: its update completed, or it was promoted."""
+        update, canary = self.update, self.canary
+        if update is None or not update.state.is_on_trial:
+            return self.revision
+        is_promoted = canary is not None and not canary.phase.is_undecided
+        return self.revision if is_promoted and update.state.is_active else update.base_revision
 
     def is_canary_task(self, task: Task) -> bool:
         """Return whether a task runs alongside its slot's stable task, instead of replacing it."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from skep.domain.base import NodeId, StackId, Struct
-from skep.domain.principal import Principal
+from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.domain.rows.objects import Object
-from skep.domain.rows.updates import PartialRollback, RevisionOutcome, StackUpdate
+from skep.domain.rows.updates import PartialRollback, RevisionOutcome, ServiceChange, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
-from skep.domain.spec.service import StackSpec
+from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.tasktext import Text
 
 
@@ -71,6 +71,8 @@ class Stack(Object, frozen=True, kw_only=True):
     owner: str = ""
     update: StackUpdate | None = None
     """The latest update of the stack as a whole."""
+    suspended_update: StackUpdate | None = None
+    """While one deploy is rolled back, the other unfinished deploys. They continue afterward."""
     complete_revision: int = 0
     """The last revision that was rolled out to all services, or 0 if there is none."""
     is_removing: bool = False
@@ -96,6 +98,17 @@ class Stack(Object, frozen=True, kw_only=True):
         is_current = watch is not None and watch.is_active and watch.revision == self.revision
         return watch if is_current and not self.is_removing else None
 
+    @property
+    def unfinished_update(self) -> StackUpdate | None:
+        """The changes of the deploys that have neither completed nor been rolled back."""
+        is_on_trial = self.update is not None and self.update.state.is_on_trial
+        return self.update if is_on_trial else self.suspended_update
+
+    def list_revocable_changes(self) -> tuple[ServiceChange, ...]:
+        """Return the changes that an automatic rollback may still undo."""
+        updates = (self.unfinished_update, self.watch and self.watch.release)
+        return tuple(change for update in updates if update for change in update.services)
+
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return the conflict that prevents `preview` from replacing this stack, or "" if there is
         none.
@@ -112,6 +125,16 @@ class ServicePrincipal(Struct, frozen=True, kw_only=True):
 
     service: str
     principal: Principal
+
+
+class ReleasedService(Struct, frozen=True, kw_only=True):
+    """The last fully released spec of a service before a deploy."""
+
+    name: str
+    spec: ServiceSpec | None = None
+    """Absent if no version of the service had been released."""
+    principal: Principal = UNKNOWN_PRINCIPAL
+    """See `Revision.principal`."""
 
 
 class StackRevision(Object, frozen=True, kw_only=True):
@@ -149,6 +172,18 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """Whether the project directory had uncommitted changes."""
     restores: int = 0
     """For a rollback, the number of the restored revision. Otherwise 0."""
+    undoes: tuple[int, ...] = ()
+    """For a rollback without an explicit target, the deploys that it undoes, latest first. It keeps
+    the changes of other deploys, so its spec may differ from that of `restores`.
+    """
+    released: tuple[ReleasedService, ...] = ()
+    """What undoing this deploy restores, where the predecessor has something else: a version that
+    was never fully released, or a spec that had since been updated outside the stack.
+    """
+    replaces: tuple[int, ...] = ()
+    """The earlier deploys that cannot complete, because this one replaced their unreleased changes.
+    They are undone along with it.
+    """
     failure: Text = ""
     """Why the revision failed, or a crash loop that its failure action tolerated."""
     abandoned_at_ns: int | None = None
@@ -163,6 +198,10 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """The services that its rollout has not changed or removed, although it was meant to."""
     is_from_docker_api: bool = False
     """Whether a Docker client deployed it, one service at a time."""
+
+    def list_specs(self) -> tuple[ServiceSpec, ...]:
+        """Return the specs of its services, and those that undoing it restores."""
+        return (*self.spec.services, *(entry.spec for entry in self.released if entry.spec))
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:

@@ -84,6 +84,10 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """The automatic rollback target: the last revision before this update, skipping any that were
     superseded during their rollout.
     """
+    rollback_spec: ServiceSpec | None = None
+    """The spec of `base_revision` with the later changes that replaced no tasks, if there are any.
+    An automatic rollback keeps those changes.
+    """
     rollback_revision: int = 0
     """In the rollback states, the revision that the rollback created."""
     policy: UpdatePolicy
@@ -139,6 +143,12 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     """The service's revision before the update, which a rollback restores. Absent if the update
     creates the service.
     """
+    revision: int = 0
+    """The stack revision that introduced the change, or 0 if none did. If the change fails, that
+    deploy is undone.
+    """
+    keep_on_failure: bool = False
+    """A failure pauses the update instead of rolling the deploy back."""
     is_waiting: bool = True
     """The service has not been changed yet."""
     is_restarted: bool = False
@@ -175,18 +185,17 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
 
     state: UpdateState
     revision: int
-    """The stack revision being deployed."""
+    """The stack revision being deployed. In the rollback states, the revision that failed."""
     base_revision: int | None = None
-    """The last complete revision, if any."""
+    """The last complete revision, if any. In the rollback states, the restored revision."""
     services: tuple[ServiceChange, ...] = ()
+    """The latest change to each service by this deploy, or by an unfinished earlier one."""
     removed: tuple[str, ...] = ()
     """Services that are no longer in the spec. They are removed once all other services are
     healthy.
     """
     started_at_ns: int = 0
     finished_at_ns: int | None = None
-    keep_on_failure: bool = False
-    """A failure pauses the update instead of rolling it back."""
     failed: str = ""
     """The service that caused the update to fail."""
     reason: Text = ""
@@ -212,3 +221,15 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """If the update cannot continue until a user promotes services, their names."""
     is_restart: bool = False
     """Whether it only restarts the dependents of a service that was updated outside a deploy."""
+    kept: tuple[str, ...] = ()
+    """For a rollback, the services that keep changes that the restored revision does not have."""
+    interrupted_revision: int = 0
+    """The stack's revision when an automatic rollback started. It is later than `revision` if an
+    earlier deploy has failed.
+    """
+    rollback_message: Text = ""
+    """If the update has continued after the rollback of another deploy, the rollback's message."""
+
+    def list_names(self) -> set[str]:
+        """Return the services that the update changes or removes."""
+        return {*(change.name for change in self.services), *self.removed}

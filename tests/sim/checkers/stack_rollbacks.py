@@ -76,7 +76,7 @@ class StackRollbackChecker:
 
     def _check_services(self, row: StackRevision, tables: Tables) -> None:
         """Check that the stack has its base revision's services, unless the rollback is partial."""
-        number = int(row.note.removeprefix(_AUTOMATIC))
+        number = row.restores
         base = tables.get(StackRevision, stack_revision_id(row.stack_id, number))
         if base is None:
             return  # The new revision has evicted it from the history.
@@ -85,7 +85,8 @@ class StackRollbackChecker:
         if row.partial is not None:
             # A retained service may have superseded a service of the base revision.
             expected = names & (expected | set(row.partial.services))
-        if names != expected:
+        # `ReleaseChecker` verifies the later changes that a rollback keeps.
+        if (names ^ expected) - _list_kept(row, tables):
             self._fail(f"stack rollback to {number} has {sorted(names)}, not {sorted(expected)}")
 
     def _check_specs(self, row: StackRevision, changes: Sequence[Change], tables: Tables) -> None:
@@ -99,6 +100,10 @@ class StackRollbackChecker:
             service = tables.named(Service, update.name)
             if service is None or service.is_removing or update.name in retained:
                 continue
+            if update.revision not in row.undoes or update.name in _list_kept(row, tables):
+                continue
+            if update.before in row.undoes:
+                continue  # The deploy that introduced that spec is undone too.
             target = tables.get(Revision, revision_id(service.id, update.before or 0))
             if target is None or service.spec.mode.is_job:
                 continue
@@ -109,6 +114,11 @@ class StackRollbackChecker:
             replicas = target.spec.replicas
             if all(replace(s, replicas=replicas) != target.spec for s in (service.spec, *specs)):
                 self._fail(f"stack rollback did not restore {update.name} to {update.before}")
+
+
+def _list_kept(row: StackRevision, tables: Tables) -> set[str]:
+    stack = tables.get(Stack, row.stack_id)
+    return set(() if stack is None or stack.update is None else stack.update.kept)
 
 
 def _is_live(tables: Tables, name: str) -> bool:

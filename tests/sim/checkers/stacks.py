@@ -49,7 +49,10 @@ class StackChecker:
         assert stack.update is not None, stack
         spec = service.spec
         is_final = spec.mode.is_job or spec.task.run.pre_start or has_writable_storage(spec)
-        if not (is_final or stack.update.keep_on_failure) or service.awaits_dependencies:
+        if (
+            not (is_final or any(c.keep_on_failure for c in stack.update.services))
+            or service.awaits_dependencies
+        ):
             return
         upstream = [service.name]
         for name in upstream:
@@ -71,6 +74,10 @@ class StackChecker:
         if service is None or service.stack_id is None:
             return
         deploy = tables.get(StackRevision, stack_revision_id(service.stack_id, row.number))
+        stack = tables.get(Stack, service.stack_id)
+        changes = stack.update.services if stack and stack.update else ()
+        if any((change.name, change.revision) == (service.name, row.number) for change in changes):
+            return  # The change has waited while later deploys changed other services.
         # One command may contain a change and the next deploy.
         later = (new for new in tables.all(StackRevision) if new.stack_id == service.stack_id)
         if deploy and any(

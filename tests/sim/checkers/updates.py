@@ -356,8 +356,8 @@ class UpdateChecker:
         if base is None:
             self.fail(f"{context}: revision {status.base_revision} not found")
             return
-        # Scaling during the update is kept.
-        if base.spec != replace(new.spec, replicas=base.spec.replicas):
+        # Scaling during the update is kept, and so are later labels; see `ReleaseChecker`.
+        if base.spec != replace(new.spec, replicas=base.spec.replicas, labels=base.spec.labels):
             self.fail(f"{context}: the spec does not match revision {base.number}")
         alive = [
             task

@@ -36,7 +36,7 @@ def upgraded(shell: Shell) -> Shell:
 
     def flag(request: c.ListStackRevisionsRequest) -> c.ListStackRevisionsResponse:
         response = shell.cluster.call("ListStackRevisions", request, c.ListStackRevisionsResponse)
-        return replace(response, downgrades=("shop_clock",) if request.rollback_to else ())
+        return replace(response, downgrades=("shop_clock",) if request.undo else ())
 
     shell.cluster.transport.intercept("DeployStack", reject)
     shell.cluster.transport.intercept("ListStackRevisions", flag)

@@ -210,7 +210,7 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
             updating(UpdateState.UPDATING),
             [
                 "  update  updating to revision 4 for 60 s",
-                "          -> to roll back: skep stack rollback shop --to 3",
+                "          -> to undo the latest deploy: skep stack rollback shop",
             ],
         ),
         (
@@ -218,8 +218,8 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
             [
                 "  update  update to revision 4 paused 0.0 s ago: shop_web.1: task: non-zero exit "
                 "(1); manual action required",
-                "          -> fix the problem and deploy the stack again; to roll back: skep "
-                "stack rollback shop --to 3; check the logs: skep service logs shop_web",
+                "          -> fix the problem and deploy the stack again; to undo the latest "
+                "deploy: skep stack rollback shop; check the logs: skep service logs shop_web",
             ],
         ),
         (
@@ -268,8 +268,8 @@ def test_update_diagnosis_includes_advice(update: StackUpdate, expected: list[st
 def test_advice_targets_the_same_cluster() -> None:
     paused = stack_view(WEB, update=updating(UpdateState.PAUSED))
     (finding,) = explain(paused, [], NOW, " --context test").findings
-    assert finding.advice.endswith("skep stack rollback shop --to 3 --context test")
-    rollback = Action(name="rollback-stack", ref="shop", arguments=(("revision", "3"),))
+    assert finding.advice.endswith("skep stack rollback shop --context test")
+    rollback = Action(name="rollback-stack", ref="shop")
     assert finding.actions == (rollback,)
 
 

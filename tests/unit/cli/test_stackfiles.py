@@ -409,7 +409,7 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
 
 def test_rollback_is_suggested_only_if_the_deploy_changed_something(shell: Shell) -> None:
     line = f"stack deploy --timeout 5s -c {shell.file(STACK)}"
-    suggestion = "skep stack rollback shop --to 1"
+    suggestion = "skep stack rollback shop"
     assert shell.skep(line) == 0, shell.err
     shell.cluster.agents.script(None, Hold())
     shell.file(STACK.replace("tick", "tock"))

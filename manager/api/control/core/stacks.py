@@ -14,7 +14,6 @@ from skep.domain.messages.control import (
     RemoveResponse,
     ScaledDown,
 )
-from skep.domain.options.option import with_value
 from skep.domain.releases import (
     step_jobs,
     with_preserved_fields,
@@ -27,6 +26,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.explain.stacks import describe_kept
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.api.control.core.services import (
     NewId,
@@ -37,12 +37,9 @@ from skep.manager.api.control.core.services import (
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images
-from skep.manager.orchestration.services.canary_status import revision_to_restore
 from skep.manager.orchestration.services.numbering import next_stack_number
-from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
-from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.checks import check_in_stack
 from skep.manager.workloads.resources.core.evidence_sources import warn_of_missing_evidence
 from skep.manager.workloads.resources.core.files import with_ids
@@ -54,23 +51,24 @@ from skep.manager.workloads.resources.core.networks import (
 )
 from skep.manager.workloads.resources.core.other_writers import check_other_writers
 from skep.manager.workloads.resources.core.stack_revisions import (
+    Lineage,
     add_revision,
     check_git_commit,
     list_pending,
-    revisions_of,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.stacks.core import (
     adoption,
     docker_stacks,
-    partial_deploy,
     partial_rollback,
     previews,
     project_mounts,
+    provenance,
     removal,
     stack_updates,
 )
 from skep.manager.workloads.stacks.core.abandoned import list_abandoned_data
+from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
 from skep.manager.workloads.stacks.core.handover.early import reject_unprovable
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
 from skep.manager.workloads.stacks.core.handover.storage import reject_circular_handovers
@@ -97,8 +95,8 @@ def deploy_stack(
 
     With `is_plan`, the content of the project directory does not have to be uploaded yet.
     """
-    selected, paths = {spec.name for spec in request.spec.services}, request.spec.local_paths
-    request = replace(request, spec=partial_deploy.whole_spec(tx, request))
+    paths, scope = request.spec.local_paths, find_scope(tx, request)
+    request = replace(request, spec=scope.spec)
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
     external = frozenset(() if request.rollback else request.spec.external_volumes)
@@ -112,32 +110,27 @@ def deploy_stack(
     old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
     if request.reject_downgrade:
-        partial_rollback.reject_downgrades(tx, old, request.spec)
-    for stored in (unchecked := _find_unchecked_specs(tx, old, request)):
-        _check_unchecked_jobs(tx, stored)
+        partial_rollback.reject_downgrades(tx, old, request.spec, scope.written)
     project_mounts.record_roots(tx, request.spec, new_id)
-    request = replace(
-        request, spec=_complete_spec(tx, request), rollback_to=_find_restored(tx, old, request)
-    )
+    request = replace(request, spec=_complete_spec(tx, request))
     specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
-    orphans = _find_orphans(tx, request.spec)
+    names = tuple(sorted(service.name for service in _find_orphans(tx, request.spec)))
+    pruned = tuple(name for name in names if request.prune and scope.may_prune(name))
     # Pruned services release their ports, for example to a renamed service.
-    check_published(tx, specs, ignored=[service.name for service in orphans if request.prune])
+    check_published(tx, specs, ignored=pruned)
     if old is not None and old.is_removing:
         raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
-    names = tuple(sorted(service.name for service in orphans))
-    removed = names if request.prune else tuple(sorted(_step_job_names(old) & set(names)))
-    written = {at: s for at, s in specs.items() if s.name in selected or not request.partial}
+    removed = pruned if request.prune else tuple(sorted(_step_job_names(old) & set(names)))
+    written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
+    pending, applied = provenance.read_pending(tx, old), {spec.name for spec in written.values()}
+    lineage = provenance.find_lineage(tx, old, pending, request.spec, applied)
     handovers = _plan_handovers(tx, old, request, removed)
-    is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
-    stack = _write_stack(
-        tx, old, request, new_id, written=written.values(), removed=removed, is_checked=is_checked
-    )
+    stack = _write_stack(tx, old, request, new_id, scope=scope, removed=removed, lineage=lineage)
     is_changed = stack is not old
     if old is not None and request.rollback:
-        _mark_abandoned_images(tx, old, request.spec)
+        _mark_abandoned_images(tx, old, request.spec, scope)
     stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs)
@@ -148,7 +141,11 @@ def deploy_stack(
     project_mounts.check_read_only_paths(tx, stack, written.values(), paths)
     evidence_notes = warn_of_missing_evidence(tx, writer.updated)
     if is_changed or writer.before or removed or _is_unfinished(stack):
-        stack = _start_update(tx, stack, request, writer.before, removed)
+        update = stack_updates.start_update(
+            tx, stack, writer.before, removed, request, pending=pending, written=applied
+        )
+        stack = replace(stack, update=replace(update, kept=scope.kept), suspended_update=None)
+        tx.update(stack)
     data_notes += check_other_writers(
         tx, writer.old, adoption.authorize, removed=removed, is_rollback=request.rollback
     )
@@ -186,68 +183,15 @@ def _plan_handovers(
     return handovers
 
 
-def _start_update(
-    tx: Transaction,
-    stack: Stack,
-    request: DeployStackRequest,
-    before: dict[str, int | None],
-    removed: tuple[str, ...],
-) -> Stack:
-    """Start the stack's update, and return the stack. For `before`, see `_ServiceWriter`."""
-    stack = replace(stack, update=stack_updates.start_update(tx, stack, before, removed, request))
-    tx.update(stack)
-    return stack
-
-
-def _mark_abandoned_images(tx: Transaction, old: Stack, restored: StackSpec) -> None:
+def _mark_abandoned_images(
+    tx: Transaction, old: Stack, restored: StackSpec, scope: DeployScope
+) -> None:
     """Mark the images that a rollback replaces as failed."""
-    live = (tx.named(Service, spec.name) for spec in old.spec.services)
+    kept = {spec.name for spec in restored.services if not scope.is_written(spec.name)}
+    live = (tx.named(Service, spec.name) for spec in old.spec.services if spec.name not in kept)
     abandoned = (*old.spec.services, *(service.spec for service in live if service))
     failure = f"revision {old.revision} was rolled back"
     failed_images.mark_failed(tx, old.name, abandoned, restored.services, failure)
-
-
-def _find_unchecked_specs(
-    tx: Transaction, old: Stack | None, request: DeployStackRequest
-) -> list[StackSpec]:
-    """Return the specs in a rollback that may never have been authorized."""
-    if old is None or not request.rollback:
-        return []
-    target = _without_digests(request.spec)
-    unchecked = (row.spec for row in revisions_of(tx, old) if not row.is_checked)
-    return [spec for spec in unchecked if _without_digests(spec) == target]
-
-
-def _find_restored(tx: Transaction, old: Stack | None, request: DeployStackRequest) -> int:
-    """Return the number of the revision that a rollback restores, or 0 if there is none."""
-    if old is None or not request.rollback:
-        return 0
-    target = _without_digests(request.spec)
-    rows = [row for row in revisions_of(tx, old) if _without_digests(row.spec) == target]
-    rows.sort(key=lambda row: (row.number != request.rollback_to, row.spec != request.spec))
-    return rows[0].number if rows else 0
-
-
-def _without_digests(stack: StackSpec) -> StackSpec:
-    """Clear image digests. The manager overwrites them, so they cannot identify a revision."""
-    services = (with_value(spec, "task.run.image_digest", "") for spec in stack.services)
-    return replace(stack, services=tuple(services))
-
-
-def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
-    """Reject a job spec that has never run and requires admin permissions.
-
-    An admin who rolls back to such a spec is not its author, so the admin's permissions do not
-    apply.
-
-    Raises:
-        CallError: The spec is not allowed for a deployer of the stack.
-    """
-    deployer = permissions.stack_deployer(stack.name)
-    for spec in stack.services:
-        job = tx.named(Service, spec.name)
-        if job is not None and spec.mode.is_job and not has_run(tx, job, spec):
-            permissions.check_service(tx, deployer, job, replace(job, spec=spec))
 
 
 def _is_unfinished(stack: Stack) -> bool:
@@ -330,17 +274,17 @@ class _ServiceWriter:
             if (declared := with_writers(self._tx, service)) is not service:
                 self._tx.update(declared)
             if self._adopts_canary(service):
-                self.before[spec.name] = revision_to_restore(service)
+                self.before[spec.name] = service.released_revision
         else:
-            self.before[spec.name] = revision_to_restore(service)
+            self.before[spec.name] = service.released_revision
             self.updated.append(spec.name)
 
     def _adopts_canary(self, service: Service) -> bool:
         """Return whether the deploy must wait for a release that began outside of the stack."""
         if service.canary is None or not service.canary.phase.is_undecided:
             return False
-        update = self._stack.update
-        changes = update.services if update is not None and update.state.is_on_trial else ()
+        update = self._stack.unfinished_update
+        changes = () if update is None else update.services
         return all(change.name != service.name for change in changes)
 
 
@@ -452,10 +396,12 @@ def _write_stack(  # noqa: PLR0913 - independent inputs
     request: DeployStackRequest,
     new_id: NewId,
     *,
-    written: Iterable[ServiceSpec],
+    scope: DeployScope,
     removed: tuple[str, ...],
-    is_checked: bool,
+    lineage: Lineage,
 ) -> Stack:
+    is_checked, restored = scope.is_checked, scope.restored
+    written = (spec for spec in request.spec.services if scope.is_written(spec.name))
     if old is None:
         stack = Stack(id=StackId(new_id()), name=request.spec.name, spec=request.spec)
         tx.create(stack)
@@ -467,13 +413,19 @@ def _write_stack(  # noqa: PLR0913 - independent inputs
         is_pruning or _has_diverged(tx, old, written, is_rollback=request.rollback)
     ):
         return old
-    history = revisions_of(tx, old)
     old = docker_stacks.with_completion(tx, old)
     stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old), watch=None)
     tx.update(stack)
-    restored = next((row for row in history if row.number == request.rollback_to), None)
-    note = "" if restored is None else f"rollback to {restored.number}"
+    note = "" if restored is None else f"rollback to {restored.number}{describe_kept(scope.kept)}"
+    lineage = Lineage(undoes=scope.undoes) if scope.undoes else lineage
     add_revision(
-        tx, stack, note, is_checked=is_checked, restored=restored, request=request, removed=removed
+        tx,
+        stack,
+        note,
+        is_checked=is_checked,
+        restored=restored,
+        request=request,
+        removed=removed,
+        lineage=lineage,
     )
     return stack

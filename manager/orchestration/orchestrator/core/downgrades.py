@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from skep.domain.base import replace
-from skep.domain.releases import release_identity, with_preserved_fields
+from skep.domain.releases import is_same_version
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
@@ -34,13 +34,6 @@ def may_have_started(task: Task) -> bool:
     if status.state is TaskState.SHUTDOWN:
         return status.reason is not TaskReason.NEVER_STARTED
     return status.state is not TaskState.REJECTED
-
-
-def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Return whether two specs run the same tasks. A forced restart is not a new version."""
-    return release_identity(with_preserved_fields(old, new)) == release_identity(
-        with_preserved_fields(new, old)
-    )
 
 
 def allows_downgrade(spec: ServiceSpec) -> bool:

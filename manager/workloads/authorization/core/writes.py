@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from skep.domain.base import ServiceId
 from skep.domain.identity import Caller
+from skep.domain.releases import is_same_version
 from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.authors import UNKNOWN_USER
@@ -118,12 +119,18 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
     be allowed both for the author and for a deployer of the stack.
     """
     assert stack.update is not None, stack.id
-    owners = Owners(step)
+    owners, after = Owners(step), step.get(Stack, stack.id) or stack
+    restored = step.get(StackRevision, stack_revision_id(after.id, after.revision))
+    is_checked = restored is not None and restored.is_checked
     for old, new in step.rows():
         if not isinstance(new, Service):
             continue
         if isinstance(old, Service):
             has_run = old.spec == new.spec or revisions.has_run(before, old, new.spec)
+            # An earlier version with later settings consists of two specs that were authorized.
+            has_run |= is_checked and any(
+                is_same_version(row.spec, new.spec) for row in before.revisions_of(old.id)
+            )
         else:
             has_run = new.name in stack.update.restorable
         if not has_run:

@@ -21,7 +21,7 @@ def images_of(row: Object | None) -> Iterator[str]:
     if isinstance(row, Revision):
         specs = (row.spec,)
     elif isinstance(row, StackRevision):
-        specs = row.spec.services
+        specs = row.list_specs()
     for spec in specs:
         for name in builtin_images(spec):
             yield image_id(name.repository, name.digest)

@@ -30,7 +30,7 @@ def find_expired_content(view: View, stack: Stack) -> set[str]:
     expired: set[str] = set()
     size_bytes = complete = 0
     for revision in revisions_of(view, stack):
-        mounts = (mount for spec in revision.spec.services for mount in spec.task.run.mounts)
+        mounts = (mount for spec in revision.list_specs() for mount in spec.task.run.mounts)
         ids = {use.id for use in content_of(mounts)} - kept - expired
         size_bytes += sum(len(row.spec.data) for id_ in ids if (row := view.get(Secret, id_)))
         is_kept = complete < 2 or size_bytes <= HISTORY_LIMIT_BYTES

@@ -192,7 +192,7 @@ def collect_files(tx: Transaction, stack: Stack) -> None:
         return
     specs = [service.spec for service in tx.all(Service)]
     specs += [row.spec for row in tx.all(Revision)]
-    specs += [service_spec for row in tx.all(StackRevision) for service_spec in row.spec.services]
+    specs += [service_spec for row in tx.all(StackRevision) for service_spec in row.list_specs()]
     used = {use.id for spec in specs for _, use in revisions.files_of(spec)}
     used -= find_expired_content(tx, stack)
     for row in candidates:

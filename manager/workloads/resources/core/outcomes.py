@@ -12,7 +12,7 @@ from skep.domain.base import replace
 from skep.domain.rows.canary import CanaryPhase
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.rows.updates import RevisionOutcome, UpdateState
+from skep.domain.rows.updates import RevisionOutcome, ServiceChange, UpdateState
 from skep.domain.stackhistory import with_outcomes
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.stack_revisions import list_pending
@@ -59,7 +59,11 @@ def list_stack_history(
     history: list[StackRevision] = []
     for row in with_outcomes(revisions):
         if not history:
-            row = replace(row, skipped=list_pending(view, stack))
+            row = replace(row, skipped=list_pending(view, stack, is_own=True))
+        elif row.skipped:
+            # A deploy continues while later ones change other services.
+            applied = {own.spec.name for own in services if own.number == row.number}
+            row = replace(row, skipped=tuple(name for name in row.skipped if name not in applied))
         history.append(replace(row, outcome=_refine(stack, row, history, services)))
     return tuple(history)
 
@@ -89,7 +93,8 @@ def _refine(
 ) -> RevisionOutcome | None:
     """Return the outcome of a stack revision. `later` has the later revisions, latest first."""
     outcomes = {own.outcome for own in services if own.number == row.number}
-    if row.outcome is RevisionOutcome.ROLLED_BACK and later[-1].partial is not None:
+    rollback = next((new for new in later if row.number in new.undoes), None)
+    if row.outcome is RevisionOutcome.ROLLED_BACK and rollback and rollback.partial is not None:
         return RevisionOutcome.PARTIALLY_ROLLED_BACK
     if row.outcome in (RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED):
         return RevisionOutcome.ABORTED if RevisionOutcome.ABORTED in outcomes else row.outcome
@@ -100,13 +105,16 @@ def _refine(
         return row.outcome
     if decisive is not None:
         return decisive
-    # A later deploy has completed the rollout if it kept all of this revision's changes.
-    completed = min((new.number for new in later if not new.is_unfinished), default=stack.revision)
-    is_kept = not any(new.predecessor == row.number and new.number <= completed for new in services)
-    if row.skipped or not is_kept or not outcomes:
+    if any(change.is_waiting and change.revision == row.number for change in _list_changes(stack)):
+        return RevisionOutcome.IN_PROGRESS
+    is_replaced = any(row.number in new.replaces for new in later)
+    if row.skipped or is_replaced or RevisionOutcome.REPLACED in outcomes:
         return RevisionOutcome.REPLACED
-    is_open = completed == stack.revision and later[0].outcome is not RevisionOutcome.CURRENT
-    return RevisionOutcome.IN_PROGRESS if is_open else RevisionOutcome.SUPERSEDED
+    return RevisionOutcome.SUPERSEDED
+
+
+def _list_changes(stack: Stack) -> tuple[ServiceChange, ...]:
+    return () if stack.unfinished_update is None else stack.unfinished_update.services
 
 
 def _evaluate_latest(stack: Stack, decisive: RevisionOutcome | None) -> RevisionOutcome:

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.revisions import resolve_revision
 from skep.domain.rows.objects import Service
-from skep.domain.rows.stacks import ServicePrincipal, Stack, StackRevision, stack_revision_id
+from skep.domain.rows.stacks import (
+    ReleasedService,
+    ServicePrincipal,
+    Stack,
+    StackRevision,
+    stack_revision_id,
+)
 from skep.domain.rows.updates import PartialRollback, UpdateState
 from skep.domain.tasktext import Text, edit_text
 from skep.errors import Rejected
@@ -24,6 +31,18 @@ TEXT_LIMIT = 500
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")
 
 
+@dataclass(frozen=True)
+class Lineage:
+    """How a new revision relates to earlier deploys. See the same fields of `StackRevision`."""
+
+    released: tuple[ReleasedService, ...] = ()
+    replaces: tuple[int, ...] = ()
+    undoes: tuple[int, ...] = ()
+
+
+NO_LINEAGE = Lineage()
+
+
 def add_revision(  # noqa: PLR0913 - the fields of the row
     tx: Transaction,
     stack: Stack,
@@ -36,10 +55,9 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     restored: StackRevision | None = None,
     request: DeployStackRequest | None = None,
     removed: tuple[str, ...] | None = None,
+    lineage: Lineage = NO_LINEAGE,
 ) -> None:
     """Store a stack's current spec as a revision, and prune old revisions.
-
-    The latest `REVISION_HISTORY_LIMIT` revisions and the last complete revision are retained.
 
     Args:
         tx: The transaction. Its caller is recorded as the author.
@@ -52,6 +70,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
         restored: For a rollback, the revision that it restores.
         request: The deploy, which provides the message and the Git commit.
         removed: The services that are removed. Defaults to those that have left the spec.
+        lineage: The earlier deploys that it replaces or undoes.
     """
     previous = next(iter(revisions_of(tx, stack)), None)
     if previous is not None:
@@ -80,23 +99,32 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             git_commit="" if source is None else source.git_commit,
             is_dirty=source is not None and source.is_dirty,
             restores=0 if restored is None else restored.number,
+            undoes=lineage.undoes,
+            released=lineage.released,
+            replaces=lineage.replaces,
         )
     )
-    for row in revisions_of(tx, stack)[REVISION_HISTORY_LIMIT:]:
-        if row.number != stack.complete_revision:
+    history = revisions_of(tx, stack)
+    needed = _list_needed(stack, history)
+    for row in history:
+        if row.number not in needed:
             tx.remove(StackRevision, row.id)
 
 
-def list_pending(view: View, stack: Stack) -> tuple[str, ...]:
-    """Return the services that the rollout of a stack's current revision has yet to reach."""
-    update = stack.update
+def list_pending(view: View, stack: Stack, *, is_own: bool = False) -> tuple[str, ...]:
+    """Return the services that a stack's rollout has yet to reach.
+
+    With `is_own`, the waiting changes of earlier deploys are left out.
+    """
+    update = stack.suspended_update or stack.update
     if update is None or update.is_restart:
         return ()
+    changes = (c for c in update.services if not is_own or c.revision in (0, stack.revision))
     rows = (view.named(Service, name) for name in update.removed)
     remaining = (
         row.name for row in rows if row and row.stack_id == stack.id and not row.is_removing
     )
-    return (*(change.name for change in update.services if change.is_waiting), *remaining)
+    return (*(change.name for change in changes if change.is_waiting), *remaining)
 
 
 def _record_unfinished(tx: Transaction, stack: Stack, previous: StackRevision) -> None:
@@ -106,15 +134,30 @@ def _record_unfinished(tx: Transaction, stack: Stack, previous: StackRevision) -
     # A partial rollback counts as complete from its start.
     is_rolling_back = state in (UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED)
     if is_rolling_back or previous.number not in (old.complete_revision, stack.complete_revision):
-        tx.update(replace(previous, is_unfinished=True, skipped=list_pending(tx.base, old)))
+        skipped = list_pending(tx.base, old, is_own=True)
+        tx.update(replace(previous, is_unfinished=True, skipped=skipped))
 
 
-def record_failure(tx: Transaction, stack: Stack, failure: Text, *, is_fatal: bool = True) -> None:
-    """Record why a stack's current revision failed, or clear its failure if `failure` is empty.
+def _list_needed(stack: Stack, history: Sequence[StackRevision]) -> set[int]:
+    """Return the latest revisions, the last complete one, and what it takes to undo deploys."""
+    rows = {row.number: row for row in history}
+    recent = {row.number for row in history[:REVISION_HISTORY_LIMIT]}
+    # The rest of a partial rollback can still be requested.
+    deploys = {*history[0].undoes, *(change.revision for change in stack.list_revocable_changes())}
+    deploys.update(n for later in rows.keys() & (deploys | recent) for n in rows[later].replaces)
+    predecessors = (rows[number].predecessor for number in rows.keys() & deploys)
+    return {*recent, stack.complete_revision, *deploys, *predecessors}
 
-    A failure that is not fatal is shown in the history, but does not change the outcome.
+
+def record_failure(
+    tx: Transaction, stack: Stack, failure: Text, *, is_fatal: bool = True, number: int = 0
+) -> None:
+    """Record why a stack's revision failed, or clear its failure if `failure` is empty.
+
+    A failure that is not fatal is shown in the history, but does not change the outcome. `number`
+    defaults to the current revision.
     """
-    row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    row = tx.get(StackRevision, stack_revision_id(stack.id, number or stack.revision))
     if row is not None and (failure or row.failure):
         at_ns = tx.now_ns if failure and is_fatal else None
         tx.update(replace(row, failure=edit_text(failure, _one_line), abandoned_at_ns=at_ns))

@@ -52,7 +52,8 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
     assert after is not None, stack_id
     assert after.update is not None, stack_id
     if after.spec != stack.spec or any(kind is not Stack for kind in step.kinds):
-        is_rollback = after.update.state.is_rollback or after.update.partial is not None
+        states = (stack.update.state, after.update.state)
+        is_rollback = any(state.is_rollback for state in states) or after.update.partial is not None
         action = "AutomaticRollback" if is_rollback else "ContinueDeploy"
         try:
             check_deferred_step(step, tx, stack, caller, rollback=is_rollback)

@@ -15,6 +15,7 @@ from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, StackId, replace
 from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
+from skep.domain.releases import is_same_version
 from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
@@ -24,7 +25,6 @@ from skep.domain.tasktext import Text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core.downgrades import is_same_version
 from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
@@ -32,6 +32,7 @@ from skep.manager.workloads.resources.core.stack_revisions import (
     revisions_of,
 )
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core import provenance
 
 NewId = Callable[[], str]
 R = TypeVar("R", Service, Network)
@@ -184,15 +185,20 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         preserve_replicas=preserve_replicas,
     )
     current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    number = next_stack_number(tx, stack)
+    number, pending = next_stack_number(tx, stack), provenance.read_pending(tx, stack)
+    lineage = provenance.find_lineage(tx, stack, pending, new_spec, (name,))
     if current is not None and number == current.number + 1 and _is_open(tx, current, name):
         tx.update(replace(stack, spec=new_spec, update=None))
-        tx.update(replace(current, spec=new_spec))
+        replaces = sorted({*current.replaces, *lineage.replaces} - {current.number}, reverse=True)
+        released = (*current.released, *lineage.released)
+        tx.update(replace(current, spec=new_spec, released=released, replaces=tuple(replaces)))
         return current.number
     stack = with_completion(tx, stack)
-    stack = replace(stack, spec=new_spec, update=None, watch=None, revision=number)
+    stack = replace(
+        stack, spec=new_spec, update=None, suspended_update=None, watch=None, revision=number
+    )
     tx.update(stack)
-    add_revision(tx, stack, NOTE, is_from_docker_api=True)
+    add_revision(tx, stack, NOTE, is_from_docker_api=True, lineage=lineage)
     return number
 
 

@@ -87,7 +87,7 @@ class MonitorOverlap:
         specs = (self._specs[name] for name in self._changes if name in self._specs)
         return not (
             base is None
-            or update.keep_on_failure
+            or any(change.keep_on_failure for change in update.services)
             or any(spec.update.failure_action is FailureAction.PAUSE for spec in specs)
             # A handover can stop a service for good, or make a rollback impossible.
             or any(row.handover and row.stack_id == stack.id for row in self._view.all(Service))

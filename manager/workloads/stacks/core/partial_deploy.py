@@ -10,7 +10,6 @@ from skep.domain.partial_deploy import merge_services
 from skep.domain.project import contains, display
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import StackSpec
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -34,8 +33,8 @@ def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
         )
     if stack is None:
         return merge_services(StackSpec(name=part.name), part, ())
-    update, names = stack.update, {spec.name for spec in part.services}
-    if update is not None and update.state in (UpdateState.UPDATING, UpdateState.PAUSED):
+    update, names = stack.unfinished_update, {spec.name for spec in part.services}
+    if update is not None:
         # The new revision would claim that these services run a spec that they never received.
         waiting = sorted({change.name for change in update.services if change.is_waiting} - names)
         if waiting:

@@ -15,7 +15,8 @@ from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
 from skep.domain.exposure import get_declared, subtract
 from skep.domain.messages.planning import PlannedService
-from skep.domain.releases import step_jobs
+from skep.domain.releases import is_same_version, step_jobs
+from skep.domain.reverts import by_name
 from skep.domain.rows.objects import Network, Revision, Service, Volume, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate
@@ -23,12 +24,12 @@ from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import has_writable_storage, write_same_storage
 from skep.domain.tasktext import Text
+from skep.domain.undo import released_spec
 from skep.errors import CallError, Code
 from skep.explain.stacks import downgrade_warning
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.downgrades import (
     allows_downgrade,
-    is_same_version,
     last_started,
     may_downgrade_to,
     protected_revision,
@@ -66,7 +67,7 @@ def plan_rollback(
         if change.name not in steps and (row := _retained_revision(view, stack, change, base)):
             retained[change.name] = row
     reasons = dict.fromkeys(retained, _HAS_STORAGE)
-    previous = _by_name((*base.spec.services, *update.removed_writers))
+    previous = by_name((*base.spec.services, *update.removed_writers))
     _retain_conflicting(view, update, previous, retained, reasons)
     superseded = [
         name
@@ -83,21 +84,29 @@ def plan_rollback(
         retained |= {job: row for job in job_names if (row := _current_revision(view, job))}
         old_jobs = step_jobs(previous[name]) if name in previous else ()
         superseded += [job.name for job in old_jobs if job.name not in job_names]
-    names = _by_name(base.spec.services).keys() - superseded
+    names = by_name(base.spec.services).keys() - superseded
     restored = {name: spec for name, spec in previous.items() if name in names}
     spec = _merge_specs(view, base.spec, stack.spec, restored, retained)
     return RollbackPlan(spec, retained, tuple(superseded), _summarize(base, reasons))
 
 
+def find_previous_specs(view: View, stack: Stack) -> dict[str, ServiceSpec]:
+    """Return the specs with which a rollback recreates the services that a deploy prunes."""
+    rows = {row.number: row for row in revisions_of(view, stack)}
+    base, current = rows.get(stack.complete_revision), rows.get(stack.revision)
+    specs = by_name(() if base is None else base.spec.services)
+    if current is not None and current is not base and current.predecessor in rows:
+        specs |= by_name(released_spec(rows[current.predecessor].spec, current.released).services)
+    return specs
+
+
 def started_writers(view: View, stack: Stack, names: Iterable[str]) -> tuple[ServiceSpec, ...]:
     """Return the versions of these services that last started with writable storage.
 
-    Only versions that differ from the stack's last complete revision are included. If a rollback
-    has to recreate one of these services, it must use this version.
+    Only versions that differ from `find_previous_specs` are included. If a rollback has to recreate
+    one of these services, it must use this version.
     """
-    history = revisions_of(view, stack)
-    base = next((row for row in history if row.number == stack.complete_revision), None)
-    previous = _by_name(() if base is None else base.spec.services)
+    previous = find_previous_specs(view, stack)
     services = (view.named(Service, name) for name in names if name in previous)
     rows = (last_started(view, service) for service in services if service is not None)
     specs = (row.spec for row in rows if row is not None)
@@ -141,8 +150,13 @@ def with_rollback_notes(view: View, old: Stack | None, planned: PlannedService) 
     )
 
 
-def downgraded_services(view: View, stack: Stack | None, spec: StackSpec) -> tuple[str, ...]:
-    """Return the services whose data would be downgraded by a manual rollback to `spec`."""
+def downgraded_services(
+    view: View, stack: Stack | None, spec: StackSpec, written: Collection[str] | None = None
+) -> tuple[str, ...]:
+    """Return the services whose data a manual rollback to `spec` would downgrade.
+
+    `written` names the services that the rollback applies, and defaults to all.
+    """
     if stack is None:
         return ()
     history = [row.spec for row in revisions_of(view, stack)]
@@ -150,15 +164,18 @@ def downgraded_services(view: View, stack: Stack | None, spec: StackSpec) -> tup
     return tuple(
         target.name
         for target in spec.services
+        if written is None or target.name in written
         # A rollback does not run jobs, but scheduled jobs will still run later.
         if (not target.mode.is_job or target.schedule is not None)
         and _is_downgrade(view, target, later)
     )
 
 
-def reject_downgrades(view: View, stack: Stack | None, spec: StackSpec) -> None:
+def reject_downgrades(
+    view: View, stack: Stack | None, spec: StackSpec, written: Collection[str] | None
+) -> None:
     """Raise CallError if a manual rollback to `spec` would downgrade any service's data."""
-    if names := downgraded_services(view, stack, spec):
+    if names := downgraded_services(view, stack, spec, written):
         message = f"{downgrade_warning(names)}; use force to roll back anyway"
         raise CallError(Code.FAILED_PRECONDITION, message, {"downgrades": ",".join(names)})
 
@@ -201,7 +218,7 @@ def _retained_revision(
         # The update has only retried the version that an earlier rollback left in place.
         return current
     # The service may have rolled itself back already, so its own spec can be the previous one.
-    is_explicit = allows_downgrade(_by_name(stack.spec.services).get(change.name, service.spec))
+    is_explicit = allows_downgrade(by_name(stack.spec.services).get(change.name, service.spec))
     if is_explicit and may_downgrade_to(view, service, target):
         return None
     protected = protected_revision(view, service, target)
@@ -344,10 +361,6 @@ def _valid_dependencies(
             continue
         valid.append(dependency)
     return tuple(sorted(valid, key=lambda edge: (edge.service, edge.on)))
-
-
-def _by_name(specs: Iterable[ServiceSpec]) -> dict[str, ServiceSpec]:
-    return {spec.name: spec for spec in specs}
 
 
 # ------------------------------------------------------------------------------------ messages

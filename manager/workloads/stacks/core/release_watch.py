@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.crashes import CrashFinder, find_loops
+from skep.domain.releases import is_same_version
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.problems import Phase
@@ -20,7 +21,6 @@ from skep.domain.spec.service import DEFAULT_WATCH_NS
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core.downgrades import is_same_version
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.migrations import describe_run, find_migrations
@@ -40,13 +40,12 @@ def start_watch(tx: Transaction, stack: Stack, update: StackUpdate) -> ReleaseWa
         if watch is None or watch.revision != stack.revision or not watch.has_paused:
             return watch
         assert watch.release is not None, watch
-        record_failure(tx, stack, "")
+        for change in watch.release.services:
+            if change.name in watch.services:
+                record_failure(tx, stack, "", number=change.revision)
         update = replace(watch.release, author=update.author)
     duration_ns = DEFAULT_WATCH_NS if stack.spec.watch_ns is None else stack.spec.watch_ns
-    row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    if not duration_ns or row is None or row.restores:
-        return None
-    names = tuple(_find_new_versions(tx, update))
+    names = tuple(_find_new_versions(tx, stack, update)) if duration_ns else ()
     if not names:
         return None
     return ReleaseWatch(
@@ -70,9 +69,12 @@ def record_run(tx: Transaction, service: Service) -> None:
         tx.update(replace(stack, watch=replace(watch, migrations=migrations)))
 
 
-def _find_new_versions(view: View, update: StackUpdate) -> Iterator[str]:
-    """Yield the long-running services that an update has created or given a new version."""
+def _find_new_versions(view: View, stack: Stack, update: StackUpdate) -> Iterator[str]:
+    """Yield the long-running services that deploys have created or given a new version."""
     for change in update.services:
+        row = view.get(StackRevision, stack_revision_id(stack.id, change.revision))
+        if row is None or row.restores:
+            continue
         service = view.named(Service, change.name)
         if service is None or service.is_removing or service.spec.mode.is_job:
             continue

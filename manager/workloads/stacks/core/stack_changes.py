@@ -50,7 +50,7 @@ def apply_change(
     """Apply a service's pending change. Return why it cannot be applied, or "" on success."""
     service = tx.named(Service, change.name)
     is_deploy = stack.update is None or not stack.update.is_restart
-    release = stack.revision if is_deploy else 0
+    release = (change.revision or stack.revision) if is_deploy else 0
     if change.is_restarted:
         if service is not None and not service.is_removing:
             task = service.spec.task

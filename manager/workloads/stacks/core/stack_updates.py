@@ -9,10 +9,11 @@ dependencies are met (see `dependencies`), and completes the update. Failures ar
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.reverts import by_name
 from skep.domain.revisions import is_same_release
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -22,7 +23,6 @@ from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images, revisions
-from skep.manager.orchestration.services.canary_status import revision_to_restore
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.resources.core.files import collect_files
 from skep.manager.workloads.resources.core.networks import prune_networks
@@ -35,6 +35,12 @@ from skep.manager.workloads.stacks.core.handover.steps import (
     finish_handovers,
     retire,
 )
+from skep.manager.workloads.stacks.core.provenance import (
+    Pending,
+    continue_change,
+    forget_released,
+    list_unreleased,
+)
 from skep.manager.workloads.stacks.core.release_watch import start_watch
 from skep.manager.workloads.stacks.core.stack_changes import NewId, apply_change
 from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback, fail_update
@@ -44,58 +50,56 @@ from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback,
 RELEASES_LIMIT = 25
 
 
-def start_update(
+def start_update(  # noqa: PLR0913 - independent inputs
     tx: Transaction,
     stack: Stack,
     before: Mapping[str, int | None],
     removed: Iterable[str],
     request: DeployStackRequest,
+    *,
+    pending: Pending,
+    written: Collection[str],
 ) -> StackUpdate:
-    """Build the update for a deploy, including any unfinished changes from the previous update.
+    """Build the update for a deploy, including the changes of unfinished earlier deploys.
 
-    `before` maps each changed service to its previous revision, or to None if it is new.
+    `before` maps each changed service to its last released revision, or to None if it is new.
+    `written` names the services that the deploy has applied, whether or not they have changed.
     """
-    old, removed = stack.update, tuple(removed)
-    is_unfinished = old is not None and old.state in (UpdateState.UPDATING, UpdateState.PAUSED)
-    earlier = {
-        change.name: change
-        for change in (old.services if old is not None and is_unfinished else ())
-        if tx.named(Service, change.name) is not None or change.is_waiting
-    }
-    is_same = old is not None and old.revision == stack.revision
-    counts = _find_previous_counts(tx, earlier)
-    changes = [
-        ServiceChange(
-            name=name,
-            before=earlier[name].before if name in earlier else revision,
-            replicas_before=counts.get(name),
-            is_waiting=False,
-            since_ns=tx.now_ns,
-        )
-        for name, revision in before.items()
-    ]
-    changes += [
-        replace(change, is_waiting=change.is_waiting and is_same, ignores_budget=False)
-        for name, change in earlier.items()
-        if name not in before and (is_same or tx.named(Service, name) is not None)
-    ]
-    changes += _restarts(tx, stack, before)
+    old, removed = pending.update, tuple(removed)
+    row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    is_new = row is not None and tx.base.get(StackRevision, row.id) is None
+    specs = by_name(stack.spec.services)
+    own = ServiceChange(
+        name="", revision=stack.revision if is_new else 0, keep_on_failure=request.keep_on_failure
+    )
+    counts = _find_previous_counts(tx, pending)
+    changes = {}
+    for name, number in before.items():
+        change = replace(own, name=name, before=number, replicas_before=counts.get(name))
+        change = replace(change, is_waiting=False, since_ns=tx.now_ns)
+        changes[name] = continue_change(tx, pending, change, specs.get(name))
+    for name, change in pending.changes.items():
+        if name in before or (row is not None and is_new and change.revision in row.undoes):
+            continue
+        is_waiting = change.is_waiting and name in specs and not (is_new and name in written)
+        if is_waiting or tx.named(Service, name) is not None:
+            changes[name] = replace(change, is_waiting=is_waiting, ignores_budget=False)
+    _add_restarts(changes, _restarts(tx, stack, before, own), pending.unreleased)
     writers = partial_rollback.started_writers(tx, stack, removed)
     update = StackUpdate(
         state=UpdateState.UPDATING,
         revision=stack.revision,
         base_revision=stack.complete_revision or None,
-        services=tuple(changes),
+        services=tuple(changes.values()),
         removed=removed,
         removed_writers=writers,
         started_at_ns=tx.now_ns,
-        keep_on_failure=request.keep_on_failure,
         prune=request.prune,
         message="update in progress",
         author=author_of(tx),
         restorable=_find_restorable(tx, stack, removed, writers),
     )
-    return _with_retired(tx, stack, update, old) if old is not None and is_unfinished else update
+    return _with_retired(tx, stack, update, old) if old is not None else update
 
 
 def _with_retired(view: View, stack: Stack, update: StackUpdate, old: StackUpdate) -> StackUpdate:
@@ -117,14 +121,12 @@ def _with_retired(view: View, stack: Stack, update: StackUpdate, old: StackUpdat
     )
 
 
-def _find_previous_counts(
-    tx: Transaction, earlier: Mapping[str, ServiceChange]
-) -> dict[str, int | None]:
-    """Return the counts of services before a deploy, or an `earlier` one, only scaled them."""
+def _find_previous_counts(tx: Transaction, pending: Pending) -> dict[str, int | None]:
+    """Return the counts of services before a deploy, or an unreleased one, only scaled them."""
     counts: dict[str, int | None] = {}
     for old, new in tx.rows():
         if isinstance(old, Service) and isinstance(new, Service):
-            change = earlier.get(old.name)
+            change = pending.changes.get(old.name) if old.name in pending.unreleased else None
             if change is not None and change.replicas_before is not None:
                 counts[old.name] = change.replicas_before
             elif old.revision == new.revision and old.spec.replicas != new.spec.replicas:
@@ -143,7 +145,7 @@ def _find_restorable(
     revisions are deleted with it.
     """
     base = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision))
-    specs = {spec.name: spec for spec in (*(base.spec.services if base else ()), *writers)}
+    specs = partial_rollback.find_previous_specs(view, stack) | by_name(writers)
 
     def has_run(service: Service, spec: ServiceSpec) -> bool:
         if revisions.has_run(view, service, spec):
@@ -160,7 +162,7 @@ def _find_restorable(
 
 
 def _restarts(
-    tx: Transaction, stack: Stack, before: Mapping[str, int | None]
+    tx: Transaction, stack: Stack, before: Mapping[str, int | None], template: ServiceChange
 ) -> list[ServiceChange]:
     """Return changes for the services that must restart after a dependency is updated."""
     restarts: dict[str, ServiceChange] = {}
@@ -174,10 +176,24 @@ def _restarts(
         on = tx.named(Service, dependency.on)
         row = None if on is None else tx.get(Revision, revision_id(on.id, number or 0))
         if on is not None and row is not None and revisions.needs_new_tasks(row.spec, on.spec):
-            restarts[dependency.service] = ServiceChange(
-                name=dependency.service, before=revision_to_restore(service), is_restarted=True
+            restarts[dependency.service] = replace(
+                template, name=service.name, before=service.released_revision, is_restarted=True
             )
     return list(restarts.values())
+
+
+def _add_restarts(
+    changes: dict[str, ServiceChange],
+    restarts: Iterable[ServiceChange],
+    unreleased: Collection[str],
+) -> None:
+    """Add restarts to an update. An unreleased change still belongs to its deploy."""
+    for restart in restarts:
+        earlier = changes.get(restart.name) if restart.name in unreleased else None
+        if earlier is None:
+            changes[restart.name] = restart
+        elif not earlier.is_waiting:
+            changes[restart.name] = replace(earlier, is_waiting=True, is_restarted=True)
 
 
 def restart_dependents(tx: Transaction, old: Service) -> None:
@@ -185,31 +201,32 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
 
     This covers updates made outside a stack deploy. `old` is the service before its update.
     """
+    forget_released(tx, old)
     stack = None if old.stack_id is None else tx.get(Stack, old.stack_id)
     if stack is None or stack.is_removing:
         return
-    restarts = _restarts(tx, stack, {old.name: old.revision})
+    first = ServiceChange(name=old.name, before=old.released_revision, keep_on_failure=True)
+    restarts = _restarts(tx, stack, {old.name: old.revision}, first)
     if not restarts:
         return
-    update = stack.update
+    update = stack.suspended_update or stack.update
     if update is None or update.state is not UpdateState.UPDATING:
         update = StackUpdate(
             state=UpdateState.UPDATING,
             revision=stack.revision,
             base_revision=stack.complete_revision or None,
             started_at_ns=tx.now_ns,
-            keep_on_failure=True,
             is_restart=True,
             message="update in progress",
             author=author_of(tx),
         )
-    first = ServiceChange(
-        name=old.name, before=revision_to_restore(old), is_waiting=False, since_ns=tx.now_ns
-    )
-    names = {change.name for change in (first, *restarts)}
-    other_changes = tuple(change for change in update.services if change.name not in names)
-    update = replace(update, services=(*other_changes, first, *restarts))
-    tx.update(replace(stack, update=update))
+    changes = {change.name: change for change in update.services}
+    if old.name not in changes or not changes[old.name].revision:
+        changes[old.name] = replace(first, is_waiting=False, since_ns=tx.now_ns)
+    _add_restarts(changes, restarts, set(list_unreleased(tx, stack, update)))
+    update = replace(update, services=tuple(changes.values()))
+    slot = "update" if stack.suspended_update is None else "suspended_update"
+    tx.update(replace(stack, **{slot: update}))
 
 
 def hold_back(tx: Transaction, stack: Stack) -> Stack:
@@ -319,7 +336,7 @@ def complete(tx: Transaction, stack: Stack) -> None:
         awaiting_promotion=(),
     )
     if stack.complete_revision != stack.revision:
-        record_failure(tx, stack, "")  # An earlier attempt may have failed.
+        _clear_failures(tx, stack, update)
     watch = start_watch(tx, stack, update)
     stack = replace(stack, update=update, complete_revision=stack.revision, watch=watch)
     tx.update(stack)
@@ -331,3 +348,11 @@ def complete(tx: Transaction, stack: Stack) -> None:
     running = (spec for spec, row in rows if row and is_same_release(row.spec, spec))
     failed_images.clear_failed(tx, stack.name, running)
     collect_files(tx, stack)
+
+
+def _clear_failures(tx: Transaction, stack: Stack, update: StackUpdate) -> None:
+    """Clear the failures of earlier attempts, except of deploys that a later one has replaced."""
+    numbers = {stack.revision, *(change.revision for change in update.services)} - {0}
+    rows = (tx.get(StackRevision, stack_revision_id(stack.id, number)) for number in numbers)
+    for number in sorted(numbers - {n for row in rows if row for n in row.replaces}):
+        record_failure(tx, stack, "", number=number)

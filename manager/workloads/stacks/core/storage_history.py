@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cached_property
 
+from skep.domain.releases import is_same_version
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import find_storage_roots, write_same_storage
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.orchestrator.core.downgrades import is_same_version
 
 # Maximum number of mounts that one search may inspect, which takes about 0.1 s.
 WORK_LIMIT = 20_000

@@ -7,20 +7,27 @@ safely, the stack is paused instead.
 
 from __future__ import annotations
 
+import dataclasses
+
 from skep.domain.base import replace
-from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.stacks import ReleaseWatch, Stack, StackRevision, stack_revision_id
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import optional_dependencies
 from skep.domain.spec.service import FailureAction
 from skep.domain.tasktext import Text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import failed_images, revisions
+from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.migrations import find_migrations
-from skep.manager.workloads.stacks.core.stack_rollback import start_rollback
+from skep.manager.workloads.stacks.core.reversal import Reversal, plan_reversal
+from skep.manager.workloads.stacks.core.stack_rollback import (
+    find_conflict,
+    mark_failed_images,
+    start_rollback,
+)
 
 
 def apply_failure_action(
@@ -32,26 +39,27 @@ def apply_failure_action(
     assert service is not None, name
     action = service.spec.update.failure_action
     is_optional = name in optional_dependencies(stack.spec.dependencies)
+    change = next(change for change in release.services if change.name == name)
     if action is FailureAction.CONTINUE or is_optional or release.base_revision is None:
-        record_failure(tx, stack, reason, is_fatal=False)
+        record_failure(tx, stack, reason, is_fatal=False, number=change.revision)
         remaining = tuple(other for other in watch.services if other != name)
         tx.update(replace(stack, watch=replace(watch, services=remaining, failure=reason)))
         return
-    base = tx.get(StackRevision, stack_revision_id(stack.id, release.base_revision))
-    good, summary = base.spec.services if base else (), f"revision {stack.revision} failed"
-    failed_images.mark_failed(tx, stack.name, stack.spec.services, good, summary)
-    if action is FailureAction.PAUSE or release.keep_on_failure:
+    failed = replace(release, failed=name, reason=reason, finished_at_ns=tx.now_ns)
+    reversal = plan_reversal(tx, stack, failed)
+    mark_failed_images(tx, stack, failed, reversal)
+    if action is FailureAction.PAUSE or change.keep_on_failure:
         pause_release(tx, stack, watch, name, reason)
-    elif obstacle := _find_obstacle(tx, stack, watch, base):
+    elif obstacle := _find_obstacle(tx, stack, watch, reversal):
         pause_release(tx, stack, watch, name, reason + f"; not rolled back because {obstacle}")
     else:
-        assert base is not None, release
-        record_failure(tx, stack, reason)
+        assert reversal is not None, release
+        record_failure(tx, stack, reason, number=change.revision)
         watch = replace(watch, is_active=False, release=None, failure=reason)
         # A deploy that interrupts the rollback must not fall back to the failed release.
-        stack = replace(stack, watch=watch, complete_revision=base.number)
-        failed = replace(release, failed=name, reason=reason, finished_at_ns=tx.now_ns)
-        start_rollback(tx, stack, failed, base)
+        stack = replace(stack, watch=watch, complete_revision=reversal.base.number)
+        # The other deploys have completed.
+        start_rollback(tx, stack, failed, dataclasses.replace(reversal, remaining=None))
 
 
 def pause_release(
@@ -59,7 +67,8 @@ def pause_release(
 ) -> None:
     """Mark a release as failed, without changing its services."""
     assert watch.release is not None, watch
-    record_failure(tx, stack, reason)
+    changes = (change for change in watch.release.services if change.name == name)
+    record_failure(tx, stack, reason, number=next((change.revision for change in changes), 0))
     # The release's changes are complete. If the next deploy inherited them and failed, its rollback
     # would revert them too.
     update = replace(
@@ -77,15 +86,18 @@ def pause_release(
 
 
 def _find_obstacle(
-    tx: Transaction, stack: Stack, watch: ReleaseWatch, base: StackRevision | None
+    tx: Transaction, stack: Stack, watch: ReleaseWatch, reversal: Reversal | None
 ) -> str:
     """Return why a release must not be rolled back automatically, or "" if it may be."""
     release = watch.release
     assert release is not None, watch
     if migrations := sorted({*watch.migrations, *find_migrations(tx, stack, release)}):
         return f"the release ran {join_names(migrations)}, which may have migrated data"
-    if base is None:
-        return f"revision {release.base_revision} is no longer retained"
+    if reversal is None:
+        return "the previous revision is no longer retained"
+    release, base = reversal.update, reversal.base
+    if conflict := find_conflict(tx, stack, reversal):
+        return conflict
     if base.abandoned_at_ns is not None:
         return f"revision {base.number} failed too"
     plan = partial_rollback.plan_rollback(tx, stack, release, base)
@@ -94,9 +106,6 @@ def _find_obstacle(
     for spec in plan.spec.services:
         if spec.name in plan.retained or spec.name not in (*changed, *release.removed):
             continue
-        service, before = tx.named(Service, spec.name), changed.get(spec.name)
-        if service and before and tx.get(Revision, revision_id(service.id, before)) is None:
-            return f"the previous spec of {spec.name} is no longer retained"
         if spec.name in release.removed and any(
             partial_rollback.is_handed_over(tx, spec, new)
             for new in stack.spec.services
@@ -104,8 +113,8 @@ def _find_obstacle(
         ):
             return f"another service has taken over the data of {spec.name}"
         leaving = (*names, *release.removed)
-        conflict = revisions.published_port_conflict(tx, spec, leaving)
-        conflict = conflict or revisions.missing_network(tx, spec)
-        if problem := (conflict[1] if conflict else revisions.missing_file(tx, spec)):
+        blocker = revisions.published_port_conflict(tx, spec, leaving)
+        blocker = blocker or revisions.missing_network(tx, spec)
+        if problem := (blocker[1] if blocker else revisions.missing_file(tx, spec)):
             return f"{spec.name} cannot be restored: {problem}"
     return ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from skep.domain.base import replace
@@ -19,6 +19,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.updates import can_overlap, compete_for_node, may_compete
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.handover import storage
+from skep.manager.workloads.stacks.core.handover.steps import is_handover_of
 
 # The topic of all candidates that have routes.
 _ROUTED = ()
@@ -55,17 +56,19 @@ def plan_deploy(
 
 
 def plan_rollback(
-    tx: Transaction, stack: Stack, spec: StackSpec, pruned: Collection[str]
+    tx: Transaction, stack: Stack, spec: StackSpec, pruned: Collection[str], others: Set[str]
 ) -> set[str]:
     """Record the handovers of an automatic rollback to `spec`.
 
-    A rollback applies all specs at once, and never waits to stop a service.
+    A rollback applies all specs at once, and never waits to stop a service. The handovers of the
+    `others`, which belong to deploys that are not rolled back, are left as they are.
 
     Returns:
         The `pruned` services that must keep serving until their successors are ready.
     """
     services = _list_services(tx, stack)
     planned = _Planner(tx, services, spec, pruned, {}).plan()
+    services = [service for service in services if not is_handover_of(service, others)]
     handovers = {}
     for service in services:
         handover = planned.get(service.name, ServiceHandover())
@@ -75,8 +78,8 @@ def plan_rollback(
         else:
             # An abandoned heir must not start alongside the service that is restored.
             heirs = (new for new in handover.successors if new.is_heir)
-            others = (new for new in handover.successors if not new.gains.is_empty)
-            kept = {new.name: new for new in (*others, *heirs)}
+            gaining = (new for new in handover.successors if not new.gains.is_empty)
+            kept = {new.name: new for new in (*gaining, *heirs)}
             handover = replace(handover, successors=tuple(kept.values()))
         handovers[service.name] = handover
     _write(tx, services, handovers)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from skep.domain.base import replace
 from skep.domain.exposure import get_declared
@@ -39,10 +39,14 @@ def advance_handovers(tx: Transaction, stack: Stack, checker: DependencyChecker)
             tx.update(replace(task, desired_state=DesiredState.REMOVE))
 
 
-def finish_handovers(tx: Transaction, stack: Stack) -> None:
-    """End a stack's handovers, because its update or rollback has completed."""
+def finish_handovers(tx: Transaction, stack: Stack, others: Set[str] = frozenset()) -> None:
+    """End a stack's handovers, because its update or rollback has completed.
+
+    The handovers of the `others` continue, because they belong to unfinished deploys.
+    """
     declared = {spec.name for spec in stack.spec.services}
-    for name in [old.name for old in _list_predecessors(tx, stack)]:
+    predecessors = (old for old in _list_predecessors(tx, stack) if not is_handover_of(old, others))
+    for name in [old.name for old in predecessors]:
         old = tx.named(Service, name)
         assert old is not None, name
         assert old.handover is not None, name
@@ -57,6 +61,12 @@ def finish_handovers(tx: Transaction, stack: Stack) -> None:
         if handover != old.handover:
             tx.update(replace(old, handover=handover))
     storage.settle_owners(tx, stack)
+
+
+def is_handover_of(old: Service, names: Set[str]) -> bool:
+    """Return whether a service has a handover that involves any of the named services."""
+    involved = (old.name, *(new.name for new in old.list_successors()))
+    return old.handover is not None and not names.isdisjoint(involved)
 
 
 def retire(tx: Transaction, old: Service) -> None:

@@ -260,6 +260,7 @@ def test_manual_rollback_swaps_current_and_previous_spec() -> None:
     store = MemoryStore()
     store.create(V1)
     store.update(release("v2", rollback=UpdatePolicy(parallelism=3)))
+    set_state(store, UpdateState.COMPLETED)
     rolled_back = roll_back(store)
     assert (rolled_back.spec, rolled_back.revision, rolled_back.task_revision) == (V1, 3, 1)
     assert rolled_back.previous_revision == 2
@@ -355,6 +356,7 @@ def test_service_records_when_it_claimed_a_host() -> None:
     claims = (Claim(requests="Host(`shop.org`)", since_ns=store.service().updated_at_ns),)
     assert store.service().claims == claims
     assert store.update(replace(routed, replicas=3)).claims == claims
+    set_state(store, UpdateState.COMPLETED)
     store.update(V1)
     assert store.service().claims == ()
     assert roll_back(store).claims != claims

@@ -18,6 +18,7 @@ from skep.domain.spec.service import Port, ServiceMode, ServiceSpec, StackSpec, 
 from skep.errors import CallError
 from skep.manager.workloads.stacks.core import docker_stacks, stack_updates
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.provenance import Pending, read_pending
 from skep.manager.workloads.stacks.core.stack_changes import apply_change
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import (
@@ -146,12 +147,18 @@ def test_deferred_change_cannot_take_a_port_that_is_in_use() -> None:
     assert tx.is_empty
 
 
-@pytest.mark.parametrize("revision", [1, 2])
-def test_waiting_change_carries_over_only_within_a_revision(revision: int) -> None:
-    stack = make_stack(revision=revision, update=UPDATE)
+@pytest.mark.parametrize("is_new", [False, True])
+def test_waiting_change_carries_over_unless_a_new_revision_has_applied_it(is_new: bool) -> None:
+    stack = make_stack("shop", DB, WEB, update=UPDATE)
+    tx = begin(stack, make_service(DB))
+    pending = read_pending(tx, stack)
+    if is_new:
+        tx.create(make_stack_revision(stack))
     request = DeployStackRequest(request_id="r", spec=stack.spec)
-    update = stack_updates.start_update(begin(stack, make_service(DB)), stack, {}, (), request)
-    assert update.services == (UPDATE.services if revision == 1 else (DB_CHANGED,))
+    update = stack_updates.start_update(
+        tx, stack, {}, (), request, pending=pending, written=("db", "web")
+    )
+    assert update.services == ((DB_CHANGED,) if is_new else UPDATE.services)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +177,9 @@ def test_pruned_service_is_restored_unchecked_only_if_its_spec_was_authorized(
         *(make_revision(current, number) for number in range(1, service_revision + 1)),
     )
     request = DeployStackRequest(request_id="r", spec=stack.spec)
-    update = stack_updates.start_update(tx, stack, {}, ("db",), request)
+    update = stack_updates.start_update(
+        tx, stack, {}, ("db",), request, pending=Pending(), written=()
+    )
     assert update.restorable == (("db",) if is_restorable else ())
 
 

@@ -1,0 +1,191 @@
+"""Records what a deploy replaces, and which deploy introduced each change of a stack's update.
+
+A release can stay undecided for days, so an update may hold the changes of several deploys.
+`skep.domain.undo` and `reversal` use these records to undo one of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from skep.domain.base import replace
+from skep.domain.releases import is_same_version
+from skep.domain.reverts import by_name
+from skep.domain.revisions import is_same_definition
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.stacks import ReleasedService, Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.spec.modes import with_replicas_of
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.undo import has_effect, released_spec
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import released
+from skep.manager.workloads.resources.core.stack_revisions import Lineage, revisions_of
+from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+
+
+@dataclass(frozen=True)
+class Pending:
+    """The unfinished deploys of a stack, before another deploy."""
+
+    update: StackUpdate | None = None
+    changes: Mapping[str, ServiceChange] = field(default_factory=dict)
+    unreleased: frozenset[str] = frozenset()
+    """The services that have not been fully released with their change."""
+    specs: Mapping[str, ServiceSpec] = field(default_factory=dict)
+    """The services in the stack's spec."""
+
+    def is_replaced(self, name: str, spec: ServiceSpec | None) -> bool:
+        """Return whether a deploy of `spec` replaces the stack's version of a service."""
+        old = self.specs.get(name)
+        return old is not spec if old is None or spec is None else not is_same_version(old, spec)
+
+
+def read_pending(tx: Transaction, stack: Stack | None) -> Pending:
+    """Return a stack's unfinished deploys. Call it before a deploy changes any service."""
+    if stack is None:
+        return Pending()
+    specs, update = by_name(stack.spec.services), stack.unfinished_update
+    if update is None:
+        return Pending(specs=specs)
+    changes = {c.name: c for c in update.services if c.is_waiting or tx.named(Service, c.name)}
+    return Pending(update, changes, frozenset(list_unreleased(tx, stack, update)), specs)
+
+
+def list_unreleased(tx: Transaction, stack: Stack, update: StackUpdate) -> Iterator[str]:
+    """Yield the services with a change that is waiting, in progress, or has failed."""
+    checker = DependencyChecker(tx, stack, update, tx.now_ns)
+    for change in update.services:
+        service = tx.named(Service, change.name)
+        is_rolled_back = service is not None and service.is_rolled_back
+        if change.name == update.failed or is_rolled_back or not checker.is_done(change):
+            yield change.name
+
+
+def find_lineage(
+    view: View, stack: Stack | None, pending: Pending, spec: StackSpec, written: Collection[str]
+) -> Lineage:
+    """Return what a deploy of `spec` replaces. Call it before the deploy changes any service.
+
+    `written` names the services of `spec` that the deploy applies.
+    """
+    if stack is None:
+        return Lineage()
+    new, entries, replaced = by_name(spec.services), [], set[int]()
+    for name, old in pending.specs.items():
+        if name in new and name not in written:
+            continue
+        service = view.named(Service, name)
+        service = service if service and service.stack_id == stack.id else None
+        change = pending.changes.get(name) if name in pending.unreleased else None
+        if change is not None and not pending.is_replaced(name, new.get(name)):
+            continue  # The earlier deploy continues.
+        if change is not None:
+            replaced.add(change.revision)
+            if change.before is None and _is_first(view, stack, change.revision):
+                continue  # A rollback must not remove the services of the first deploy.
+        elif service is None:
+            continue
+        elif name in new and all(is_same_version(service.spec, s) for s in (old, new[name])):
+            entries += _list_edits(view, service, old, new[name])
+            continue
+        elif service.update is not None and service.released_revision != service.revision:
+            replaced.add(service.update.revision)
+        row = _find_released(view, service, change)
+        if row is None:
+            entries.append(ReleasedService(name=name))
+        elif not is_same_definition(row.spec, old):
+            entries.append(_describe(row, old))
+    return _with_replaced(view, stack, tuple(entries), replaced)
+
+
+def _is_first(view: View, stack: Stack, number: int) -> bool:
+    row = view.get(StackRevision, stack_revision_id(stack.id, number))
+    return row is None or not row.predecessor
+
+
+def _list_edits(
+    view: View, service: Service, old: ServiceSpec, new: ServiceSpec
+) -> list[ReleasedService]:
+    """Return the running spec if a deploy overwrites edits that were made outside the stack."""
+    row = view.get(Revision, revision_id(service.id, service.revision))
+    is_lost = not any(is_same_definition(service.spec, spec) for spec in (old, new))
+    return [_describe(row, old)] if row is not None and is_lost else []
+
+
+def _describe(row: Revision, listed: ServiceSpec) -> ReleasedService:
+    """Record a service's revision, with the replica count from the stack's spec."""
+    spec = with_replicas_of(row.spec, listed) if row.spec.mode is listed.mode else row.spec
+    return ReleasedService(name=listed.name, spec=spec, principal=row.principal)
+
+
+def _find_released(
+    view: View, service: Service | None, change: ServiceChange | None
+) -> Revision | None:
+    """Return a service's last fully released revision. `change` is its unreleased change."""
+    if service is None or (change is not None and change.before is None):
+        return None
+    if change is not None and service.job is not None:
+        # Jobs have no update, so only the stack knows whether their run has completed.
+        row = view.get(Revision, revision_id(service.id, change.before or 0))
+        return row or released.find_released(view, service)
+    return released.find_released(view, service)
+
+
+def _with_replaced(
+    view: View, stack: Stack, entries: tuple[ReleasedService, ...], numbers: Collection[int]
+) -> Lineage:
+    """Add the replaced deploys, including those that they have replaced in turn.
+
+    Each keeps two revisions from being pruned, so a deploy is dropped once all of its changes have
+    been overwritten. The earliest one stays, because a rollback returns to the revision before it.
+    """
+    rows = {row.number: row for row in revisions_of(view, stack)} if numbers else {}
+    direct = {number for number in numbers if number in rows}
+    earlier = sorted({number for later in direct for number in rows[later].replaces})
+    before = released_spec(stack.spec, entries)
+    kept = (number for number in earlier[1:] if has_effect(rows, number, before))
+    return Lineage(entries, tuple(sorted({*direct, *earlier[:1], *kept}, reverse=True)))
+
+
+def continue_change(
+    tx: Transaction, pending: Pending, change: ServiceChange, spec: ServiceSpec | None
+) -> ServiceChange:
+    """Combine a deploy's `change` to a service with an earlier one that is not released yet."""
+    old, new = tx.base.named(Service, change.name), tx.named(Service, change.name)
+    # A deploy that resumes a paused update releases that version anew.
+    is_active = old and old.update and old.update.state is UpdateState.UPDATING
+    is_continued = is_active and old and new and old.task_revision == new.task_revision
+    if change.name not in pending.unreleased or change.name not in pending.changes:
+        # The deploy waits for a release that started outside the stack, but does not own it.
+        return replace(change, revision=0) if is_continued else change
+    earlier = pending.changes[change.name]
+    change = replace(change, before=earlier.before)
+    if pending.is_replaced(change.name, spec) and not is_continued:
+        return change
+    # Retrying a failed change also decides anew what happens if it fails.
+    is_retry = pending.update is not None and pending.update.state.is_paused
+    keep_on_failure = change.keep_on_failure if is_retry else earlier.keep_on_failure
+    return replace(change, revision=earlier.revision, keep_on_failure=keep_on_failure)
+
+
+def forget_released(tx: Transaction, old: Service) -> None:
+    """Drop a released change from its stack's update, once the service has been given new tasks.
+
+    Their failure says nothing about the deploy. `old` is the service before it was updated.
+    """
+    stack, service = tx.get(Stack, old.stack_id or ""), tx.get(Service, old.id)
+    update = None if stack is None else stack.unfinished_update
+    if stack is None or update is None or service is None:
+        return
+    if service.task_revision == old.task_revision or old.name == update.failed:
+        return
+    if old.is_rolled_back or old.handover or not service_view(tx, old).is_converged:
+        return
+    changes = tuple(c for c in update.services if c.name != old.name or c.is_waiting)
+    if changes != update.services:
+        slot = "update" if update is stack.update else "suspended_update"
+        tx.update(replace(stack, **{slot: replace(update, services=changes)}))

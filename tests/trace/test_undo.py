@@ -1,0 +1,359 @@
+"""Default rollbacks restore what was fully released, and keep the changes of later deploys."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.control import (
+    AbortServiceRequest,
+    PromoteServiceRequest,
+    UpdateServiceRequest,
+)
+from skep.domain.messages.files import CreateConfigRequest
+from skep.domain.rows.objects import Config, Network
+from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.order import Condition
+from skep.domain.spec.service import (
+    DOCKER,
+    FailureAction,
+    NetworkSpec,
+    NetworkUse,
+    Port,
+    ServiceSpec,
+    UpdatePolicy,
+)
+from skep.domain.spec.storage import ConfigSpec, FileReference
+from skep.errors import CallError
+from skep.explain.stacks import suggest_rollback
+from skep.manager.api.control.core.canary import abort_service, promote_service
+from skep.manager.api.control.core.services import update_service
+from skep.manager.workloads.resources.core.files import create_config
+from skep.manager.workloads.resources.core.outcomes import list_stack_history
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_canary import MANUAL
+from tests.trace.test_partial_rollback import CRASHING, db, deploy, run, shop, specified
+from tests.trace.test_release_watch import crash
+from tests.trace.test_stack_order import after, commands, exists, service, update
+
+__all__ = ["stage"]
+
+CONTAINER: dict[str, Any] = {"engine": DOCKER, "image": "app"}
+LABEL = (("team", "blue"),)
+NEEDS_API = (after("web", "api", Condition.HEALTHY),)
+
+
+def api(version: int, name: str = "api", **changes: Any) -> ServiceSpec:
+    return service(name, version, canary=MANUAL, **changes)
+
+
+def web(version: int, **changes: Any) -> ServiceSpec:
+    return service("web", version, **changes)
+
+
+def abort(stage: Stage, name: str = "api") -> None:
+    stage.store.commit(lambda tx: abort_service(tx, AbortServiceRequest(request_id="r", ref=name)))
+    run(stage)
+
+
+def promote(stage: Stage, name: str = "api") -> None:
+    request = PromoteServiceRequest(request_id="r", ref=name)
+    stage.store.commit(lambda tx: promote_service(tx, request))
+    run(stage)
+
+
+def history(stage: Stage) -> list[StackRevision]:
+    return revisions_of(stage.store.tables, stage.stack())
+
+
+def outcomes(stage: Stage) -> str:
+    rows = list_stack_history(stage.store.tables, stage.stack(), history(stage))
+    return " ".join(row.outcome.value for row in reversed(rows) if row.outcome)
+
+
+def roll_back(stage: Stage, to: int = 0) -> None:
+    stack = stage.stack()
+    spec = next((row.spec for row in history(stage) if row.number == to), stack.spec)
+    target = {"rollback_to": to} if to else {"undo_from": stack.revision}
+    stage.deploy(spec, prune=True, rollback=True, keep_on_failure=True, **target)
+    run(stage)
+
+
+def serving(stage: Stage, *names: str) -> list[str]:
+    """Return the versions that serve, such as "1+2" for a canary, for api and web by default."""
+    return ["+".join(sorted(commands(stage, name))) for name in names or ("api", "web")]
+
+
+@pytest.fixture
+def undecided(stage: Stage) -> Stage:
+    """Return a stage on which revision 2, a canary of api, awaits promotion."""
+    deploy(stage, api(1), web(1))
+    deploy(stage, api(2), web(1))
+    assert update(stage).awaiting_promotion == ("api",)
+    return stage
+
+
+# The last fully released version
+
+
+@pytest.mark.parametrize("fix", [3, 14])
+def test_rollback_skips_canaries_that_were_never_promoted(undecided: Stage, fix: int) -> None:
+    for version in range(3, fix + 1):
+        undecided.deploy(shop(api(version), web(1)))
+    run(undecided)
+    promote(undecided)
+    roll_back(undecided)
+    assert serving(undecided) == ["1", "1"]
+    assert history(undecided)[0].note == "rollback to 1"
+    with pytest.raises(CallError, match="no earlier release"):
+        roll_back(undecided)
+
+
+def test_rollback_of_a_fix_keeps_a_hotfix_from_before_it(undecided: Stage) -> None:
+    deploy(undecided, api(2), web(3))
+    deploy(undecided, api(4), web(3))
+    promote(undecided)
+    roll_back(undecided)
+    assert serving(undecided) == ["1", "3"]
+    assert history(undecided)[0].note == "rollback to 1, keeping the later changes to web"
+    roll_back(undecided)
+    assert serving(undecided) == ["1", "1"]
+
+
+def test_explicit_target_restores_the_whole_revision(undecided: Stage) -> None:
+    deploy(undecided, api(3), web(3))
+    promote(undecided)
+    undecided.update(web(4))
+    roll_back(undecided, to=2)
+    assert serving(undecided) == ["2", "1"]
+
+
+def test_rollback_skips_a_canary_that_a_service_update_replaced(undecided: Stage) -> None:
+    undecided.update(api(3))
+    run(undecided)
+    promote(undecided)
+    deploy(undecided, api(4), web(1))
+    promote(undecided)
+    roll_back(undecided)
+    assert serving(undecided) == ["3", "1"]
+
+
+def test_rollback_skips_a_canary_that_a_docker_client_replaced(stage: Stage) -> None:
+    stage.create(api(1), stack="shop")
+    for version in (2, 3):
+        run(stage, 40)
+        request = UpdateServiceRequest(request_id="r", ref="api", spec=api(version), stack="shop")
+        stage.store.commit(lambda tx, sent=request: update_service(tx, sent, stage.env.ids.new_id))  # type: ignore[misc]
+    run(stage)
+    promote(stage)
+    roll_back(stage)
+    assert (serving(stage, "api"), history(stage)[0].restores) == (["1"], 1)
+
+
+def test_service_rollback_never_restores_a_paused_update(stage: Stage) -> None:
+    policy = UpdatePolicy(failure_action=FailureAction.PAUSE)
+    stage.create(web(1, update=policy))
+    for version in (CRASHING, 3):
+        run(stage)
+        stage.update(web(version, update=policy))
+    run(stage)
+    assert stage.roll_back("web").spec == web(1, update=policy)
+    run(stage)
+    stage.update(web(CRASHING, update=policy))
+    run(stage)
+    stage.roll_back("web")
+    with pytest.raises(CallError, match="no previous spec"):
+        stage.roll_back("web")
+
+
+# Undoing one of several deploys
+
+
+@pytest.mark.parametrize("hotfix", [3, 14])
+def test_abort_keeps_hotfixes(undecided: Stage, hotfix: int) -> None:
+    for version in range(3, hotfix + 1):
+        undecided.deploy(shop(web(version)), partial=True)
+        run(undecided, 10)
+    abort(undecided)
+    assert serving(undecided) == ["1", str(hotfix)]
+    assert specified(undecided) == {"api": 1, "web": hotfix}
+    expected = "rolled back to revision 1, keeping the later changes to web, because api failed"
+    assert expected in update(undecided).message
+    assert outcomes(undecided).startswith("superseded aborted superseded")
+
+
+def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stage) -> None:
+    deploy(undecided, api(2), web(3))
+    deploy(undecided, api(2, labels=LABEL), web(CRASHING))
+    assert serving(undecided) == ["1+2", "3"]
+    assert undecided.service("api").spec.labels == ()
+    assert update(undecided).awaiting_promotion == ("api",)
+    assert "rolled back to revision 3 because web failed" in update(undecided).rollback_message
+    assert outcomes(undecided).startswith("superseded awaiting_promotion")
+    promote(undecided)
+    watch = undecided.stack().active_watch
+    assert watch is not None
+    assert "api" in watch.services
+
+
+def test_canaries_of_different_deploys_are_decided_separately(stage: Stage) -> None:
+    for first, second in ((1, 1), (2, 1), (2, 3)):
+        deploy(stage, api(first), api(second, "web"))
+    abort(stage)
+    assert serving(stage) == ["1", "1+3"]
+    deploy(stage, api(2), api(3, "web"))
+    abort(stage, "web")
+    assert serving(stage) == ["1+2", "1"]
+
+
+def test_hotfix_that_waits_for_a_canary_is_released_after_the_abort(stage: Stage) -> None:
+    for first, second in ((1, 1), (2, 1), (2, 3)):
+        deploy(stage, api(first), web(second), dependencies=NEEDS_API)
+    assert serving(stage) == ["1+2", "1"]
+    abort(stage)
+    assert (serving(stage), update(stage).state) == (["1", "3"], UpdateState.COMPLETED)
+
+
+def test_manual_rollback_of_a_hotfix_releases_nothing_that_waits(stage: Stage) -> None:
+    for version, worker in ((1, 1), (2, 1), (2, 3)):
+        services = (api(version), web(version), service("worker", worker))
+        deploy(stage, *services, dependencies=NEEDS_API)
+    assert suggest_rollback(stage.stack()) == (0, "undo the latest deploy")
+    roll_back(stage)
+    assert serving(stage, "api", "web", "worker") == ["1+2", "1", "1"]
+    abort(stage)
+    assert specified(stage) == {"api": 1, "web": 1, "worker": 1}
+
+
+def test_watch_undoes_only_the_deploy_that_crashes(undecided: Stage) -> None:
+    deploy(undecided, api(2), web(3))
+    promote(undecided)
+    crash(undecided, "api.1")
+    assert serving(undecided) == ["1", "3"]
+
+
+@pytest.mark.parametrize("is_deploy", [False, True])
+def test_abort_keeps_later_settings_of_the_same_service(undecided: Stage, is_deploy: bool) -> None:
+    later = api(2, labels=LABEL, replicas=2)
+    if is_deploy:
+        deploy(undecided, later, web(1))
+    else:
+        undecided.update(later)
+    abort(undecided)
+    assert undecided.service("api").spec == api(1, labels=LABEL, replicas=2)
+
+
+def test_abort_does_not_undo_a_deploy_that_adopted_the_canary(stage: Stage) -> None:
+    deploy(stage, api(1), web(1))
+    stage.update(api(2))
+    deploy(stage, api(2), web(3))
+    abort(stage)
+    assert specified(stage) == {"api": 1, "web": 3}
+
+
+def test_abort_keeps_added_renamed_and_shared_objects(stage: Stage) -> None:
+    ports, back = (Port(target=80, published=8080),), (NetworkUse(network="back"),)
+    networks = (NetworkSpec(name="back"),)
+    deploy(stage, api(1), web(1, ports=ports, **CONTAINER))
+    deploy(
+        stage,
+        api(2, networks=back),
+        web(1, ports=ports, **CONTAINER),
+        service("job"),
+        networks=networks,
+    )
+    site = service("site", ports=ports, networks=back, **CONTAINER)
+    deploy(stage, api(2, networks=back), site, service("job"), networks=networks, prune=True)
+    assert exists(stage, "web")
+    abort(stage)
+    assert specified(stage) == {"api": 1, "site": 1}
+    assert not exists(stage, "web")
+    assert not exists(stage, "job")
+    assert stage.store.tables.named(Network, "back") is not None
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+def test_rollback_keeps_a_later_service_update(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, service("api", version), web(version))
+    stage.update(web(3))
+    stage.update(service("api", 2, labels=LABEL))
+    run(stage)
+    roll_back(stage)
+    assert (serving(stage), update(stage).kept) == (["1", "3"], ("api", "web"))
+    assert stage.service("api").spec.labels == LABEL
+
+
+# Changes that cannot be separated
+
+
+def with_config(stage: Stage, spec: ServiceSpec, content: bytes) -> ServiceSpec:
+    config = ConfigSpec(name="settings", data=content)
+    request = CreateConfigRequest(request_id="r", spec=config, stack="shop", versioned=True)
+    row: Config = stage.store.commit(
+        lambda tx: create_config(tx, request, stage.env.ids.new_id)
+    ).config
+    files = (FileReference(name=row.name, target="/settings"),)
+    run_spec = replace(spec.task.run, configs=files, image="app")
+    return replace(spec, task=replace(spec.task, run=run_spec, engine=DOCKER))
+
+
+def test_abort_stops_if_a_hotfix_builds_on_a_shared_config(stage: Stage) -> None:
+    for version, content in ((1, b"old"), (1, b"new"), (3, b"new")):
+        deploy(stage, *(with_config(stage, spec, content) for spec in (api(1), web(version))))
+    hotfix = stage.service("web").spec
+    abort(stage)
+    assert (stage.service("api").canary, stage.service("web").spec) == (None, hotfix)
+    assert update(stage).state is UpdateState.PAUSED
+    assert "web has been changed again" in update(stage).message
+    assert str(update(stage).message).endswith("skep stack rollback shop --to 1")
+    roll_back(stage, to=1)
+    assert (serving(stage), update(stage).state) == (["1", "1"], UpdateState.COMPLETED)
+
+
+def test_abort_stops_if_a_later_service_needs_an_added_one(undecided: Stage) -> None:
+    deploy(undecided, api(3), web(1), service("cache"))
+    needs = (after("web", "cache", Condition.STARTED),)
+    deploy(undecided, api(3), web(4), service("cache"), dependencies=needs)
+    abort(undecided)
+    assert serving(undecided, "api", "web", "cache") == ["1", "4", "1"]
+    assert "web depends on cache" in update(undecided).message
+
+
+@pytest.mark.parametrize(
+    ("later", "error"),
+    [(web(2, env=LABEL), "web has been changed again"), (web(3), "service rollback web")],
+)
+def test_rollback_is_rejected_if_it_would_undo_a_service_update(
+    stage: Stage, later: ServiceSpec, error: str
+) -> None:
+    for version in (1, 2):
+        deploy(stage, web(version))
+    stage.update(later)
+    run(stage)
+    with pytest.raises(CallError, match=error):
+        roll_back(stage)
+    stage.roll_back("web")
+    run(stage)
+    roll_back(stage)
+    assert stage.service("web").spec == web(1)
+
+
+def test_rollback_is_rejected_after_another_deploy(undecided: Stage) -> None:
+    with pytest.raises(CallError, match="has changed from revision 1 to 2"):
+        undecided.deploy(undecided.stack().spec, rollback=True, undo_from=1)
+
+
+def test_protection_of_storage_takes_precedence(stage: Stage) -> None:
+    deploy(stage, api(1), db(1), web(1))
+    deploy(stage, api(2), db(2), web(1))
+    deploy(stage, api(2), db(2, env=LABEL), web(3))
+    abort(stage)
+    assert specified(stage) == {"api": 1, "db": 2, "web": 3}
+    assert stage.service("db").spec.task.run.env == LABEL
+    assert outcomes(stage).startswith("superseded partially_rolled_back")
