@@ -168,6 +168,7 @@ SCENARIOS = {
     "history": "tests.sim.scenarios.history:history",
     "canary-evidence": "tests.sim.scenarios.canary_evidence:canary_evidence",
     "callers": "tests.sim.scenarios.callers:callers",
+    "undecided": "tests.sim.scenarios.undecided:undecided",
     "judged-canaries": "tests.sim.scenarios.judged_canaries:judged_canaries",
     "everywhere": "tests.sim.scenarios.global_services:everywhere",
     "hostile": "tests.sim.scenarios.hostile:hostile",

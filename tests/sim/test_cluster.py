@@ -132,6 +132,13 @@ def test_canaries_keep_their_stable_tasks(jobs: dict[Job, Future[Any]], job: Job
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("undecided", 0), ids=_name)
+def test_rollbacks_release_nothing_new_and_keep_later_changes(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("listening", 0), ids=_name)
 def test_tasks_without_a_check_are_ready_when_they_listen(
     jobs: dict[Job, Future[Any]], job: Job

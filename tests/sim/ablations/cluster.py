@@ -93,6 +93,7 @@ from tests.sim.ablations import (
     sleep,
     stacks,
     storage,
+    undo,
 )
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.environment.disk import DiskView
@@ -571,6 +572,7 @@ ABLATIONS = {
     **duplicates.DUPLICATES,
     **autoscaling.AUTOSCALING,
     **canaries.CANARIES,
+    **undo.UNDO,
     **readiness.READINESS,
     **listening.LISTENING,
     **disks.DISKS,

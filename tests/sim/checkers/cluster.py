@@ -22,6 +22,7 @@ from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
 from tests.sim.checkers.data import DataChecker
 from tests.sim.checkers.operations import OperationChecker
 from tests.sim.checkers.permissions import PermissionChecker
+from tests.sim.checkers.releases import ReleaseChecker
 from tests.sim.checkers.reports import ReportChecker
 from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.checkers.stacks import StackChecker
@@ -60,6 +61,7 @@ class ClusterChecker:
         self._world = world
         self.updates = UpdateChecker(self._fail, is_calm)
         self.stacks = StackChecker(self._fail)
+        self.releases = ReleaseChecker(self._fail)
         self.stack_rollbacks = StackRollbackChecker(self._fail)
         self.traffic = TrafficChecker(self._fail)
         self.storage = StorageChecker(self._fail)
@@ -143,6 +145,7 @@ class ClusterChecker:
         if self.expects_honesty:
             self.updates.applied(changes, tables)
             self.stacks.applied(changes, tables)
+            self.releases.applied(changes, tables)
             self.stack_rollbacks.applied(changes, tables)
         self.traffic.applied(changes, tables, self._world.now(), index)
         self.storage.applied(changes, tables)

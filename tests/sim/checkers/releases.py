@@ -1,0 +1,127 @@
+"""Checks what rollbacks may release, and what they may undo.
+
+Every edit of the operator leaves a unique mark in a spec: a release name or a label. The checker
+relies only on these marks, on the tasks, and on what the operator reports having asked for. It does
+not use Skep's records of released versions or deploys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from skep.domain.messages.endpoints import is_serving
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.service import ServiceSpec
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
+from tests.sim.cluster.operator_services import VARIABLE, Bad
+
+Mark = tuple[str, str]
+"""A service's name, and a release, a label or `PRUNED`."""
+PRUNED = "pruned"
+
+
+def version_of(spec: ServiceSpec) -> Mark:
+    """Return the mark of a spec's release."""
+    return spec.name, dict(spec.task.run.env).get(VARIABLE, "")
+
+
+def list_marks(specs: Iterable[ServiceSpec]) -> set[Mark]:
+    """Return the marks of the releases and labels in some specs."""
+    return {m for s in specs for m in (version_of(s), *((s.name, key) for key, _ in s.labels))}
+
+
+class ReleaseChecker:
+    """Calls `fail` with violations. It ignores services without a mark in `steps`."""
+
+    def __init__(self, fail: Callable[[str], None]) -> None:
+        self.steps: dict[Mark, int] = {}
+        """The step of the operator that last introduced each mark."""
+        self.requested: set[Mark] = set()
+        """The versions that the operator has deployed since they were last withdrawn."""
+        self.released: set[Mark] = set()
+        """The versions that were promoted, were named in a rollback, or have replaced all tasks."""
+        self.undone_step = 0
+        """While the operator rolls back, the latest step that it means to undo."""
+        self._withdrawn: set[Mark] = set()
+        self._fail = fail
+
+    def applied(self, changes: Sequence[Change], tables: Tables) -> None:
+        """Inspect a committed command."""
+        if not self.steps:
+            return
+        created = [change.row for change in changes if change.old is None]
+        rows = [row for row in created if isinstance(row, StackRevision)]
+        notes = [row.note for row in rows or created if isinstance(row, Revision | StackRevision)]
+        if notes and all("rollback" in note for note in notes):
+            self._check_undo(changes, tables)
+        for change in changes:
+            if isinstance(change.row, Service):
+                self._check_spec(change.old, change.row)
+        for id_ in {change.row.service_id for change in changes if isinstance(change.row, Task)}:
+            if (service := tables.get(Service, id_)) is not None and not service.is_removing:
+                self._check_share(service, tables)
+
+    def _check_spec(self, old: object, service: Service) -> None:
+        """Check that only a user brings back a version that was never released."""
+        version = version_of(service.spec)
+        previous = version_of(old.spec) if isinstance(old, Service) else None
+        if version == previous or version not in self.steps:
+            return
+        if version not in self.released and version not in self.requested:
+            self._fail(f"{version} was never released, but is restored")
+        self._withdrawn.discard(version)
+        if previous is None:
+            self.released.add(version)  # A new service has no other version.
+        else:
+            self._withdrawn.add(previous)
+            self.requested.discard(previous)
+
+    def _check_share(self, service: Service, tables: Tables) -> None:
+        """Check that an unpromoted version serves only alongside a released one."""
+        slots: dict[int, list[tuple[Mark, bool]]] = {}
+        for task in (task for task in tables.tasks_of_service(service.id) if task.is_wanted):
+            if row := tables.get(Revision, revision_id(service.id, task.revision)):
+                slots.setdefault(task.slot, []).append((version_of(row.spec), is_serving(task)))
+        version = version_of(service.spec)
+        if not service.spec.canary.is_enabled:
+            if sum((version, True) in tasks for tasks in slots.values()) >= service.spec.replicas:
+                self.released.add(version)
+            return
+        for tasks in slots.values():
+            serving = [mark for mark, is_up in tasks if is_up and mark in self.steps]
+            if serving and not any(mark in self.released for mark, _ in tasks):
+                self._fail(f"{serving[0]} was never released, but has more than its share")
+
+    def _check_undo(self, changes: Sequence[Change], tables: Tables) -> None:
+        """Check that a rollback keeps the marks of all steps after the one that it undoes."""
+        olds = {change.row.id: change.old for change in reversed(changes)}
+        stack = next(iter(tables.all(Stack)))
+        old_stack = olds.get(stack.id, stack)
+        assert isinstance(old_stack, Stack), old_stack
+        services = [row for row in tables.all(Service)]
+        before = [olds.get(row.id, row) for row in services]
+        was_running = [r.spec for r in before if isinstance(r, Service) and not r.is_removing]
+        running = [row.spec for row in services if not row.is_removing]
+        versions = map(version_of, (*was_running, *old_stack.spec.services))
+        doomed = (v for v in versions if v in self._withdrawn or v[1].startswith(Bad.CRASH.value))
+        limit = max(self.undone_step, *(self.steps.get(version, 0) for version in doomed), 0)
+        lost = self._list_lost(was_running, running)
+        lost |= self._list_lost(old_stack.spec.services, stack.spec.services)
+        names = {spec.name for spec in old_stack.spec.services}
+        lost |= {(spec.name, PRUNED) for spec in stack.spec.services if spec.name not in names}
+        for mark in sorted(lost):
+            if self.steps.get(mark, 0) > limit:
+                self._fail(f"undoing step {limit} has undone {mark} of a later step")
+
+    def _list_lost(self, old: Iterable[ServiceSpec], new: Sequence[ServiceSpec]) -> set[Mark]:
+        """Return the marks that are gone, other than versions that a later one has replaced."""
+        versions: Mapping[str, Mark] = {spec.name: version_of(spec) for spec in new}
+        old = tuple(old)
+        replaced = {
+            mark
+            for mark in map(version_of, old)
+            if self.steps.get(versions.get(mark[0], mark), 0) > self.steps.get(mark, 0)
+        }
+        return list_marks(old) - list_marks(new) - replaced
