@@ -108,6 +108,6 @@ def _is_completed_job(view: ServiceView) -> bool:
 def url_lines(view: StackView) -> list[str]:
     """Return a line for each of a stack's URLs."""
     return [
-        printable(f"{item.url}  ({item.service}{item.caveat and '; '}{item.caveat})")
+        printable(f"{item.url}  ({item.service}){item.caveat and ', '}{item.caveat}")
         for item in view.urls
     ]

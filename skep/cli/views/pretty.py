@@ -14,6 +14,7 @@ from skep.domain.options.ports import format_exposed_port
 from skep.domain.options.values import duration_text, size_text
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Service
+from skep.domain.rows.problems import Phase
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.imagename import with_digest
 from skep.domain.spec.jobs import JobStatus
@@ -77,10 +78,12 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
     if spec.task.run.leader is not None:
         yield 1, "Leader check", health_test(spec.task.run.leader.test)
         yield 1, "Leader", f"{spec.name}.{view.leader_slot}" if view.leader_slot else "none"
+    is_done = view.phase is Phase.COMPLETED
+    count = f"{view.completed} completed" if is_done else f"{view.running} running"
     if spec.mode.is_counted:
-        yield 1, "Replicas", f"{spec.replicas} ({view.running} running)"
+        yield 1, "Replicas", f"{spec.replicas} ({count})"
     else:
-        yield 1, "Nodes", f"{view.desired} ({view.running} running)"
+        yield 1, "Nodes", f"{view.completed if is_done else view.desired} ({count})"
     if spec.autoscale is not None:
         yield 1, "Autoscaling", describe_autoscaling(spec.autoscale)
     if service.job is not None:

@@ -407,7 +407,7 @@ def test_preview_runs_alongside_its_stack_and_expires(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", file) == 0
     assert shell.skep(f"deploy -c {file} --preview pr-1 --expires 2d") == 0, shell.err
     assert shell.out.splitlines() == [
-        "http://pr-1.shop.org/  (shop-pr-1_web; only after 'skep ingress enable')",
+        "http://pr-1.shop.org/  (shop-pr-1_web), only after 'skep ingress enable'",
         "http://127.32.0.4:30000/  (shop-pr-1_web)",
     ]
     assert "shop-pr-1 and its volumes will be removed at " in shell.err
