@@ -11,8 +11,11 @@ async def promote(cluster: Cluster, params: Params) -> Plan:
     """Plan the promotion of a service's new revision."""
     service, number = await _find_releasing(cluster, params)
     pace = "at once" if service.spec.canary.is_blue_green else "as its old tasks are replaced"
+    effects = [f"revision {number} of {service.name} will get all traffic {pace}"]
+    if service.canary is not None and service.canary.is_held:
+        effects.append(f"its release is paused: {service.canary.verdict}")
     return Plan(
-        effects=(f"revision {number} of {service.name} will get all traffic {pace}",),
+        effects=tuple(effects),
         command=f"skep service promote {service.name}",
         apply=lambda: cluster.services.promote(service.id, revision=number),
     )

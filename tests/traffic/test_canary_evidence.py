@@ -32,7 +32,7 @@ def released(service: dict[str, Any], canary: dict[str, Any]) -> dict[str, Any]:
 
 
 def nginx(host: str, location: str, upstream: str = "") -> dict[str, Any]:
-    """Return a routed service with these directives for "/"."""
+    """Return a service with these directives for "/". Without a host, it has no route."""
     paths = "".join(
         f"{name}_temp_path .;" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     )
@@ -43,7 +43,8 @@ def nginx(host: str, location: str, upstream: str = "") -> dict[str, Any]:
     )
     script = f'cd "$$(mktemp -d)" && echo "$$0" > conf && exec {NGINX} -e stderr -p . -c conf'
     command = ["sh", "-c", script, config]
-    return app("") | {"command": command, "x-http": {"host": host, "port": TARGET}}
+    route = {"x-http": {"host": host, "port": TARGET}} if host else {}
+    return app("") | {"command": command} | route
 
 
 def deploy(shop: Shop, **services: dict[str, Any]) -> tuple[int, str]:
@@ -92,6 +93,22 @@ def failing_api(site: Site, name: str) -> None:
     code, output = release_api(shop, PROXY, FAIL_EVERY="1")
     assert (code, f"the routes of {shop.name} failed" in output) == (Exit.PAUSED, True), output
     wait_for_successes(shop)
+
+
+def pinned_api(site: Site, name: str) -> None:
+    """Only the canary keeps connections alive, so it attracts all of them for good."""
+    shop, forever = Shop(site, name), "keepalive_requests 1000000;"
+    upstream = f"upstream api {{ server api:{TARGET}; keepalive 8; {forever} }}"
+    web = nginx(shop.host, PROXY, upstream) | {"depends_on": ["api"]}
+    old, new = (
+        released(nginx("", location), QUICKLY)
+        for location in ("keepalive_timeout 0; return 200;", f"{forever} return 500;")
+    )
+    start(shop, web=web, api=old)
+    with steady_load(shop.get, 2 * PER_S):
+        code, output = deploy(shop, web=web, api=new)
+        assert code == Exit.PAUSED, output
+        wait_for_successes(shop)
 
 
 def working_api(site: Site, name: str) -> None:
@@ -150,6 +167,7 @@ SCENARIOS: dict[str, Callable[[Site, str], None]] = {
     "uploads": partial(attacked, abandon_upload, "a disconnect"),
     "chosen": partial(attacked, lambda shop, cookie: shop.get("/fail", cookie), "may have chosen"),
     "failing": failing_api,
+    "pinned": pinned_api,
     "working": working_api,
     "uncalled": uncalled_api,
 }

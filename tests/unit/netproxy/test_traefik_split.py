@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+import pytest
+
+from skep.domain import ingress
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.endpoints import RouterFiles, TrafficSplit
+from skep.domain.messages.livemetrics import BucketCounts
 from skep.domain.spec.canary import BUCKETS
 from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
@@ -88,6 +93,57 @@ def test_split_preserves_sticky_sessions_and_survives_a_netproxy_restart(tmp_pat
             while (names := set(await visit(host))) != {"a", "b"}:
                 assert "" not in names
             server.close()
+        for task in tasks:
+            task.kill()
+
+    asyncio.run(scenario())
+
+
+class Failing(Web):
+    """A task that responds with 500 once it has read a whole request."""
+
+    async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
+            await reader.readuntil(b"whole")
+            writer.write(b"HTTP/1.0 500 Error\r\nContent-Length: 0\r\n\r\n")
+
+
+@pytest.mark.parametrize("has_plugin", [True, False])
+def test_only_complete_requests_are_errors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_plugin: bool
+) -> None:
+    """A router from before the plugin keeps serving, and proves no errors."""
+    if not has_plugin:
+        monkeypatch.setattr(ingress, "PROGRESS_FLAGS", ())
+
+    async def post(host: str, body: str, header: str = "") -> bytes:
+        reader, writer = await asyncio.open_connection(host, HTTP_PORT)
+        with contextlib.closing(writer):
+            head = f"POST / HTTP/1.1\r\nHost: a.org\r\nContent-Length: 5\r\n{header}"
+            writer.write(f"{head}\r\n{body}".encode())
+            if body != "whole":
+                writer.write_eof()
+            return await reader.readline()
+
+    async def scenario() -> None:
+        tasks: list[Web] = [await Failing().start() for _ in range(2)]
+        async with asyncio.timeout(LIMIT_S), routing(tmp_path, [await Web().start()]) as running:
+            server, host = running
+            while has_plugin and not server._has_progress:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            await server.update(snapshot := sticky(tasks, range(10)))
+            # The first scrape only sets the baseline.
+            while not (await server.counters.read_live(snapshot.services)).services:
+                pass
+            for header in ("", "", "Cookie: skep_0=0\r\n"):
+                assert b" 500 " in await post(host, "whole", header)
+            for _ in range(4):
+                await post(host, "part")
+            counts: Sequence[BucketCounts] = ()
+            while sum(item.requests for item in counts) < 7:
+                counts = (await server.counters.read_live(snapshot.services)).services[0].buckets
+            totals = [sum(getattr(c, name) for c in counts) for name in ("errors", "chosen_errors")]
+            assert totals == ([3, 1] if has_plugin else [0, 0])
         for task in tasks:
             task.kill()
 
