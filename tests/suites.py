@@ -107,11 +107,11 @@ SUITES: Mapping[str, Suite] = {
         "two mesh topologies of the topologies suite", groups=("mesh",), needs_root=True
     ),
     "traffic": Suite(
-        "canary releases, autoscaling, scale to zero, rebalancing and engine outages",
+        "canaries, graceful shutdown, autoscaling, scale to zero, rebalancing and engine outages",
         command=PYTEST,
         paths=("traffic",),
         needs_root=True,
-        packages=_DOCKERD,
+        packages={**_DOCKERD, "javac": "default-jdk-headless", "curl": "curl", "tini": "tini"},
     ),
     "cluster-smoke": Suite(
         "the smoke tests of the cluster suite",
