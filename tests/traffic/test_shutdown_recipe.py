@@ -1,4 +1,4 @@
-"""With the recipes of docs/graceful-shutdown.md, a Node.js front end loses no call to its API."""
+"""With the recipe of docs/graceful-shutdown.md, a Node.js front end loses no call to its API."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from tests.support import conda
 from tests.support.local_cluster import eventually
@@ -33,9 +32,9 @@ server.listen(PORT, HOST);
 """
 
 
-def read_recipe(language: str) -> str:
-    """Return the page's only code block in a language."""
-    (block,) = re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+def read_recipe() -> str:
+    """Return the page's only block of JavaScript."""
+    (block,) = re.findall(r"^```js\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     return str(block)
 
 
@@ -113,7 +112,10 @@ class Shop:
         self._site.net.remove(f"{self._stack}_web", self.api)
 
 
-def check_no_call_fails(shop: Shop) -> None:
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_no_call_fails(site: Site, tmp_path: Path, scheme: str) -> None:
+    """With TLS, only the recipe can close the connections."""
+    shop = Shop(site, tmp_path, scheme, read_recipe())
     shop.deploy("old")
     shop.run("scale", f"{shop.api}=2")
     shop.run("restart", shop.api)
@@ -131,16 +133,7 @@ def check_no_call_fails(shop: Shop) -> None:
     shop.remove()
 
 
-def test_closing_connections_in_the_server(site: Site, tmp_path: Path) -> None:
-    """The calls use TLS, so only the recipe can close the connections."""
-    check_no_call_fails(Shop(site, tmp_path, "https", read_recipe("js")))
-
-
-def test_waiting_for_idle_connections(site: Site, tmp_path: Path) -> None:
-    check_no_call_fails(Shop(site, tmp_path, "http", **yaml.safe_load(read_recipe("yaml"))))
-
-
-def test_calls_over_tls_fail_without_a_recipe(site: Site, tmp_path: Path) -> None:
+def test_calls_over_tls_fail_without_the_recipe(site: Site, tmp_path: Path) -> None:
     keys: dict[str, Any] = {"x-drain-timeout": "1s"}
     shop = Shop(site, tmp_path, "https", **keys)
     shop.deploy("old")
