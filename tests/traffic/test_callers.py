@@ -100,7 +100,8 @@ class Shop:
         hosts = ["api", "tasks.api"] if site.net.is_kernel else ['{{vip "api"}}']
         targets = [f"http://{host}:{TARGET}" for host in hosts]
         targets.append(f"http://{site.routers[0]}:{self._api_port}")
-        api = node(site, "api", VERSION=version) | {"ports": [f"{self._api_port}:{TARGET}"]}
+        api = node(site, "api", VERSION=version)
+        api["ports"] = [f"{self._api_port}:{TARGET}"]
         api["deploy"]["replicas"] = replicas
         api["deploy"]["update_config"] |= self._update
         front = node(site, "front", TARGETS=" ".join(targets)) | {

@@ -130,10 +130,13 @@ class WithdrawnTasks:
     async def _change(self, task_id: TaskId, change: Callable[[str], None]) -> None:
         if (task := self._tasks().get(task_id)) is None:
             return
+
+        def change_links() -> None:
+            for link in task.links:
+                change(link.interface)
+
         try:
-            await asyncio.to_thread(
-                run_inside, task.scope.path, lambda: [change(link.interface) for link in task.links]
-            )
+            await asyncio.to_thread(run_inside, task.scope.path, change_links)
         except OSError as error:
             if task_id in self._tasks():
                 log.warning("task=%s keep-alive=unchanged why=%r", task_id, str(error))
