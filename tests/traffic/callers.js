@@ -5,6 +5,8 @@ const http2 = require("node:http2");
 const { setTimeout: sleep } = require("node:timers/promises");
 
 const [role, address, port] = process.argv.slice(-3);
+// Makes the response to a POST span several segments.
+const PADDING = "0123456789".repeat(800);
 process.on("SIGTERM", () => process.exit(0));
 
 // Responds with $VERSION. "/stream" is silent for five seconds between two parts.
@@ -13,7 +15,7 @@ async function respond(request, response) {
   const isStream = request.url === "/stream";
   if (isStream) response.write("first ");
   await sleep(isStream ? 5000 : 50);
-  response.end(process.env.VERSION);
+  response.end(process.env.VERSION + (isStream ? "" : PADDING));
 }
 
 function post(url, agent) {
@@ -22,7 +24,7 @@ function post(url, agent) {
     const request = http.request(url, { method: "POST", agent }, (response) => {
       let body = "";
       response.on("data", (data) => (body += data)).on("error", fail);
-      response.on("end", () => resolve(body));
+      response.on("end", () => resolve(body.replace(PADDING, "")));
     });
     request.on("error", fail).end("order");
   });
