@@ -175,6 +175,17 @@ def test_an_optional_dependency_does_not_overlap(stage: Stage) -> None:
     assert list_waiting(stage) == ["web"]
 
 
+def test_a_later_deploy_waits_because_it_would_not_be_undone(stage: Stage) -> None:
+    deploy_first(stage, chain(1))
+    api, web, proxy = build("api", 2, {}), build("web", 1, {}), build("proxy", 1, {})
+    deploy(stage, replace(chain(1), services=(api, web, proxy)))
+    deploy(stage, chain(2))
+    pass_time(stage, 4)
+    assert list_releases(stage) == [{"2"}, {"1"}, {"1"}]
+    pass_time(stage, 1)
+    assert list_releases(stage) == [{"2"}] * 3
+
+
 def test_a_deploy_with_a_handover_does_not_overlap(stage: Stage) -> None:
     port = {"ports": (Port(target=80, published=8080),)}
     deploy_first(stage, chain(1, proxy=port))

@@ -56,9 +56,12 @@ class MonitorOverlap:
 
     def find_awaited(self, name: str) -> str:
         """Return a dependency whose monitor period a service's change must wait for, or ""."""
-        if not self._monitored or (self._rolls_back and self._is_reversible(name)):
-            return ""
-        return min(self._graph.find_dependencies(name) & self._monitored, default="")
+        awaited = self._monitored and self._monitored & self._graph.find_dependencies(name)
+        if awaited and self._rolls_back and self._is_reversible(name):
+            # A failure undoes only the deploy that introduced the failed change.
+            revision = self._changes[name].revision
+            return min((on for on in awaited if self._changes[on].revision != revision), default="")
+        return min(awaited, default="")
 
     @cached_property
     def _graph(self) -> DependencyGraph:
