@@ -103,7 +103,9 @@ def simulate_release(rng: Random, workload: Workload, policy: CanaryPolicy = AUT
         buckets += [draw_bucket(rng, (STABLE, n), mean, baseline) for n in range(count, BUCKETS)]
         if failing_bucket is not None:
             owner = (buckets[failing_bucket].revision, failing_bucket)
-            buckets.append(draw_bucket(rng, owner, PERIOD_S, 1.0))
+            failures = draw_bucket(rng, owner, PERIOD_S, 1.0)
+            # Routers report no latency for failed requests.
+            buckets.append(replace(failures, latencies=(0,) * len(failures.latencies)))
         return buckets
 
     return judge_release(draw_interval, policy, replicas=1)
