@@ -104,6 +104,35 @@ def test_browser_stays_on_one_revision_on_every_node_until_the_abort(site: Site)
     assert find_on_canary() == set()
 
 
+def test_rollbacks_keep_hotfixes_and_skip_unpromoted_canaries(site: Site) -> None:
+    def release(version: str, hotfix: str) -> None:
+        front = app(hotfix) | {
+            "x-http": "front.test",
+            "deploy": {"update_config": {"monitor": "1s"}},
+        }
+        deploy(site, "undo", api=web("undo.test", version, share="25%"), front=front)
+
+    def list_serving() -> list[set[str]]:
+        site.net.settle()
+        return [
+            {Browser(host).get(at).version for at in site.routers for _ in range(20)}
+            for host in ("undo.test", "front.test")
+        ]
+
+    for version, hotfix in (("v1", "old"), ("v2", "old"), ("v2", "hotfix")):
+        release(version, hotfix)
+    aborted = site.cluster.run("service", "abort", "undo_api")
+    assert aborted.returncode == Exit.OK, aborted.stderr
+    assert "keeping the later changes to undo_front" in aborted.stderr
+    assert list_serving() == [{"v1"}, {"hotfix"}]
+    for version in ("v2", "v3"):
+        release(version, "hotfix")
+    site.cluster.skep("service", "promote", "undo_api")
+    assert list_serving() == [{"v3"}, {"hotfix"}]
+    site.cluster.skep("stack", "rollback", "undo")
+    assert list_serving() == [{"v1"}, {"hotfix"}]
+
+
 def test_blue_green_is_reachable_only_at_its_test_addresses_until_promoted(site: Site) -> None:
     port, digest = site.net.port(), base64.b64encode(hashlib.sha1(b"secret").digest()).decode()
     login = f"Basic {base64.b64encode(b'anna:secret').decode()}"
