@@ -162,7 +162,7 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
     if update.rollback_message and update.state.is_on_trial:
         findings.append(Observation(subject="rollback", message=str(update.rollback_message)))
     if partial is not None:
-        advice = "if the earlier version can read the data: " + rollback
+        advice = f"to {effect}, if the earlier version can read the data: " + rollback
         findings.append(Observation(subject="storage", message=str(partial.message), advice=advice))
     return findings
 

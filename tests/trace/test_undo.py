@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from skep.client import RolledBack
+from skep.client.wait import StackWaiter
 from skep.domain.base import replace
 from skep.domain.messages.control import (
     AbortServiceRequest,
@@ -13,7 +15,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.messages.files import CreateConfigRequest
-from skep.domain.rows.objects import Config, Network
+from skep.domain.rows.objects import Config, Network, Service
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
@@ -27,6 +29,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference
+from skep.domain.stackstatus import evaluate
 from skep.errors import CallError
 from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.canary import abort_service, promote_service
@@ -34,6 +37,7 @@ from skep.manager.api.control.core.services import update_service
 from skep.manager.workloads.resources.core.files import create_config
 from skep.manager.workloads.resources.core.outcomes import list_stack_history
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_canary import MANUAL
@@ -195,6 +199,11 @@ def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stag
     assert update(undecided).awaiting_promotion == ("api",)
     assert "rolled back to revision 3 because web failed" in update(undecided).rollback_message
     assert outcomes(undecided).startswith("superseded awaiting_promotion")
+    tables = undecided.store.tables
+    view = evaluate(undecided.stack(), [service_view(tables, row) for row in tables.all(Service)])
+    with pytest.raises(RolledBack, match="web failed"):
+        StackWaiter(0.0, revision=4).is_done(view, 0.0)
+    assert StackWaiter(0.0).is_done(view, 0.0)
     promote(undecided)
     watch = undecided.stack().active_watch
     assert watch is not None
@@ -314,6 +323,20 @@ def test_abort_stops_if_a_hotfix_builds_on_a_shared_config(stage: Stage) -> None
     assert str(update(stage).message).endswith("skep stack rollback shop --to 1")
     roll_back(stage, to=1)
     assert (serving(stage), update(stage).state) == (["1", "1"], UpdateState.COMPLETED)
+
+
+def test_abort_only_withdraws_a_canary_that_a_later_setting_depends_on(stage: Stage) -> None:
+    stage.create_network(NetworkSpec(name="back"))
+    stage.create(api(1))
+    for aliases in ((), ("backend",)):
+        run(stage)
+        stage.update(api(2, networks=(NetworkUse(network="back", aliases=aliases),)))
+    abort(stage)
+    status = stage.service("api").update
+    assert status is not None
+    assert (serving(stage, "api"), status.state) == (["1"], UpdateState.PAUSED)
+    assert "skep service rollback api --to 1" in status.message
+    assert stage.roll_back("api", 1).spec == api(1)
 
 
 def test_abort_stops_if_a_later_service_needs_an_added_one(undecided: Stage) -> None:

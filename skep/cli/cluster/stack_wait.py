@@ -233,7 +233,7 @@ async def _explain(
     command, effect = rollback_command(stack.name, suggestion[0]), suggestion[1]
     if partial is not None:
         names = ", ".join(partial.services)
-        step = (command, f"roll back {names}, if the earlier version can read the data")
+        step = (command, f"{effect}, if the earlier version of {names} can read the data")
         failure.steps = (step, *failure.steps) if partial.failed else (*failure.steps, step)
     elif has_changed:
         failure.steps += ((command, effect),)
