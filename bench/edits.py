@@ -141,7 +141,9 @@ def _deploy_with_skep(
         return False
 
     start_time = time.perf_counter()
-    with subprocess.Popen(command, env=environ, stderr=subprocess.PIPE, text=True) as deploying:
+    with subprocess.Popen(
+        command, env=environ, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+    ) as deploying:
         eventually(is_new, WITHIN_S)
         serving_s = time.perf_counter() - start_time
         _, errors = deploying.communicate()
