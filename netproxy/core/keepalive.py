@@ -1,78 +1,133 @@
 """Ends HTTP/1.1 keep-alive on the connections of a task that has lost its traffic.
 
-Closing such a connection is never safe. TCP does not show where a response ends, and a client may
-already be sending its next request, which it cannot retry. A response with `Connection: close` has
-no such race: the client reads it to the end, and sends its next request on a new connection.
+Closing such a connection is never safe, because the client may already be sending its next request,
+which it cannot retry. A response that announces the close has no such race: the client reads it to
+the end, and sends its next request on a new connection.
 
-The header must replace one of the same length, because the kernel data plane cannot shift TCP
-sequence numbers. Only the first data that follows a request line is considered, so response bodies
-and other protocols are not changed. `kernel.keepalive.core` implements the same rules in BPF.
+In the middle of a stream, a response cannot be told from a body, a tunnel or a database value that
+looks like one. Every connection is therefore followed from its first byte, message by message, and
+is given up for good at the first byte that is not plainly HTTP/1.1. Only the value of `Connection`
+or the protocol version is changed. Both describe the connection rather than the message, so any
+intermediary may change them (RFC 9110, 7.6.1 and 2.5).
+
+`kernel.keepalive.core` implements the same rules in BPF.
 """
 
 from __future__ import annotations
 
 import re
 
-# CONNECT and requests to a forward proxy are excluded, because their target is not a path.
-REQUEST_STARTS = (b"GET /", b"HEAD /", b"POST /", b"PUT /", b"PATCH /", b"DELETE /", b"OPTIONS ")
-VERSION = b"HTTP/1.1 "
+# The responses to HEAD and CONNECT are framed differently.
+METHODS = (b"GET", b"POST", b"PUT", b"PATCH", b"DELETE", b"OPTIONS")
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+BODYLESS = (b"204", b"304")
 # NTLM and Negotiate authenticate a connection, so their challenges must not end it.
 CHALLENGES = (b"401", b"407")
-# The BPF verifier follows the scan byte by byte, and has a limit on pending branches.
-HEAD_LIMIT_BYTES = 2048
+# Bodies and chunks stay far below half of TCP's sequence space.
+LENGTH_DIGITS, CHUNK_DIGITS = 9, 7
 
-# In these patterns, "?" matches any byte, and a lowercase letter also matches its uppercase form.
-CONNECTION = b"connection:"
-KEEP_ALIVE = b"connection: keep-alive\r\n"
-# Replaced only if there is no Connection header. Clients add a missing date (RFC 9110, 6.6.1).
-DATE = b"date: ???, ?? ??? ???? ??:??:?? GMT\r"
+# A replacement has the original's length, because the kernel cannot shift TCP sequence numbers. If
+# a retransmission mixes the two, the result is still a valid header.
+KEEP_ALIVE, CLOSE = b"keep-alive\r\n", b"     close\r\n"
+# Without a Connection header, the version decides. HTTP/1.0 has no chunked bodies.
+OLD_VERSION, VERSION_AT = b"/1.0", len(b"HTTP")
 
-
-def build_close_header(pattern: bytes) -> bytes:
-    """Return the bytes that replace a match of `KEEP_ALIVE` or `DATE`."""
-    line, ending = pattern.split(b"\r")
-    return b"Connection:" + b"close".rjust(len(line) - len(CONNECTION)) + b"\r" + ending
-
-
-def find_replacement(response: bytes) -> tuple[int, bytes] | None:
-    """Return an offset in the first bytes of a response, and the header to write there."""
-    status = response[len(VERSION) : len(VERSION) + 3]
-    if not (response.startswith(VERSION) and b"2" <= status < b"6") or status in CHALLENGES:
-        return None
-    date_at = 0
-    for newline in re.finditer(b"\n", response[:HEAD_LIMIT_BYTES]):
-        at = newline.end()
-        if response.startswith(b"\r", at):
-            is_date = _matches(DATE, response, date_at)
-            return (date_at, build_close_header(DATE)) if is_date else None
-        if _matches(CONNECTION, response, at):
-            is_kept = _matches(KEEP_ALIVE, response, at)
-            return (at, build_close_header(KEEP_ALIVE)) if is_kept else None
-        if _matches(DATE.split()[0], response, at):
-            date_at = at
-    return None
+_FIELDS = rb"(?:[!-9;-~]+:[^\r\n\0]*\r\n)*\r\n"
+_REQUEST = re.compile(rb"(?:%b) /[^ \r\n\0]* HTTP/1\.1\r\n%b" % (b"|".join(METHODS), _FIELDS))
+_RESPONSE = re.compile(rb"HTTP/1\.1 ([2-5][0-9]{2}) [^\r\n\0]*\r\n" + _FIELDS)
+_FRAMING = re.compile(rb"\n(?:content-length|transfer-encoding):.*")
+_BODY = re.compile(
+    rb"\n(?:content-length: *([0-9]{1,%d})|transfer-encoding: *chunked)\r" % LENGTH_DIGITS
+)
+_KEPT = re.compile(rb"\nconnection: *" + KEEP_ALIVE)
+_CHUNK = re.compile(rb"([0-9a-fA-F]{1,%d})\r\n" % CHUNK_DIGITS)
 
 
-def _matches(pattern: bytes, data: bytes, at: int) -> bool:
-    expression = re.escape(pattern).replace(rb"\?", b".")
-    return re.compile(expression, re.IGNORECASE | re.DOTALL).match(data, at) is not None
+class Stream:
+    """One direction of a connection."""
 
-
-class KeepAliveEnder:
-    """Applies the rules to the chunks of one relayed connection."""
-
-    __slots__ = ("_awaits_response",)
+    __slots__ = ("heads", "is_after_chunks", "is_chunked", "opaque_bytes")
 
     def __init__(self) -> None:
-        self._awaits_response = False
+        self.heads = 0
+        self.is_chunked = False
+        self.is_after_chunks = False
+        self.opaque_bytes = 0
+        """The rest of the current body or chunk, which need not be inspected."""
 
-    def inspect(self, chunk: memoryview, *, is_response: bool) -> None:
-        """Inspect a chunk from either side, and change it in place if it starts a response."""
-        if not is_response:
-            self._awaits_response |= bytes(chunk[:8]).startswith(REQUEST_STARTS)
-        elif self._awaits_response and chunk != CONTINUE:
-            self._awaits_response = False
-            if replacement := find_replacement(bytes(chunk[: HEAD_LIMIT_BYTES + len(DATE)])):
-                at, header = replacement
-                chunk[at : at + len(header)] = header
+
+class HttpTracker:
+    """Follows one relayed connection. While `is_closing` is set, it also ends keep-alive."""
+
+    __slots__ = ("_change", "is_closing", "streams")
+
+    def __init__(self) -> None:
+        self._change: tuple[int, bytes] | None = None
+        self.is_closing = False
+        self.streams = (Stream(), Stream())
+        """The requests and the responses."""
+
+    def follow(self, data: memoryview, *, is_response: bool) -> bool:
+        """Inspect the next data from one side, and possibly change a response's head in place.
+
+        Returns False if the connection must be given up, which includes a head that is split.
+        """
+        stream = self.streams[is_response]
+        at: int | None = stream.opaque_bytes
+        while at is not None and at < len(data):
+            if stream.is_chunked:
+                at = _pass_chunk(stream, data, at)
+            else:
+                at = self._pass_response(data, at) if is_response else self._pass_request(data, at)
+        if at is None:
+            return False
+        stream.opaque_bytes = at - len(data)
+        if self._change is not None:
+            (at, text), self._change = self._change, None
+            data[at : at + len(text)] = text
+        return True
+
+    def _pass_request(self, data: memoryview, at: int) -> int | None:
+        if (head := _REQUEST.match(data, at)) is None:
+            return None
+        size = _start_body(self.streams[0], head[0].lower(), default=0)
+        return None if size is None else head.end() + size
+
+    def _pass_response(self, data: memoryview, at: int) -> int | None:
+        requests, responses = self.streams
+        if (head := _RESPONSE.match(data, at)) is None:
+            return at + len(CONTINUE) if data[at : at + len(CONTINUE)] == CONTINUE else None
+        text, is_bodyless = head[0].lower(), head[1] in BODYLESS
+        size = _start_body(responses, text, default=0 if is_bodyless else None)
+        if size is None or responses.heads > requests.heads:
+            return None
+        # A client that has pipelined further requests would lose them.
+        if self.is_closing and responses.heads == requests.heads and head[1] not in CHALLENGES:
+            if kept := _KEPT.search(text):
+                self._change = at + kept.end() - len(CLOSE), CLOSE
+            elif b"\nconnection:" not in text and not responses.is_chunked:
+                self._change = at + VERSION_AT, OLD_VERSION
+        responses.is_chunked &= not is_bodyless
+        return head.end() + (0 if is_bodyless else size)
+
+
+def _start_body(stream: Stream, head: bytes, default: int | None) -> int | None:
+    """Count a lowercase head, and return the opaque bytes that follow it, if that is certain."""
+    stream.heads += 1
+    if not (fields := _FRAMING.findall(head)):
+        return default
+    if len(fields) > 1 or (body := _BODY.fullmatch(fields[0])) is None:
+        return None
+    stream.is_chunked = body[1] is None
+    return int(body[1] or 0)
+
+
+def _pass_chunk(stream: Stream, data: memoryview, at: int) -> int | None:
+    if stream.is_after_chunks:
+        stream.is_chunked = stream.is_after_chunks = False
+        return at + 2 if data[at : at + 2] == b"\r\n" else None  # Trailers are not followed.
+    if (line := _CHUNK.match(data, at)) is None:
+        return None
+    size = int(line[1], 16)
+    stream.is_after_chunks = not size
+    return line.end() + (size + 2 if size else 0)

@@ -1,7 +1,8 @@
-// Node.js programs with default settings: node callers.js api|h2c|front ADDRESS PORT.
+// Node.js programs with default settings: node callers.js api|h2c|archive|front ADDRESS PORT.
 // None of them shuts down gracefully.
 const http = require("node:http");
 const http2 = require("node:http2");
+const net = require("node:net");
 const { setTimeout: sleep } = require("node:timers/promises");
 
 const [role, address, port] = process.argv.slice(-3);
@@ -13,9 +14,23 @@ process.on("SIGTERM", () => process.exit(0));
 async function respond(request, response) {
   await new Promise((resolve) => request.on("end", resolve).resume());
   const isStream = request.url === "/stream";
+  // Like Go and Uvicorn, which send no Connection header.
+  if (request.url === "/implied") response.removeHeader("Connection");
+  if (request.url === "/chunked") response.writeHead(200);
   if (isStream) response.write("first ");
   await sleep(isStream ? 5000 : 50);
   response.end(process.env.VERSION + (isStream ? "" : PADDING));
+}
+
+// Responds to "/stored" with a body that is itself a response, but only after the next request.
+function archive(socket) {
+  const stored = "HTTP/1.1 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n";
+  let body = "";
+  socket.on("error", () => {}).on("data", (request) => {
+    const isStored = request.includes("/stored");
+    socket.write(body + (isStored ? stored.replace(": 0", `: ${stored.length}`) : stored));
+    body = isStored ? stored : "";
+  });
 }
 
 function post(url, agent) {
@@ -43,6 +58,7 @@ function front() {
   }
   for (const url of process.env.TARGETS.split(" ")) {
     for (const pauseMs of [0, 0, 20, 200]) call(url, pauseMs);
+    for (const path of ["/implied", "/chunked"]) call(url + path, 0);
     // Each of these stands for another process with the default agent, and is idle most of the time.
     for (let pauseMs = 1300; pauseMs < 3500; pauseMs += 230) {
       call(url, pauseMs, new http.Agent(http.globalAgent.options));
@@ -54,5 +70,10 @@ function front() {
   });
 }
 
-const servers = { api: () => http.createServer(respond), h2c: () => http2.createServer(respond), front };
+const servers = {
+  api: () => http.createServer(respond),
+  h2c: () => http2.createServer(respond),
+  archive: () => net.createServer(archive),
+  front,
+};
 servers[role]().listen(Number(port), address);

@@ -185,6 +185,43 @@ def test_callers_follow_a_promotion_and_an_abort(site: Site) -> None:
     assert headers == {"keep-alive"}
 
 
+def test_task_without_traffic_delivers_stored_responses_unchanged(site: Site) -> None:
+    """In the kernel data plane, the connection also outlasts a restart of every netproxy."""
+    name, port = site.net.name("archive"), site.net.port()
+    stored = b"HTTP/1.1 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n"
+
+    def deploy(version: str) -> None:
+        api = node(site, "archive", VERSION=version) | {"ports": [f"{port}:{TARGET}"]}
+        api["deploy"]["update_config"] |= {"x-strategy": "blue-green"}
+        api["deploy"]["update_config"] |= {"x-canary": {"keep_old": "10m"}}
+        assert site.deploy(name, api=api).returncode == 0
+        site.net.settle()
+
+    deploy("blue")
+    client = socket.create_connection((site.routers[0], port), WAIT_S)
+    with client, client.makefile("rb") as received:
+        client.sendall(b"GET /stored HTTP/1.1\r\n\r\n")
+        while received.readline() != b"\r\n":
+            pass
+        deploy("green")
+        for worker in site.net.workers if site.net.is_kernel else ():
+            site.cluster.kill(f"{worker}.netproxy")
+            site.cluster.start(f"{worker}.netproxy")
+        run(site, "service", "promote", "--detach", f"{name}_api")
+        site.net.settle()
+        # The server sends the first body when the next request arrives.
+        client.sendall(b"GET /next HTTP/1.1\r\n\r\n")
+        assert received.read(len(stored)) == stored
+
+        def is_told_to_close() -> bool:
+            response = received.read(len(stored))
+            client.sendall(b"GET /next HTTP/1.1\r\n\r\n")
+            return response == stored.replace(b"keep-alive", b"     close")
+
+        eventually(is_told_to_close, WAIT_S, "the client is told to reconnect")
+    run(site, "stack", "rm", name)
+
+
 def test_routed_streams_finish_before_their_tasks_stop(site: Site) -> None:
     name = site.net.name("streams")
     services = {role: node(site, role, VERSION="last") for role in ("api", "h2c")}

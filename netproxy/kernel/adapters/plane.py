@@ -48,7 +48,7 @@ from skep.netproxy.kernel.host.adapters.host import Host
 from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress, differences
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
-from skep.netproxy.kernel.keepalive.adapters.programs import WithdrawnTasks
+from skep.netproxy.kernel.keepalive.adapters.programs import KeepAliveTasks
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import TaskLink
@@ -126,7 +126,7 @@ class KernelPlane:
         self.mode_descriptions: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
         # Kernel state must not be garbage collected before the first `apply`.
         self._is_applied = False
-        self._withdrawn = WithdrawnTasks(env, lambda: self._tasks)
+        self._keep_alive = KeepAliveTasks(env, lambda: self._tasks)
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
     async def open(
@@ -168,7 +168,7 @@ class KernelPlane:
         )
         self.mode_descriptions = (modes.describe(vips), ports_description)
         self._background.append(self._env.spawn("host", host.watch()))
-        self._background.append(self._env.spawn("withdrawn", self._withdrawn.run()))
+        self._background.append(self._env.spawn("keep-alive", self._keep_alive.run()))
         log.info("plane=kernel node=%s means=%r", node, self.mode_descriptions)
 
     @property
@@ -229,6 +229,7 @@ class KernelPlane:
             else:
                 await self._blocking(self._parts.vips.attach, task.scope, self._plan.vips)
             self._tasks[request.task_id] = task
+            self._keep_alive.on_attached(request.task_id)
         if self._is_applied:
             self._env.spawn("attached", self._complete())
         return AttachResult(namespace=task.scope.path, cgroup=self._parts.vips.cgroup)
@@ -254,7 +255,7 @@ class KernelPlane:
             raise Retryable(f"failed to read task namespaces: {error}") from error
 
     def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
-        self._withdrawn.set(task_ids)
+        self._keep_alive.set_withdrawn(task_ids)
 
     async def check_busy(
         self, task_id: TaskId, address: str, callers: Callers

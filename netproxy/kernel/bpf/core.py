@@ -98,7 +98,7 @@ Operand = Register | int
 _LD_MAP, _LDX, _ST, _STX, _ATOMIC = 0x18, 0x61, 0x62, 0x63, 0xC3
 _ALU64, _JUMP, _JUMP32, _FROM_REGISTER = 0x07, 0x05, 0x06, 0x08
 _SIZES = {1: 0x10, 2: 0x08, 4: 0x00, 8: 0x18}
-_OPERATIONS = {"=": 0xB0, "+=": 0, "-=": 0x10, "%=": 0x90}
+_OPERATIONS = {"=": 0xB0, "+=": 0, "-=": 0x10, "*=": 0x20, "%=": 0x90}
 _OPERATIONS |= {"&=": 0x50, "|=": 0x40, "<<=": 0x60, ">>=": 0x70}
 _COMPARES = {"==": 0x10, "!=": 0x50, ">": 0x20, ">=": 0x30, "<": 0xA0, "<=": 0xB0, "&": 0x40}
 _CALL, _EXIT, _ALWAYS, _TO_BIG_ENDIAN = 0x85, 0x95, 0x05, 0xDC
@@ -131,7 +131,7 @@ class Assembler:
         self._labels[name] = len(self._code)
 
     def compute(self, destination: Register, operation: str, source: Operand) -> None:
-        """Emit an unsigned 64-bit ALU operation: =, +=, -=, %=, &=, |=, <<= or >>=."""
+        """Emit an unsigned 64-bit ALU operation: =, +=, -=, *=, %=, &=, |=, <<= or >>=."""
         opcode = _ALU64 | _OPERATIONS[operation]
         if isinstance(source, Register):
             self._code.append(_Instruction(opcode | _FROM_REGISTER, destination, source))

@@ -17,14 +17,13 @@ from functools import partial
 
 from skep.domain.address import Address, format_address
 from skep.domain.base import TaskId
-from skep.netproxy.core.keepalive import KeepAliveEnder
+from skep.netproxy.core.keepalive import HttpTracker
 from skep.netproxy.ipc.adapters.loop import READABLE, Loop
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.relay.adapters.accept import AcceptedClient, AcceptQueue
 from skep.netproxy.relay.adapters.connect import PendingConnection
 from skep.netproxy.relay.adapters.connection import Connection, SharedState
 from skep.netproxy.relay.adapters.datagrams import DatagramRelay
-from skep.netproxy.relay.core.balance import Balancer
 from skep.netproxy.relay.core.counts import AllCounts, Counts
 from skep.netproxy.relay.core.dial import Dial
 from skep.netproxy.relay.core.pipe import CLIENT
@@ -124,11 +123,10 @@ class Worker:
         """
         serving = self._tables.serving_tasks()
         for connection in self._connections:
-            task_ids = serving.get(connection.balancer)
-            if task_ids is not None and (not task_ids or connection.task_id in task_ids):
-                connection.ender = None
-            elif connection.ender is None:
-                connection.ender = KeepAliveEnder()
+            if connection.http is not None:
+                task_ids = serving.get(connection.balancer)
+                stays = task_ids is not None and (not task_ids or connection.task_id in task_ids)
+                connection.http.is_closing = not stays
 
     def _withdraw(self, pending: PendingConnection) -> None:
         # Handling an earlier task removal may have already closed this connection.
@@ -230,8 +228,8 @@ class Worker:
                 if sent is not None:
                     dial.connected()
                     counts.connected(self.loop.now() - accepted.accepted_at)
-                    backend = entry.balancer, candidate.task_id
-                    connection = self._relay(client, task, counts, backend)
+                    backend = entry, candidate.task_id
+                    connection = self._relay(client, task, counts, backend, first)
                     connection.resume(accepted.events, first[sent:])
                     return
         self.loop.unwatch(client.fileno())
@@ -268,8 +266,8 @@ class Worker:
         assert candidate is not None
         assert task is not None
         counts.connected(self.loop.now() - pending.accepted_at)
-        backend = pending.entry.balancer, candidate.task_id
-        connection = self._relay(pending.client, task, counts, backend)
+        backend = pending.entry, candidate.task_id
+        connection = self._relay(pending.client, task, counts, backend, pending.rest)
         connection.start(first, is_watched=pending.is_task_watched)
 
     def _relay(
@@ -277,9 +275,14 @@ class Worker:
         client: socket.SocketType,
         task: socket.SocketType,
         counts: Counts,
-        backend: tuple[Balancer, TaskId],
+        backend: tuple[Entry, TaskId],
+        received: bytes,
     ) -> Connection:
-        connection = Connection(self._shared, client, task, counts, backend)
+        entry, task_id = backend
+        connection = Connection(self._shared, client, task, counts, (entry.balancer, task_id))
+        if entry.listener.follows_http:
+            connection.http = HttpTracker()
+            connection.follow(CLIENT, memoryview(received))
         self._connections.add(connection)
         return connection
 

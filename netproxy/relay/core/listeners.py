@@ -73,7 +73,8 @@ class ListenerTable:
         if service is None:
             return before
         problems: dict[NetproxyError, None] = {}
-        desired = tuple(self._listeners_of(service, problems))
+        listeners = self._listeners_of(service, problems)
+        desired = tuple(replace(item, follows_http=True) for item in listeners)
         if problems:
             self._problems[service_id] = tuple(problems)
         if desired:

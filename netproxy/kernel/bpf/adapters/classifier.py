@@ -65,8 +65,8 @@ class Position:
     priority: int = PRIORITY
 
 
-def list_filters(netlink: Netlink, index: int) -> tuple[Filter, ...]:
-    """Return Skep's filters on the interface with the given index. Raises OSError."""
+def list_filters(netlink: Netlink, index: int, priority: int = PRIORITY) -> tuple[Filter, ...]:
+    """Return Skep's filters with one priority on an interface. Raises OSError."""
     return tuple(
         Filter(
             direction,
@@ -75,7 +75,7 @@ def list_filters(netlink: Netlink, index: int) -> tuple[Filter, ...]:
         )
         for direction in Direction
         for options, position in _filters(netlink, index, direction)
-        if _is_own(position)
+        if position == (priority, _HANDLE)
     )
 
 
@@ -94,12 +94,6 @@ def attach_at(netlink: Netlink, position: Position, program: int, name: str) -> 
     options = attribute(_PROGRAM_FD, struct.pack("=I", program))
     options += attribute(_PROGRAM_NAME, name.encode() + b"\0")
     netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, position, _bpf(options))])
-
-
-def detach_at(netlink: Netlink, position: Position) -> None:
-    """Remove the program at a position, if there is one. Raises OSError."""
-    drop = _filter(_DROP_FILTER, 0, position, attribute(_KIND, b"bpf\0"))
-    netlink.execute([drop], ignore=(errno.ENOENT, errno.EINVAL, errno.ENODEV))
 
 
 def set_guard(netlink: Netlink, index: int, code: bytes) -> None:
@@ -132,7 +126,8 @@ def detach(netlink: Netlink, index: int) -> None:
     for direction in Direction:
         for _, position in _filters(netlink, index, direction):
             if _is_own(position):
-                detach_at(netlink, Position(index, direction))
+                kind = attribute(_KIND, b"bpf\0")
+                netlink.execute([_filter(_DROP_FILTER, 0, Position(index, direction), kind)])
             else:
                 is_shared = True
     if not is_shared:

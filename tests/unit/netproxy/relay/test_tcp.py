@@ -108,9 +108,12 @@ def test_task_that_refuses_is_skipped(loop: str) -> None:
 async def respond_with_keep_alive(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
-    """Respond to each request line, which ends with the size of the body to send."""
+    """Respond to each request, whose path is the size of the body to send."""
     while line := await reader.readline():
-        writer.write(b"HTTP/1.1 200 OK\r\nConnection: keep-alive\r\n\r\n" + bytes(int(line[5:])))
+        await reader.readline()
+        size = int(line.split()[1][1:])
+        head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\nConnection: keep-alive\r\n\r\n" % size
+        writer.write(head + bytes(size))
 
 
 def test_http_client_is_asked_to_leave_a_task_that_another_replaces(loop: str) -> None:
@@ -121,7 +124,7 @@ def test_http_client_is_asked_to_leave_a_task_that_another_replaces(loop: str) -
             async with connected(a) as (reader, writer):
 
                 async def get(size: int = 0) -> bytes:
-                    writer.write(b"GET /%d\n" % size)
+                    writer.write(b"GET /%d HTTP/1.1\r\n\r\n" % size)
                     head = await reader.readuntil(b"\r\n\r\n")
                     assert await reader.readexactly(size) == bytes(size)
                     return head.split()[-1]
