@@ -22,7 +22,8 @@ def summarize(service: Service) -> str:
 def describe(route: FailingRoute, now_ns: int) -> str:
     """Describe a route's failures and their likely cause."""
     age = format_duration(max(now_ns - route.since_ns, 0))
-    parts = [f"{route.percent}% of requests are failing (started {age} ago)"]
+    status = " with a 4xx status" if route.is_rejecting else ""
+    parts = [f"{route.percent}% of requests are failing{status} (started {age} ago)"]
     if route.release is not None:
         names = join_names(route.release.services)
         parts.append(f"the likely cause is revision {route.release.revision} of {names}")

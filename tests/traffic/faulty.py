@@ -37,6 +37,7 @@ class Handler(BaseHTTPRequestHandler):
             is_down = self.path == "/fail" or os.path.exists(os.environ.get("OUTAGE", ""))
             every = 3 if fault == "failing" else int(os.environ.get("FAIL_EVERY", 0))
             status = "500 Error" if is_down or (every and number % every == 0) else "200 OK"
+            status = "403 Forbidden" if fault == "forbidden" else status
             body = f"{os.environ['VERSION']} {os.getpid()}"
             self.wfile.write(
                 f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()

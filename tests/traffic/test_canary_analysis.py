@@ -125,10 +125,11 @@ def request_metrics(site: Site, name: str) -> None:
     assert max(filter(math.isfinite, latencies_s)) < STREAM_S
 
 
-def failing_rolling_update(site: Site, name: str) -> None:
+def failing_rolling_update(fault: str, site: Site, name: str) -> None:
     shop = Shop(site, name).start()
     with steady_load(shop.get, PER_S):
-        assert shop.deploy("2", "failing")[0] == 0
+        wait_for_count(shop, HistoryScope.HOSTS, shop.host, "requests")
+        assert shop.deploy("2", fault)[0] == 0
         eventually(lambda: "requests are failing" in str(site.sdk.services.why(shop.name)), WAIT_S)
         output = site.cluster.skep("service", "why", shop.name)
     assert re.search(
@@ -150,7 +151,7 @@ def abandoned_uploads(site: Site, name: str) -> None:
 
     with steady_load(upload, PER_S):
         eventually(lambda: count_steps() > 5, WAIT_S)
-    assert not site.sdk.history.get(HistoryScope.FAILURES, shop.name).series
+    assert not any(read_points(shop, HistoryScope.FAILURES, shop.host, "failures"))
     assert site.sdk.services.why(shop.name).summary.endswith("converged")
 
 
@@ -188,7 +189,8 @@ SCENARIOS: dict[str, Callable[[Site, str], None]] = {
     "protocols": request_metrics,
     "unrouted": unrouted_canary,
     "grpc": grpc_metrics,
-    "rolling": failing_rolling_update,
+    "rolling": partial(failing_rolling_update, "failing"),
+    "forbidden": partial(failing_rolling_update, "forbidden"),
     "uploads": abandoned_uploads,
 }
 

@@ -29,7 +29,7 @@ HISTORY_S = 2 * rule.MAX_WINDOW_S
 
 
 class RouteMonitor(Reconciler):
-    """Maintains `Service.failing_routes`. It reads no metrics while no requests fail."""
+    """Maintains `Service.failing_routes`. It reads no metrics while requests succeed."""
 
     kinds = frozenset((Service,))
 
@@ -79,9 +79,9 @@ class RouteMonitor(Reconciler):
             log.warning("service=%s routes judged=no why=%s", service.name, error)
             failures, hosts = {}, {}
         relevant = {*failures, *(route.host for route in service.failing_routes)}
-        none = [[0.0] * query.steps]
+        none = [[0.0] * query.steps] * 2
         steps = {
-            host: rule.build_steps(query.first_at_s, columns[0], failures.get(host, none)[0])
+            host: rule.build_steps(query.first_at_s, columns[0], *failures.get(host, none))
             for host, columns in hosts.items()
             if host in relevant
         }

@@ -4,6 +4,9 @@ Traefik counts an abandoned upload as a 5xx response, and only the `progress` pl
 apart. The plugin is too slow for all traffic, so a service gets it only while it has errors. Its
 labels are on the service's attempts, which have no hostname, and include retries. A failure
 therefore counts if a client saw it, and if an attempt confirms it.
+
+A release can also break a route with 4xx responses. Any client can cause those, so they are counted
+separately, and only while nothing succeeds.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 from skep.domain.base import ServiceId
+from skep.domain.rows.routes import STALL_S
 from skep.netproxy.router.core.outcomes import CLIENT_CLOSED, Outcome
 from skep.netproxy.router.core.scrape import Increase
 from skep.netproxy.router.core.series import find_suffix
@@ -22,8 +26,6 @@ R = TypeVar("R", bound=Hashable)
 
 # A service is traced for `TRACE_S` after a scrape with this share of errors.
 TRACE_RATIO, TRACE_S = 0.02, 600.0
-# Clients can leave any slow request, so a hang counts only if nothing has succeeded for this long.
-STALL_S = 30.0
 
 
 class FailureCounter(Generic[R]):
@@ -31,6 +33,7 @@ class FailureCounter(Generic[R]):
 
     def __init__(self) -> None:
         self.totals: Counter[R] = Counter()
+        self.rejections: Counter[R] = Counter()
         self._traced_until: dict[ServiceId, float] = {}
         self._succeeded_at: dict[ServiceId, float] = {}
 
@@ -55,6 +58,8 @@ class FailureCounter(Generic[R]):
             count = _count_errors(item)
             if item.code == CLIENT_CLOSED and self._is_stalled(service_id, now):
                 count = sum(item.outcomes)
+            elif _is_rejection(item.code) and self._is_stalled(service_id, now):
+                self.rejections += Counter({route: sum(item.outcomes)})
             if count:
                 errors.setdefault(service_id, Counter())[route] += count
         for item in increases if errors else ():
@@ -71,10 +76,17 @@ class FailureCounter(Generic[R]):
         return now - self._succeeded_at.get(service_id, -math.inf) >= STALL_S
 
     def _forget(self, routes: Mapping[str, tuple[ServiceId, R]], now: float) -> None:
-        current = {route for _, route in routes.values()} if self.totals else ()
-        self.totals = Counter({route: n for route, n in self.totals.items() if route in current})
+        current = {route for _, route in routes.values()}
+        for counts in (self.totals, self.rejections):
+            for route in counts.keys() - current:
+                del counts[route]
         self._traced_until = {id_: at for id_, at in self._traced_until.items() if at > now}
         self._succeeded_at = {i: at for i, at in self._succeeded_at.items() if now - at < STALL_S}
+
+
+def _is_rejection(code: str) -> bool:
+    # Shorter codes are gRPC statuses.
+    return len(code) == 3 and code.startswith("4")
 
 
 def _count_errors(increase: Increase) -> int:

@@ -119,8 +119,10 @@ class RequestTotals:
         for ((_, name, host, _), protocol), values in self._by_protocol.items():
             _add(sums, (Subject.HOST, name, host), values)
             _add(sums, (Subject.PROTOCOL, name, f"{host} {protocol}"), values)
-        for route, count in self.failures.totals.items():
-            _add(sums, (Subject.FAILURE, route.service_name, route.host), (count,))
+        failures, rejections = self.failures.totals, self.failures.rejections
+        for route in failures + rejections:
+            key = (Subject.FAILURE, route.service_name, route.host)
+            _add(sums, key, (failures[route], rejections[route]))
         for bucket in {*self.buckets.values(), *self._by_bucket}:
             if bucket.service_id in self._names:
                 key = (Subject.REVISION, self._names[bucket.service_id], str(bucket.revision))

@@ -42,7 +42,7 @@ MEASURES: Mapping[Subject, tuple[str, ...]] = {
     Subject.TASK: ("cpu", "memory", "received", "sent", "read", "written", "throttled"),
     Subject.NODE: ("cpu", "memory", "received", "sent", "read", "written", "disk"),
     Subject.PORT: ("connections", "refused", "bytes"),
-    Subject.FAILURE: ("failures",),
+    Subject.FAILURE: ("failures", "rejections"),
     **dict.fromkeys(REQUEST_SUBJECTS, _REQUEST_MEASURES),
 }
 """The values in a sample, by subject. "cpu" is the number of CPUs in use, and "throttled" is the
@@ -137,7 +137,8 @@ class HistoryScope(enum.Enum):
     REVISIONS = "revisions"
     """A revision's requests while traffic is split, named as in "shop_web revision 7"."""
     FAILURES = "failures"
-    """The errors of a host that no client can have fabricated. Times without any have no points."""
+    """The errors of a host that no client can have fabricated, and its 4xx responses while nothing
+    succeeds. Times without any have no points."""
 
 
 class GetHistoryRequest(Struct, frozen=True, kw_only=True):

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from skep.domain.base import Struct
 
+STALL_S = 30
+"""Clients can leave any slow request and provoke 4xx responses, so those count only if a router has
+seen no success for the service in this many seconds."""
+
 
 class SuspectRelease(Struct, frozen=True, kw_only=True):
     """The release that is the likely cause of failing requests."""
@@ -26,3 +30,5 @@ class FailingRoute(Struct, frozen=True, kw_only=True):
     release: SuspectRelease | None = None
     unavailable: tuple[str, ...] = ()
     """The services that have no running task: the route's service, or its dependencies."""
+    is_rejecting: bool = False
+    """Whether the failures are 4xx responses, which have replaced all successes since a release."""

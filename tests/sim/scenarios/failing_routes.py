@@ -55,7 +55,7 @@ def _record(
     async def read() -> tuple[Sample, ...]:
         sample = partial(Sample, service=name, name=f"{name}.test")
         rest = (0.0,) * (len(MEASURES[Subject.HOST]) - 1)
-        failures = sample(subject=Subject.FAILURE, values=(PER_S * get_ratio(),))
+        failures = sample(subject=Subject.FAILURE, values=(PER_S * get_ratio(), 0.0))
         return sample(subject=Subject.HOST, values=(PER_S, *rest)), *[failures] * bool(get_ratio())
 
     env.spawn("history", Recorder(env, ManagerClient(env, lambda: (*managers,)), read).run())

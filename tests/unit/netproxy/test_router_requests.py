@@ -194,3 +194,13 @@ def test_errors_are_traced_and_count_as_failures_only_if_the_task_caused_them() 
     assert count_failures(totals, 40, (8, "499", "sent-"), (11, "499", "hang-")) == 6
     count_failures(totals, 40 + TRACE_S)
     assert not totals.failures.traced
+
+
+def test_rejections_count_only_while_nothing_succeeds() -> None:
+    totals = RequestTotals(0)
+    count_failures(totals, 1, (1, "200", ""), (5, "403", ""))
+    count_failures(totals, 20, (1, "200", ""), (9, "403", ""))
+    assert not totals.failures.rejections
+    count_failures(totals, 40, (1, "200", ""), (16, "403", ""))
+    (count,) = (item for item in totals.report_history() if item.subject is Subject.FAILURE)
+    assert (count.values, totals.failures.traced) == ((0, 7), frozenset())

@@ -11,7 +11,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.crashes import CrashFinder
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
-from skep.domain.rows.routes import SuspectRelease
+from skep.domain.rows.routes import STALL_S, SuspectRelease
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import StackSpec
@@ -24,6 +24,8 @@ ONSET_NS = 3600 * SECOND_NS
 # A front end often names its back ends only in a file. Another service of the stack is therefore
 # blamed too, but only if the failures have started this soon after its rollout.
 PROMPT_ONSET_NS = 120 * SECOND_NS
+# Rejections that start later than this after a rollout were preceded by a success of its version.
+REJECTION_ONSET_NS = (STALL_S + 20) * SECOND_NS
 NAMES_LIMIT = 5
 
 
@@ -62,6 +64,12 @@ def is_deployed(view: View, release: SuspectRelease) -> bool:
     """Return whether the services of a release still have its revision."""
     rows = (view.named(Service, name) for name in release.services)
     return all(row is not None and row.revision == release.revision for row in rows)
+
+
+def has_never_served(view: View, release: SuspectRelease, since_ns: int) -> bool:
+    """Return whether rejections from `since_ns` on mean that no success has followed a release."""
+    rows = (view.named(Service, name) for name in release.services)
+    return any(row is not None and _precedes(row, since_ns, REJECTION_ONSET_NS) for row in rows)
 
 
 def _precedes(service: Service, since_ns: int, within_ns: int) -> bool:

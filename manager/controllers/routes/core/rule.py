@@ -19,6 +19,8 @@ FAILING_WINDOW, RECOVERY_WINDOW = (60, 100), (30, 20)
 MAX_WINDOW_S = 300
 # The failures started where the share of failed requests reached this part of its current value.
 ONSET_FRACTION = 0.25
+# A route whose requests are all rejected has broken only if it has served this many before.
+MIN_SERVED = 20
 
 
 class Step(NamedTuple):
@@ -27,6 +29,8 @@ class Step(NamedTuple):
     at_s: int
     requests: float
     failures: float
+    rejections: float = 0.0
+    """The 4xx responses while nothing succeeded."""
 
 
 class Failure(NamedTuple):
@@ -37,14 +41,20 @@ class Failure(NamedTuple):
 
 
 def build_steps(
-    first_at_s: int, requests: Sequence[float], failures: Sequence[float]
+    first_at_s: int,
+    requests: Sequence[float],
+    failures: Sequence[float],
+    rejections: Sequence[float],
 ) -> list[Step]:
     """Convert rates to steps, oldest first. Times without a valid report are omitted."""
-    return [
-        Step(first_at_s + index * STEP_S, total * STEP_S, min(_or_zero(failed), total) * STEP_S)
-        for index, (total, failed) in enumerate(zip(requests, failures, strict=True))
-        if 0 <= total < math.inf
-    ]
+    steps = []
+    for index, (total, *rates) in enumerate(zip(requests, failures, rejections, strict=True)):
+        if 0 <= total < math.inf:
+            failed = min(_or_zero(rates[0]), total)
+            rejected = min(_or_zero(rates[1]), total - failed)
+            counts = (rate * STEP_S for rate in (total, failed, rejected))
+            steps.append(Step(first_at_s + index * STEP_S, *counts))
+    return steps
 
 
 def judge(steps: Sequence[Step], *, was_failing: bool) -> Failure | None:
@@ -57,6 +67,17 @@ def judge(steps: Sequence[Step], *, was_failing: bool) -> Failure | None:
         return None
     since_s = _find_onset(steps, _get_ratio(recent) * ONSET_FRACTION)
     return Failure(_get_ratio([step for step in window if step.at_s >= since_s]), since_s)
+
+
+def judge_rejections(steps: Sequence[Step], *, was_failing: bool) -> Failure | None:
+    """Like `judge`, but rejections count too, provided that the route has served requests."""
+    merged = [Step(step.at_s, step.requests, step.failures + step.rejections) for step in steps]
+    failure = judge(merged, was_failing=was_failing)
+    if failure is None or was_failing:
+        return failure
+    served = sum(step.requests - step.failures for step in merged if step.at_s < failure.since_s)
+    is_rejecting = sum(s.rejections - s.failures for s in steps if s.at_s >= failure.since_s) > 0
+    return failure if is_rejecting and served >= MIN_SERVED else None
 
 
 def _is_failing(window: Sequence[Step]) -> bool:

@@ -42,8 +42,8 @@ def update_routes(
         if silent_s >= SILENCE_S:
             if old is not None and not (is_warm and silent_s >= rule.MAX_WINDOW_S):
                 routes.append(old)
-        elif failure := rule.judge(series, was_failing=old is not None):
-            routes.append(_build_route(tx, service, host, failure, old))
+        elif route := _judge(tx, service, host, series, old):
+            routes.append(route)
         if len(routes) == ROUTES_LIMIT:
             break
     if tuple(routes) != service.failing_routes:
@@ -57,6 +57,23 @@ def _is_served(service: Service, host: str) -> bool:
     rules = [value for key, value in routing_of(service.spec).labels if key.endswith(".rule")]
     quoted = [f"{quote}{host}{quote}" for quote in "`\"'"]
     return any(host == "*" or any(text in item for text in quoted) for item in rules)
+
+
+def _judge(
+    view: View, service: Service, host: str, steps: Sequence[Step], old: FailingRoute | None
+) -> FailingRoute | None:
+    was_rejecting = old is not None and old.is_rejecting
+    if failure := rule.judge(steps, was_failing=old is not None and not was_rejecting):
+        return _build_route(view, service, host, failure, None if was_rejecting else old)
+    if not (failure := rule.judge_rejections(steps, was_failing=was_rejecting)):
+        return None
+    route = _build_route(view, service, host, failure, old if was_rejecting else None)
+    # On an idle site, a scanner causes nothing but rejections too.
+    if was_rejecting or (
+        route.release and causes.has_never_served(view, route.release, route.since_ns)
+    ):
+        return replace(route, is_rejecting=True)
+    return None
 
 
 def _build_route(

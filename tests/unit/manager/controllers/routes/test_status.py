@@ -22,9 +22,13 @@ services:
 """
 
 
-def build_steps(ratios: Sequence[float], end_s: int = 1000, per_s: float = 20.0) -> list[rule.Step]:
+def build_steps(
+    ratios: Sequence[float], end_s: int = 1000, per_s: float = 20.0, *, is_rejected: bool = False
+) -> list[rule.Step]:
     first_at_s = end_s - (len(ratios) - 1) * STEP_S
-    return rule.build_steps(first_at_s, [per_s] * len(ratios), [per_s * x for x in ratios])
+    rates, none = [per_s * x for x in ratios], [0.0] * len(ratios)
+    columns = (none, rates) if is_rejected else (rates, none)
+    return rule.build_steps(first_at_s, [per_s] * len(ratios), *columns)
 
 
 @pytest.mark.parametrize(
@@ -53,9 +57,16 @@ def deploy(shell: Shell, version: str) -> None:
 
 
 def report(
-    shell: Shell, ratios: Sequence[float], host: str = "shop.test", *, is_warm: bool = False
+    shell: Shell,
+    ratios: Sequence[float],
+    host: str = "shop.test",
+    *,
+    is_warm: bool = False,
+    is_rejected: bool = False,
 ) -> tuple[FailingRoute, ...]:
-    steps = {host: build_steps(ratios, shell.cluster.wall_ns() // SECOND_NS)}
+    steps = {
+        host: build_steps(ratios, shell.cluster.wall_ns() // SECOND_NS, is_rejected=is_rejected)
+    }
     service_id = shell.cluster.service("shop_web").id
     shell.cluster.write(lambda tx: update_routes(tx, service_id, steps, is_warm=is_warm))
     return shell.cluster.service("shop_web").failing_routes
@@ -97,6 +108,31 @@ def test_release_is_not_blamed_for_earlier_failures_or_an_outage(
     shop.cluster.advance(30.0)
     (route,) = report(shop, [0.9] * (4 if is_outage else 30))
     assert (route.release, route.unavailable) == (None, ("shop_db",) * is_outage)
+
+
+def test_release_that_rejects_every_request_is_reported_until_one_succeeds(shop: Shell) -> None:
+    deploy(shop, "v2")
+    shop.cluster.advance(50.0)
+    assert report(shop, [0.0] * 20 + [1.0] * 4, is_rejected=True)
+    shop.skep("stack why shop")
+    assert "100% of requests are failing with a 4xx status" in shop.out
+    assert "the likely cause is revision 2 of shop_api" in shop.out
+    shop.cluster.advance(600.0)
+    assert report(shop, [1.0] * 120, is_rejected=True)
+    assert not report(shop, [1.0] * 20 + [0.0] * 6, is_rejected=True)
+
+
+@pytest.mark.parametrize(
+    ("is_released", "later_s", "served"),
+    [(False, 50.0, 20), (True, 100.0, 20), (True, 50.0, 0)],
+    ids=["no release", "the release has served", "always rejected"],
+)
+def test_other_rejections_are_no_failures(
+    shop: Shell, is_released: bool, later_s: float, served: int
+) -> None:
+    deploy(shop, "v2" if is_released else "v1")
+    shop.cluster.advance(later_s)
+    assert not report(shop, [0.0] * served + [1.0] * 4, is_rejected=True)
 
 
 def test_unknown_hosts_are_ignored_and_silence_is_not_a_recovery_at_first(shop: Shell) -> None:
