@@ -70,7 +70,7 @@ def test_shared_build_is_built_and_sent_once(cluster: Cluster) -> None:
     rows = [row for row in project.rows("image", "ls") if row["name"].startswith("shared/")]
     assert [row["services"] for row in rows] == [["shared_a"], ["shared_b"], ["shared_c"]]
     assert len({row["digest"] for row in rows}) == 1
-    assert project.skep("deploy", "shared").count("unchanged") == 3
+    assert "is up to date at revision 1: 3 services" in project.skep("deploy", "shared")
     project.skep("stack", "rm", "shared")
 
 

@@ -79,6 +79,7 @@ ONE_MACHINE = {
         first=CONTAINERS,
         before={
             "skep stack rollback shop": """
+                skep deploy
                 sed -i s/nginx:1.27/nginx:1.29/ compose.yaml
                 skep deploy
             """
