@@ -16,7 +16,7 @@ from skep.cli.cluster.service_wait import (
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
 from skep.cli.views import convergence
-from skep.cli.views.deploy import REMOVED, Changes
+from skep.cli.views.deploy import REMOVED, Changes, list_failing_routes
 from skep.client import Cluster, NotFound
 from skep.client.convergence import is_stalled
 from skep.client.wait import default_timeout_s, timeout_error
@@ -63,6 +63,9 @@ async def wait(  # noqa: PLR0913 - three are options
         )
         reporter.close()
     except client.WaitError as error:
+        if (update := (reporter.stack or stack).update) and is_automatic_rollback(update):
+            # The lines describe the restored versions, which would look like a success.
+            reporter.progress.display.done()
         raise await _explain(cluster, error, reporter.stack or stack, deploy) from None
     finally:
         reporter.progress.finish()
@@ -86,6 +89,9 @@ async def _conclude(
         )
         return
     await _print_notes(cluster, view, deploy)
+    # The failures from before a change may have ended, although they are still reported.
+    for line in list_failing_routes(view, stack.updated_at_ns if changes.finished else 0):
+        output.warn(line)
     if awaiting := view.select(view.awaiting_promotion):
         for name in view.waiting:
             output.note(f"{name} is deployed after the promotion")

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from skep import client, stackfile
 from skep.cli.cluster import deletion, selection, service_wait, session, stack_wait, storage_notes
 from skep.cli.commands import preview
+from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.files.stack_loading import (
     Sources,
@@ -17,19 +18,19 @@ from skep.cli.files.stack_loading import (
     stack_paths,
     stack_reader,
 )
-from skep.cli.options import RolloutOptions
 from skep.cli.parser.stack import (
     StackChangeOptions,
     StackConfigOptions,
     StackDeployOptions,
     StackFileOptions,
     StackRemoveOptions,
+    StackRollbackOptions,
     StackServicesOptions,
     StackTasksOptions,
 )
 from skep.cli.terminal import output
 from skep.cli.views import shown
-from skep.cli.views.deploy import Changes, url_lines
+from skep.cli.views.deploy import Changes, list_failing_routes, url_lines
 from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
 from skep.client.adapters.stackfiles import STDIN
@@ -48,6 +49,7 @@ from skep.explain import images
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
+from skep.explain.text import join_names
 from skep.stackfile import ParsedStack
 
 
@@ -171,7 +173,9 @@ def print_urls(view: StackView) -> None:
 
 
 async def report_and_wait(
-    cluster: Cluster, response: DeployStackResponse, options: RolloutOptions
+    cluster: Cluster,
+    response: DeployStackResponse,
+    options: StackDeployOptions | StackRollbackOptions,
 ) -> StackView:
     """Print a deploy's warnings, then each change as it finishes, and then the outcome."""
     if options.ignore_budget:
@@ -187,24 +191,38 @@ async def report_and_wait(
     await _print_plan(cluster, response)
     stack = response.stack
     if options.detach:
-        started = list(Changes(stack, response).list_started())
-        _note(started)
-        await stack_wait.print_retention_notes(cluster, response)
-        view = await cluster.stacks.status(stack.id)
-        outcome = f"stack {stack.name} is up to date at revision {stack.revision}"
-        if started or view.verdict is not StackVerdict.SUCCEEDED:
-            state = "is rolling out" if started else "is unchanged, but has not converged"
-            outcome = (
-                f"revision {stack.revision} {state}; to wait for it: skep stack wait {stack.name}"
-            )
-        output.note(outcome)
-        return view
+        return await _report_detached(cluster, response, contextfile.cluster_flags(options))
     # Only updated services extend the timeout, because new services have no tasks to replace.
     updated = [spec for spec in stack.spec.services if spec.name in response.updated]
     limits = await service_wait.compute_limits(cluster, options.timeout, updated)
     return await stack_wait.wait(
         cluster, stack, limits, stable_s=0.0, quiet=options.quiet, deploy=response
     )
+
+
+async def _report_detached(
+    cluster: Cluster, response: DeployStackResponse, flags: str
+) -> StackView:
+    """Print the changes that a deploy has started, and how to wait for them."""
+    stack = response.stack
+    view = await cluster.stacks.status(stack.id)
+    # The changes behind an earlier deploy's canary do not start until it is promoted.
+    is_held = bool(view.awaiting_promotion)
+    started = [] if is_held else list(Changes(stack, response).list_started())
+    _note(started)
+    await stack_wait.print_retention_notes(cluster, response)
+    if not started:
+        for line in list_failing_routes(view, 0):
+            output.warn(line)
+    outcome = f"stack {stack.name} is up to date at revision {stack.revision}"
+    if is_held:
+        outcome = f"not released yet; awaiting promotion: {join_names(view.awaiting_promotion)}"
+    elif started or view.verdict is not StackVerdict.SUCCEEDED:
+        state = "is rolling out" if started else "is unchanged, but has not converged"
+        wait = f"skep stack wait {stack.name}{flags}"
+        outcome = f"revision {stack.revision} {state}; to wait for it: {wait}"
+    output.note(outcome)
+    return view
 
 
 async def _print_plan(cluster: Cluster, response: DeployStackResponse) -> None:

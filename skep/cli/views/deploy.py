@@ -9,6 +9,7 @@ from skep.domain.messages.control import DeployStackResponse, ServiceView, Stack
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.stackstatus import is_automatic_rollback, is_settled
+from skep.explain.failing_requests import name_host
 from skep.explain.text import join_names, pluralize, printable
 
 CREATED, UPDATED, RESTARTED, COMPLETED, REMOVED = ACTIONS = (
@@ -103,6 +104,19 @@ def _is_done(view: ServiceView) -> bool:
 
 def _is_completed_job(view: ServiceView) -> bool:
     return view.phase is Phase.COMPLETED and view.service.spec.schedule is None
+
+
+def list_failing_routes(view: StackView, since_ns: int) -> list[str]:
+    """Return a warning for each of a stack's routes that has started to fail since a time."""
+    return [
+        printable(
+            f"{item.service.name}: {route.percent}% of requests to {name_host(route)} are failing; "
+            f"to diagnose it: skep stack why {view.stack.name}"
+        )
+        for item in view.services
+        for route in item.service.failing_routes
+        if route.since_ns >= since_ns
+    ]
 
 
 def url_lines(view: StackView) -> list[str]:

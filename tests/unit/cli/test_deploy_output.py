@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import sys
+
 import pytest
 
 from skep.cli.errors import Exit
+from skep.cli.terminal import output
 from tests.support import inprocess
+from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell, columns
 
 PROJECT = """\
@@ -90,6 +95,25 @@ def test_failed_service_is_not_reported_as_updated(shop: Shell) -> None:
     assert not shop.out
 
 
+def test_terminal_does_not_keep_the_progress_of_a_rollback(
+    shop: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(output, "can_redraw", lambda: True)
+    monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((100, 30)))
+    monkeypatch.setattr(sys.stderr, "fileno", lambda: 2)
+    shop.cluster.agents.script("shop_api", inprocess.Exit(3, after_s=2.0), command="v2")
+    assert deploy(shop, "v2") == Exit.ROLLED_BACK
+    assert shop.err.rpartition("\x1b[J")[2].startswith("skep: error:")
+
+
+def test_detached_deploy_names_its_cluster_in_the_command_to_wait(shop: Shell) -> None:
+    flag = f"--managers-address {ADDRESSES[0]}"
+    assert deploy(shop, "v2", f"--detach {flag}") == 0
+    command = shop.err.rstrip().rpartition("to wait for it: skep ")[2]
+    assert command == f"stack wait shop {flag}"
+    assert shop.skep(command) == 0
+
+
 def test_changes_behind_a_canary_are_reported_after_its_promotion(shell: Shell) -> None:
     strategy = "{x-strategy: canary, x-canary: {share: 10%}}"
     canary = f"    x-http: a.org\n    deploy: {{update_config: {strategy}}}\n"
@@ -99,6 +123,8 @@ def test_changes_behind_a_canary_are_reported_after_its_promotion(shell: Shell) 
     assert "updated shop_api" not in shell.err
     assert "shop_web is deployed after the promotion" in shell.err
     assert "verify: not released yet; awaiting promotion: shop_api" in shell.err
+    assert deploy(shell, "v2", "--detach", text) == 0
+    assert shell.err == "not released yet; awaiting promotion: shop_api\n"
     assert shell.skep("service promote shop_api") == 0
     changes = [line for line in shell.err.splitlines() if line.startswith("updated ")]
     assert sorted(changes) == [f"updated shop_{name}" for name in ("api", "proxy", "web")]

@@ -110,6 +110,15 @@ def test_release_is_not_blamed_for_earlier_failures_or_an_outage(
     assert (route.release, route.unavailable) == (None, ("shop_db",) * is_outage)
 
 
+def test_deploy_warns_of_failures_unless_it_may_have_fixed_them(shop: Shell) -> None:
+    report(shop, [0.9] * 6)
+    for command in ("deploy", "deploy --detach"):
+        assert shop.skep(f"{command} -c", shop.file(STACK.replace("VERSION", "v1"))) == 0
+        assert "warning: shop_web: 90% of requests to shop.test are failing" in shop.err
+    deploy(shop, "v2")
+    assert "are failing" not in shop.err
+
+
 def test_release_that_rejects_every_request_is_reported_until_one_succeeds(shop: Shell) -> None:
     deploy(shop, "v2")
     shop.cluster.advance(50.0)
@@ -117,7 +126,7 @@ def test_release_that_rejects_every_request_is_reported_until_one_succeeds(shop:
     shop.skep("stack why shop")
     assert "100% of requests are failing with a 4xx status" in shop.out
     assert "the likely cause is revision 2 of shop_api" in shop.out
-    shop.cluster.advance(600.0)
+    shop.cluster.advance(100.0)
     assert report(shop, [1.0] * 120, is_rejected=True)
     assert not report(shop, [1.0] * 20 + [0.0] * 6, is_rejected=True)
 
