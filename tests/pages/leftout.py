@@ -39,6 +39,7 @@ LEFT_OUT = {
     ("long-running-operations.md", "skep operation ls"): MOVES,
     ("restore.md", "skep operation ls --all"): MOVES,
     ("canary.md", "*"): "requires routers: tests/traffic/test_canary.py runs these commands",
+    ("canary-analysis.md", "*"): "requires routers: tests/traffic/test_canary_evidence.py has them",
     ("scale-to-zero.md", "*"): "tests/traffic/test_sleep.py deploys a stack that sleeps sooner",
     ("storage.md", "gluster *"): GLUSTER,
     ("restore.md", "skep backup *"): "requires backups: tests/backups/test_restore.py covers it",

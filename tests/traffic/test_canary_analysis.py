@@ -152,7 +152,7 @@ def abandoned_uploads(site: Site, name: str) -> None:
     with steady_load(upload, PER_S):
         eventually(lambda: count_steps() > 5, WAIT_S)
     assert not any(read_points(shop, HistoryScope.FAILURES, shop.host, "failures"))
-    assert site.sdk.services.why(shop.name).summary.endswith("converged")
+    assert not site.sdk.services.get(shop.name).service.failing_routes
 
 
 def grpc_metrics(site: Site, name: str) -> None:
