@@ -18,6 +18,7 @@ from skep.cli.files.stack_loading import (
     stack_paths,
     stack_reader,
 )
+from skep.cli.parser.service_options import ServiceUpdateOptions
 from skep.cli.parser.stack import (
     StackChangeOptions,
     StackConfigOptions,
@@ -175,7 +176,7 @@ def print_urls(view: StackView) -> None:
 async def report_and_wait(
     cluster: Cluster,
     response: DeployStackResponse,
-    options: StackDeployOptions | StackRollbackOptions,
+    options: StackDeployOptions | StackRollbackOptions | ServiceUpdateOptions,
 ) -> StackView:
     """Print a deploy's warnings, then each change as it finishes, and then the outcome."""
     if options.ignore_budget:
