@@ -48,6 +48,7 @@ from skep.domain.messages import (
 )
 from skep.domain.rows import (
     analysis,
+    busy_stops,
     copies,
     datapaths,
     handovers,
@@ -64,6 +65,7 @@ from skep.domain.rows import (
     problems,
     rebalance,
     recovery,
+    routes,
     stacks,
     stop_checks,
     updates,
@@ -99,6 +101,8 @@ MODULES = (
     upgrades,
     operations,
     rebalance,
+    busy_stops,
+    routes,
     copies,
     datapaths,
     mesh,

@@ -145,6 +145,7 @@ def test_tls_route_redirects_to_https() -> None:
         ports=(3000,),
         hosts=("a.org",),
         secured=("a.org",),
+        entries=(("a.org", "/api", True),),
     )
 
 

@@ -110,7 +110,7 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
     if updated and not written and specs.keys() == by_name(stack.spec.services).keys():
         raise failed_precondition(
             f"later updates have replaced all changes of revision {undo.deploys[0]}; to undo such "
-            f"an update: skep service rollback {updated[0].name}; to restore all of revision "
+            f"an update: skep service rollback {updated[0].name}; to return to all of revision "
             f"{undo.base.number}: skep stack rollback {stack.name} --to {undo.base.number}"
         )
     return DeployScope(
