@@ -158,10 +158,11 @@ def test_deploy_waits_for_a_canary_that_a_service_update_started(outcome: int) -
     else:
         abort(stage)
     wait(stage)
-    # The update of web took number 2, so the deploy is revision 3.
-    expected = [3, 2, 3] if outcome == 2 else [1, 1, 1]
+    # The update of web took number 2. The deploy is revision 3, so an abort does not undo it.
+    expected = [3, outcome, 3]
     assert [stage.service(name).task_revision for name in ("api", "web", "front")] == expected
-    assert stage.stack().spec.services == shop(outcome).services
+    specs = (web(outcome) if spec.name == "web" else spec for spec in shop(2).services)
+    assert stage.stack().spec.services == tuple(specs)
 
 
 def test_repeated_deploy_prunes_nothing_before_the_promotion() -> None:

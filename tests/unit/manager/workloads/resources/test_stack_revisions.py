@@ -32,12 +32,14 @@ def with_command(name: str, command: str) -> ServiceSpec:
 
 def test_each_change_creates_revision_and_latest_are_retained() -> None:
     store = MemoryStore()
-    for number in range(REVISION_HISTORY_LIMIT + 3):
+    for number in range(REVISION_HISTORY_LIMIT + 6):
         for _ in range(2):
             store.deploy(with_command("a", f"run-{number}"))
     numbers = [row.number for row in retained_revisions(store)]
-    assert numbers == [*range(REVISION_HISTORY_LIMIT + 3, 3, -1)]
-    assert store.tables.count(StackRevision) == REVISION_HISTORY_LIMIT
+    # No deploy completes. Undoing revision 7 takes the deploys that it replaced, 6 and 1, and the
+    # revision before 6.
+    assert numbers == [*range(REVISION_HISTORY_LIMIT + 6, 6, -1), 6, 5, 1]
+    assert store.tables.count(StackRevision) == len(numbers)
     store.remove(remove_stack, "shop")
     assert store.tables.count(StackRevision) == 0
 
