@@ -100,7 +100,8 @@ class StackRollbackChecker:
             service = tables.named(Service, update.name)
             if service is None or service.is_removing or update.name in retained:
                 continue
-            if update.revision not in row.undoes or update.name in _list_kept(row, tables):
+            is_undone = update.revision in row.undoes or not _list_other_deploys(row, tables)
+            if not is_undone or update.name in _list_kept(row, tables):
                 continue
             if update.before in row.undoes:
                 continue  # The deploy that introduced that spec is undone too.
@@ -116,9 +117,28 @@ class StackRollbackChecker:
                 self._fail(f"stack rollback did not restore {update.name} to {update.before}")
 
 
-def _list_kept(row: StackRevision, tables: Tables) -> set[str]:
+def _list_other_deploys(row: StackRevision, tables: Tables) -> list[StackRevision]:
+    """Return the revisions since the last complete one, unless there is only one."""
     stack = tables.get(Stack, row.stack_id)
-    return set(() if stack is None or stack.update is None else stack.update.kept)
+    assert stack is not None, row
+    first = min(row.restores, stack.complete_revision)
+    rows = (other for other in tables.all(StackRevision) if other.stack_id == row.stack_id)
+    between = [other for other in rows if first < other.number < row.number]
+    return between if len(between) > 1 else []
+
+
+def _list_kept(row: StackRevision, tables: Tables) -> set[str]:
+    """Return the services that keep changes, provided that something else can have made any."""
+    stack = tables.get(Stack, row.stack_id)
+    kept = set(() if stack is None or stack.update is None else stack.update.kept)
+    if _list_other_deploys(row, tables):
+        return kept
+    own = (r for r in tables.all(Revision) if r.predecessor and r.number != row.number)
+    return kept & {
+        r.spec.name
+        for r in own
+        if tables.get(StackRevision, stack_revision_id(row.stack_id, r.number)) is None
+    }
 
 
 def _is_live(tables: Tables, name: str) -> bool:

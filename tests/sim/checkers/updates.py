@@ -199,7 +199,7 @@ class UpdateChecker:
     ) -> bool:
         """Return whether managers may make this status transition automatically."""
         if after.state is UpdateState.ROLLBACK_STARTED and before.state is UpdateState.UPDATING:
-            is_next = new.revision == after.rollback_revision and after.revision == old.revision
+            is_next = new.revision == after.rollback_revision > after.revision == old.revision
             return is_next and after.base_revision == before.base_revision
         is_same = (
             new.spec == old.spec
@@ -357,7 +357,10 @@ class UpdateChecker:
             self.fail(f"{context}: revision {status.base_revision} not found")
             return
         # Scaling during the update is kept, and so are later labels; see `ReleaseChecker`.
-        if base.spec != replace(new.spec, replicas=base.spec.replicas, labels=base.spec.labels):
+        failed = self._revision(new, status.revision)
+        is_edited = failed is None or failed.predecessor != base.number
+        labels = (base if is_edited else new).spec.labels
+        if base.spec != replace(new.spec, replicas=base.spec.replicas, labels=labels):
             self.fail(f"{context}: the spec does not match revision {base.number}")
         alive = [
             task
