@@ -36,7 +36,8 @@ def with_outcomes(revisions: Sequence[StackRevision]) -> tuple[StackRevision, ..
 def _list_undone(rows: Mapping[int, StackRevision], row: StackRevision) -> tuple[int, ...]:
     """Return the revisions that a revision rolls back, including rollbacks that restored them."""
     if not row.undoes:
-        return (row.predecessor,) if _goes_back(rows, row) else ()
+        # An automatic rollback that undoes no deploy has reverted an update outside the stack.
+        return (row.predecessor,) if not row.is_automatic and _goes_back(rows, row) else ()
     is_copy = _origin(rows, row.predecessor) in row.undoes
     return (*row.undoes, row.predecessor) if is_copy else row.undoes
 

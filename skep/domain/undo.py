@@ -8,6 +8,7 @@ unfinished deploys that it replaced (`StackRevision.replaces`).
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -18,6 +19,7 @@ from skep.domain.revisions import is_same_definition
 from skep.domain.rows.stacks import ReleasedService, StackRevision
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.stackhistory import with_outcomes
+from skep.domain.storage import has_writable_storage
 
 _Specs = Mapping[str, ServiceSpec]
 
@@ -69,7 +71,8 @@ def undo_deploy(revisions: Sequence[StackRevision], number: int) -> Undo | None:
     introduced = {n for row in later if not row.undoes for n in _list_new_versions(rows, row)}
     start = Undo(revisions[0].spec, revisions[0], is_checked=revisions[0].is_checked)
     undo = _extend(start, rows, number, undone, introduced)
-    return undo and _with_base(undo, revisions)
+    since = {undone for row in revisions if row.number > number for undone in row.undoes}
+    return undo and _with_base(_undo_again(undo, rows, number, since), revisions)
 
 
 def undo_latest(revisions: Sequence[StackRevision]) -> Undo | None:
@@ -91,7 +94,7 @@ def undo_latest(revisions: Sequence[StackRevision]) -> Undo | None:
         extended = _extend(undo, rows, number, undone)
         if extended is None:
             return None
-        undo = extended
+        undo = _undo_again(extended, rows, number, undone)
         undone.update(undo.deploys)
         same = next((row for row in history if is_same_stack(row.spec, undo.spec)), None)
         if undo.conflicts or same is None or (same is not history[0] and not _has_failed(same)):
@@ -175,6 +178,39 @@ def _extend(
         if extended is not None and extended.conflicts.keys() <= result.conflicts.keys():
             result = extended
     return result
+
+
+def _undo_again(
+    undo: Undo, rows: Mapping[int, StackRevision], number: int, undone: Collection[int]
+) -> Undo:
+    """Revert the changes of `undone` deploys that deploy `number` had overwritten until now.
+
+    Their rollback left those services as they were, so undoing `number` would bring them back.
+    """
+    names = {name for _, after in undo.steps for name in after}
+    for earlier in sorted((n for n in rows if n < number), reverse=True):
+        row, before = rows[earlier], _find_spec_before(rows, earlier)
+        if earlier not in undone and earlier not in undo.deploys:
+            names -= set(_list_new_versions(rows, row))
+        if earlier not in undone or before is None:
+            continue
+        old, new, current = map(by_name, (before.services, row.spec.services, undo.spec.services))
+        reverted = {
+            name: spec
+            for name in sorted(names.intersection(old, new, current))
+            if not has_writable_storage(new[name])
+            and (spec := revert_service(old[name], new[name], current[name]))
+            and spec != current[name]
+        }
+        if reverted:
+            undo = dataclasses.replace(
+                undo,
+                spec=with_services(undo.spec, (current | reverted).values()),
+                base=min(undo.base, rows[row.predecessor], key=lambda base: base.number),
+                is_checked=undo.is_checked and rows[row.predecessor].is_checked,
+                steps=(*undo.steps, ({n: old[n] for n in reverted}, {n: new[n] for n in reverted})),
+            )
+    return undo
 
 
 def _add_step(

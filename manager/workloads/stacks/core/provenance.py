@@ -38,6 +38,11 @@ class Pending:
     specs: Mapping[str, ServiceSpec] = field(default_factory=dict)
     """The services in the stack's spec."""
 
+    def is_pruning(self, name: str) -> bool:
+        """Return whether a deploy that is still in progress is going to remove a service."""
+        update = self.update
+        return update is not None and update.state.is_active and name in update.removed
+
     def is_replaced(self, name: str, spec: ServiceSpec | None) -> bool:
         """Return whether a deploy of `spec` replaces the stack's version of a service."""
         old = self.specs.get(name)
@@ -88,6 +93,7 @@ def find_lineage(
             if change.before is None and _is_first(view, stack, change.revision):
                 continue  # A rollback must not remove the services of the first deploy.
         elif service is None:
+            entries += _list_recreated(old, new.get(name))
             continue
         elif name in new and all(is_same_version(service.spec, s) for s in (old, new[name])):
             entries += _list_edits(view, service, old, new[name])
@@ -105,6 +111,12 @@ def find_lineage(
 def _is_first(view: View, stack: Stack, number: int) -> bool:
     row = view.get(StackRevision, stack_revision_id(stack.id, number))
     return row is None or not row.predecessor
+
+
+def _list_recreated(old: ServiceSpec, new: ServiceSpec | None) -> list[ReleasedService]:
+    """Return no spec for a removed service whose version may be a canary that was not promoted."""
+    is_unknown = new is not None and old.canary.is_enabled and not is_same_version(old, new)
+    return [ReleasedService(name=old.name)] if is_unknown else []
 
 
 def _list_edits(

@@ -7,7 +7,7 @@ itself back, and users may have updated it. Automatic and manual rollbacks both 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
@@ -116,15 +116,13 @@ def plan_reversal(tx: Transaction, stack: Stack, update: StackUpdate) -> Reversa
     if failed is None or update.base_revision is None:
         return None
     unchanged = Undo(stack.spec, history[0], is_checked=history[0].is_checked)
-    undo = undo_deploy(history, failed.revision) if failed.revision else unchanged
+    unreleased = set(list_unreleased(tx, stack, update))
+    undo = _undo_change(history, update, failed, unreleased) if failed.revision else unchanged
     if undo is None:
         return None
     reverter = ServiceReverter(tx, stack, undo, update)
     if undo is unchanged:
-        # The stack's spec may have adopted the failed version from an update outside the stack.
-        specs = ((spec, reverter.specs.get(spec.name, spec)) for spec in stack.spec.services)
-        services = tuple(old if is_same_version(old, new) else new for old, new in specs)
-        undo = dataclasses.replace(undo, spec=replace(stack.spec, services=services))
+        undo = _without_adopted(undo, history, reverter.specs)
     pruned = _list_pruned_by_others(history, undo, update, reverter)
     changes, targets = _plan_changes(tx, undo, reverter, pruned)
     own = replace(
@@ -135,7 +133,6 @@ def plan_reversal(tx: Transaction, stack: Stack, update: StackUpdate) -> Reversa
         removed=tuple(name for name in update.removed if name not in pruned),
         kept=undo.list_kept(row.spec for row in targets.values() if row.spec.name in _names(undo)),
     )
-    unreleased = set(list_unreleased(tx, stack, update))
     undone = {change.name for change in changes}
     others = tuple(
         change
@@ -149,6 +146,49 @@ def plan_reversal(tx: Transaction, stack: Stack, update: StackUpdate) -> Reversa
     remaining = replace(rest, finished_at_ns=None) if is_unfinished else None
     conflicts = {**_find_handovers(tx, stack, own, remaining), **reverter.conflicts}
     return Reversal(undo, own, targets, remaining, conflicts)
+
+
+def _undo_change(
+    history: Sequence[StackRevision],
+    update: StackUpdate,
+    failed: ServiceChange,
+    unreleased: Collection[str],
+) -> Undo | None:
+    """Undo the deploy of a failed change.
+
+    A canary may combine several deploys, such as a new image and then a hotfix to a shared config.
+    Either may be at fault. If the hotfix has been released to other services, the result is the
+    attempt to undo the earlier deploy, which has a conflict.
+    """
+    undo = undo_deploy(history, failed.revision)
+    spec = by_name(history[0].spec.services).get(failed.name)
+    is_released = any(
+        change.revision == failed.revision and change.name not in unreleased
+        for change in update.services
+    )
+    if undo is None or spec is None or not spec.canary.is_enabled or not is_released:
+        return undo
+    earlier = (undo_deploy(history, number) for number in undo.deploys[1:])
+    return next((other for other in earlier if other and failed.name in other.conflicts), undo)
+
+
+def _without_adopted(
+    undo: Undo, history: Sequence[StackRevision], reverted: Mapping[str, ServiceSpec]
+) -> Undo:
+    """Drop a failed version that the stack's spec has adopted from an update outside the stack."""
+    specs = by_name(undo.spec.services)
+    restored = {
+        name: spec
+        for name, spec in reverted.items()
+        if name in specs and not is_same_version(specs[name], spec)
+    }
+
+    def has_restored(row: StackRevision) -> bool:
+        listed = by_name(row.spec.services)
+        return all(n in listed and is_same_version(listed[n], s) for n, s in restored.items())
+
+    spec = replace(undo.spec, services=tuple((specs | restored).values()))
+    return dataclasses.replace(undo, spec=spec, base=next(filter(has_restored, history), undo.base))
 
 
 def _names(undo: Undo) -> set[str]:
