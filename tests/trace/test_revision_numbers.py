@@ -135,10 +135,20 @@ def test_canary_that_was_replaced_was_never_promoted() -> None:
 
 def test_canary_stays_undecided_across_a_hotfix() -> None:
     stage = deployed(stack(API, web(1)), stack(API, web(2)), stack(service("api", 2), web(2)))
-    assert history(stage)[0] == "2 awaiting promotion: web: entrypoint"
+    assert history(stage) == ["2 awaiting promotion: web: entrypoint", "3 current: api: entrypoint"]
     promote(stage, 3)
     wait(stage)
     assert history(stage) == ["2 superseded: web: entrypoint", "3 current: api: entrypoint"]
+
+
+def test_version_is_not_rolled_back_with_a_later_setting() -> None:
+    specs = [stack(web(1)), stack(web(2)), stack(web(2, replace(MANUAL, share=50)))]
+    stage = deployed(*specs)
+    promote(stage)
+    wait(stage)
+    stage.deploy(specs[1], rollback=True, undo_from=3)
+    wait(stage)
+    assert history(stage)[0] == "2 superseded: web: entrypoint"
 
 
 def test_rollout_that_was_overtaken_was_replaced() -> None:

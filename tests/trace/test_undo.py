@@ -114,6 +114,7 @@ def test_rollback_skips_canaries_that_were_never_promoted(undecided: Stage, fix:
     roll_back(undecided)
     assert serving(undecided) == ["1", "1"]
     assert history(undecided)[0].note == "rollback to 1"
+    assert outcomes(undecided).endswith("never_promoted rolled_back current")
     with pytest.raises(CallError, match="no earlier release"):
         roll_back(undecided)
 
@@ -145,6 +146,14 @@ def test_rollback_skips_a_canary_that_a_service_update_replaced(undecided: Stage
     promote(undecided)
     roll_back(undecided)
     assert serving(undecided) == ["3", "1"]
+
+
+def test_rollback_skips_a_canary_that_was_removed(undecided: Stage) -> None:
+    undecided.remove("api")
+    run(undecided)
+    deploy(undecided, api(3), web(1))
+    roll_back(undecided)
+    assert not exists(undecided, "api")
 
 
 def test_rollback_skips_a_canary_that_a_docker_client_replaced(stage: Stage) -> None:
@@ -298,6 +307,46 @@ def test_rollback_keeps_a_later_service_update(stage: Stage) -> None:
     assert stage.service("api").spec.labels == LABEL
 
 
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_undoing_a_hotfix_restores_nothing_of_an_aborted_deploy(
+    stage: Stage, is_automatic: bool
+) -> None:
+    for version in (1, 2):
+        deploy(stage, api(version), web(version))
+    deploy(stage, api(2), api(3, "web") if is_automatic else web(3))
+    abort(stage)
+    if is_automatic:
+        abort(stage, "web")
+    else:
+        roll_back(stage)
+    assert (serving(stage), history(stage)[0].note.endswith("to 1")) == (["1", "1"], True)
+
+
+@pytest.mark.parametrize("partial", [False, True])
+def test_hotfix_leaves_a_pending_rename_to_its_deploy(stage: Stage, partial: bool) -> None:
+    ports = (Port(target=80, published=8080),)
+    old, new = (service(name, ports=ports, **CONTAINER) for name in ("old", "new"))
+    deploy(stage, api(1), web(1), old)
+    deploy(stage, api(2), web(1), new, prune=True)
+    stage.deploy(shop(web(3)) if partial else shop(api(2), web(3), new), partial=partial)
+    run(stage)
+    assert outcomes(stage) == "superseded awaiting_promotion current"
+    promote(stage)
+    assert not exists(stage, "old")
+    assert outcomes(stage) == "superseded superseded current"
+    assert [(row.removed, row.skipped) for row in history(stage)[:2]] == [((), ()), (("old",), ())]
+
+
+def test_abort_of_an_adopted_canary_names_the_revision_that_it_restores(stage: Stage) -> None:
+    deploy(stage, api(1), web(1))
+    stage.update(api(2))
+    deploy(stage, api(2), web(3))
+    abort(stage)
+    assert history(stage)[0].note == "automatic rollback to 1, keeping the later changes to web"
+    roll_back(stage)
+    assert serving(stage) == ["1", "1"]
+
+
 # Changes that cannot be separated
 
 
@@ -323,6 +372,15 @@ def test_abort_stops_if_a_hotfix_builds_on_a_shared_config(stage: Stage) -> None
     assert str(update(stage).message).endswith("skep stack rollback shop --to 1")
     roll_back(stage, to=1)
     assert (serving(stage), update(stage).state) == (["1", "1"], UpdateState.COMPLETED)
+
+
+def test_abort_stops_if_the_canary_shares_a_released_hotfix(stage: Stage) -> None:
+    for version, content in ((1, b"old"), (2, b"old"), (2, b"new")):
+        deploy(stage, *(with_config(stage, spec, content) for spec in (api(version), web(1))))
+    hotfix = stage.service("web").spec
+    abort(stage)
+    assert (serving(stage), stage.service("web").spec) == (["1", "1"], hotfix)
+    assert "revision 2 cannot be undone without undoing a later change" in update(stage).message
 
 
 def test_abort_only_withdraws_a_canary_that_a_later_setting_depends_on(stage: Stage) -> None:

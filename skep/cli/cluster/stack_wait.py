@@ -226,7 +226,9 @@ async def _explain(
     """Convert a wait error to a `Failure` that includes task logs and next steps for the stack."""
     update = stack.update
     partial = None if update is None else update.partial
-    is_rollback = update is not None and update.state.is_rollback
+    # Other deploys may have continued after the rollback. `stack rollback` would undo one of them.
+    is_resumed = isinstance(error, client.RolledBack) and bool(update and update.rollback_message)
+    is_rollback = is_resumed or (update is not None and update.state.is_rollback)
     # Changing a single service would make it drift from the stack's spec.
     failure = await explain_failure(
         cluster, error, restart=partial is None and not is_rollback, rollback=partial is None
@@ -234,7 +236,7 @@ async def _explain(
     if deploy is not None and is_rollback:
         failure.evidence += await _completed_job_notes(cluster, deploy.stack)
     has_changed = deploy is None or bool(deploy.created or deploy.updated or deploy.removed)
-    if (suggestion := suggest_rollback(stack)) is None:
+    if is_resumed or (suggestion := suggest_rollback(stack)) is None:
         return failure
     command, effect = rollback_command(stack.name, suggestion[0]), suggestion[1]
     if partial is not None:

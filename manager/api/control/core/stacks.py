@@ -87,8 +87,8 @@ def deploy_stack(
     """Deploy a stack.
 
     Services that are no longer in the spec are removed if pruning was requested, and are listed in
-    the response otherwise. Pruning also removes unused networks. Unused configs and secrets from
-    earlier deploys are removed.
+    the response otherwise. An unfinished earlier deploy still removes its own. Pruning also
+    removes unused networks. Unused configs and secrets from earlier deploys are removed.
 
     All specs are written at once so that they are fully validated. `hold_back` then defers the
     services that must wait for their dependencies.
@@ -105,8 +105,7 @@ def deploy_stack(
     resolved, mounts = project_mounts.resolve_mounts(
         tx, request.spec, survey, in_place=host_paths.in_place, is_plan=is_plan
     )
-    request = replace(request, spec=resolved)
-    request, preview_notes = previews.isolate(tx, request)
+    request, preview_notes = previews.isolate(tx, replace(request, spec=resolved))
     old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
     if request.reject_downgrade:
@@ -115,19 +114,21 @@ def deploy_stack(
     request = replace(request, spec=_complete_spec(tx, request))
     specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
     names = tuple(sorted(service.name for service in _find_orphans(tx, request.spec)))
-    pruned = tuple(name for name in names if request.prune and scope.may_prune(name))
+    pending = provenance.read_pending(tx, old)
+    pruned = scope.list_pruned(names, pending, prune=request.prune)
     # Pruned services release their ports, for example to a renamed service.
     check_published(tx, specs, ignored=pruned)
     if old is not None and old.is_removing:
         raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
-    removed = pruned if request.prune else tuple(sorted(_step_job_names(old) & set(names)))
+    removed = pruned if request.prune else tuple(sorted({*pruned, *_list_steps(old, names)}))
     written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}
+    applied = {spec.name for spec in written.values()}
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
-    pending, applied = provenance.read_pending(tx, old), {spec.name for spec in written.values()}
     lineage = provenance.find_lineage(tx, old, pending, request.spec, applied)
     handovers = _plan_handovers(tx, old, request, removed)
-    stack = _write_stack(tx, old, request, new_id, scope=scope, removed=removed, lineage=lineage)
+    own = tuple(name for name in removed if not pending.is_pruning(name))
+    stack = _write_stack(tx, old, request, new_id, scope=scope, removed=own, lineage=lineage)
     is_changed = stack is not old
     if old is not None and request.rollback:
         _mark_abandoned_images(tx, old, request.spec, scope)
@@ -149,8 +150,9 @@ def deploy_stack(
     data_notes += check_other_writers(
         tx, writer.old, adoption.authorize, removed=removed, is_rollback=request.rollback
     )
-    change = adoption.Change(stack.name, written, external, request.rollback)
-    volume_notes = adoption.adopt_volumes(tx, change, survey, new_id)
+    volume_notes = adoption.adopt_volumes(
+        tx, adoption.Change(stack.name, written, external, request.rollback), survey, new_id
+    )
     stack, path_notes = host_paths.apply(stack)
     return DeployStackResponse(
         stack=stack,
@@ -356,10 +358,10 @@ def _without_kept_counts(tx: Transaction, stack: StackSpec) -> StackSpec:
     return replace(stack, services=tuple(services))
 
 
-def _step_job_names(stack: Stack | None) -> frozenset[str]:
-    """Return the names of a stack's step jobs. Each is removed along with its parent service."""
+def _list_steps(stack: Stack | None, names: Iterable[str]) -> set[str]:
+    """Return the step jobs among some names. Each is removed along with its parent service."""
     services = () if stack is None else stack.spec.services
-    return frozenset(job.name for service in services for job in step_jobs(service))
+    return {job.name for service in services for job in step_jobs(service)}.intersection(names)
 
 
 def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:

@@ -12,34 +12,32 @@ from skep.domain.base import replace
 from skep.domain.rows.canary import CanaryPhase
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.rows.updates import RevisionOutcome, ServiceChange, UpdateState
+from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.domain.stackhistory import with_outcomes
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.stack_revisions import list_pending
 
 _OPEN = (RevisionOutcome.PAUSED, RevisionOutcome.AWAITING_PROMOTION, RevisionOutcome.IN_PROGRESS)
+_UNRELEASED = (RevisionOutcome.ABORTED, RevisionOutcome.NEVER_PROMOTED)
 # The outcomes of a service that also apply to an unfinished stack revision, by precedence.
-_DECISIVE = (
-    RevisionOutcome.ABORTED,
-    RevisionOutcome.NEVER_PROMOTED,
-    RevisionOutcome.ROLLED_BACK,
-    RevisionOutcome.FAILED,
-    *_OPEN,
-)
+_DECISIVE = (*_UNRELEASED, RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED, *_OPEN)
 
 
 def list_service_history(view: View, service: Service) -> list[Revision]:
     """Return a service's retained revisions with their outcomes, latest first."""
     history: list[Revision] = []
+    ending: RevisionOutcome | None = None  # Of the version, which several revisions can share.
     for row in sorted(view.revisions_of(service.id), key=lambda row: -row.number):
         outcome: RevisionOutcome | None
         if not history:
-            outcome = _evaluate_service(service)
+            outcome = ending = _evaluate_service(service)
         elif (successor := history[-1]).predecessor != row.number:
-            outcome = None  # The revision that replaced it is no longer retained.
+            outcome = ending = None  # The revision that replaced it is no longer retained.
         else:
-            outcome = successor.predecessor_outcome or successor.outcome
+            outcome = successor.predecessor_outcome or ending
             outcome = RevisionOutcome.SUPERSEDED if outcome is RevisionOutcome.CURRENT else outcome
+            is_kept = successor.task_revision == row.task_revision and successor.predecessor_outcome
+            ending = RevisionOutcome.SUPERSEDED if is_kept else outcome
         history.append(replace(row, outcome=outcome))
     return history
 
@@ -97,15 +95,15 @@ def _refine(
     if row.outcome is RevisionOutcome.ROLLED_BACK and rollback and rollback.partial is not None:
         return RevisionOutcome.PARTIALLY_ROLLED_BACK
     if row.outcome in (RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED):
-        return RevisionOutcome.ABORTED if RevisionOutcome.ABORTED in outcomes else row.outcome
+        return next((outcome for outcome in _UNRELEASED if outcome in outcomes), row.outcome)
     decisive = next((outcome for outcome in _DECISIVE if outcome in outcomes), None)
     if not later:
-        return _evaluate_latest(stack, decisive)
+        return _evaluate_latest(stack, row, decisive)
     if not row.is_unfinished:
         return row.outcome
     if decisive is not None:
         return decisive
-    if any(change.is_waiting and change.revision == row.number for change in _list_changes(stack)):
+    if _is_waiting(stack, row):
         return RevisionOutcome.IN_PROGRESS
     is_replaced = any(row.number in new.replaces for new in later)
     if row.skipped or is_replaced or RevisionOutcome.REPLACED in outcomes:
@@ -113,11 +111,18 @@ def _refine(
     return RevisionOutcome.SUPERSEDED
 
 
-def _list_changes(stack: Stack) -> tuple[ServiceChange, ...]:
-    return () if stack.unfinished_update is None else stack.unfinished_update.services
+def _is_waiting(stack: Stack, row: StackRevision) -> bool:
+    """Return whether a stack's update has yet to apply some of a revision's changes or removals."""
+    update = stack.unfinished_update
+    return update is not None and (
+        any(change.is_waiting and change.revision == row.number for change in update.services)
+        or any(name in update.removed for name in row.removed if name in row.skipped)
+    )
 
 
-def _evaluate_latest(stack: Stack, decisive: RevisionOutcome | None) -> RevisionOutcome:
+def _evaluate_latest(
+    stack: Stack, row: StackRevision, decisive: RevisionOutcome | None
+) -> RevisionOutcome:
     """Return the outcome of a stack's latest revision, unless that has failed."""
     update = stack.update
     if update is None:
@@ -128,6 +133,11 @@ def _evaluate_latest(stack: Stack, decisive: RevisionOutcome | None) -> Revision
     if update.state is UpdateState.UPDATING and decisive in _OPEN[:2]:
         assert decisive is not None
         return decisive
+    blocking = (*update.awaiting_promotion, update.failed)
+    numbers = {change.revision for change in update.services if change.name in blocking}
+    is_rolled_out = decisive is None and not row.skipped and update.state.is_on_trial
+    if is_rolled_out and numbers and row.number not in numbers:
+        return RevisionOutcome.CURRENT  # Only an earlier deploy is undecided.
     if update.awaiting_promotion:
         return RevisionOutcome.AWAITING_PROMOTION
     return _evaluate_state(update.state)

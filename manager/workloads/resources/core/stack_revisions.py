@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
@@ -114,13 +114,15 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
 def list_pending(view: View, stack: Stack, *, is_own: bool = False) -> tuple[str, ...]:
     """Return the services that a stack's rollout has yet to reach.
 
-    With `is_own`, the waiting changes of earlier deploys are left out.
+    With `is_own`, the waiting changes and removals of earlier deploys are left out.
     """
     update = stack.suspended_update or stack.update
     if update is None or update.is_restart:
         return ()
     changes = (c for c in update.services if not is_own or c.revision in (0, stack.revision))
-    rows = (view.named(Service, name) for name in update.removed)
+    latest = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    own = latest.removed if is_own and latest else update.removed
+    rows = (view.named(Service, name) for name in update.removed if name in own)
     remaining = (
         row.name for row in rows if row and row.stack_id == stack.id and not row.is_removing
     )
@@ -136,6 +138,16 @@ def _record_unfinished(tx: Transaction, stack: Stack, previous: StackRevision) -
     if is_rolling_back or previous.number not in (old.complete_revision, stack.complete_revision):
         skipped = list_pending(tx.base, old, is_own=True)
         tx.update(replace(previous, is_unfinished=True, skipped=skipped))
+
+
+def record_removals(tx: Transaction, stack: Stack, names: Collection[str]) -> None:
+    """Record that services have been removed, which earlier revisions may have requested."""
+    remaining = set(names)
+    for row in revisions_of(tx, stack) if remaining else ():
+        own = remaining.intersection(row.removed)
+        remaining -= own
+        if own.intersection(row.skipped):
+            tx.update(replace(row, skipped=tuple(name for name in row.skipped if name not in own)))
 
 
 def _list_needed(stack: Stack, history: Sequence[StackRevision]) -> set[int]:

@@ -50,6 +50,8 @@ class DependencyChecker:
         self._view = view
         self._now_ns = now_ns
         self._update = update
+        # A promotion can take days, during which any service may restart or lose its node.
+        self._resumed_at_ns = now_ns if update.awaiting_promotion else update.resumed_at_ns
         rows = [row for row in view.all(Service) if row.handover and row.stack_id == stack.id]
         self._successors = {new.name for row in rows for new in row.list_successors()}
         self._predecessors = rows
@@ -213,7 +215,8 @@ class DependencyChecker:
         )
         has_restarts = any(problem.restarts for problem in status.problems)
         is_eligible = not status.service.spec.task.run.startup_checks and not is_awaited
-        return is_eligible and has_restarts and self._now_ns >= change.since_ns + LOOP_LIMIT_NS
+        since_ns = max(change.since_ns, self._resumed_at_ns)
+        return is_eligible and has_restarts and self._now_ns >= since_ns + LOOP_LIMIT_NS
 
     def is_waiting(self, name: str) -> bool:
         """Return whether the update has yet to apply a service's change."""
@@ -388,9 +391,8 @@ class DependencyChecker:
             since_ns = max(since_ns, row.updated_at_ns)
         # A task that was ready gets the full time to recover, however long the deploy has run.
         unready_at_ns = (task.ready_changed_at_ns for task in self._unready_tasks(status))
-        since_ns = max(
-            since_ns, self._update.started_at_ns, status.service.hold_ended_at_ns, *unready_at_ns
-        )
+        since_ns = max(since_ns, self._update.started_at_ns, self._resumed_at_ns)
+        since_ns = max(since_ns, status.service.hold_ended_at_ns, *unready_at_ns)
         return since_ns + spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns
 
 

@@ -6,7 +6,7 @@ and a rollback without one undoes only the latest deploy.
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from dataclasses import dataclass
 
 from skep.domain.base import replace
@@ -27,6 +27,7 @@ from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core import partial_deploy
+from skep.manager.workloads.stacks.core.provenance import Pending
 from skep.manager.workloads.stacks.core.reversal import ServiceReverter
 
 
@@ -52,9 +53,16 @@ class DeployScope:
         """Return whether a service of `spec` is applied."""
         return self.written is None or name in self.written
 
-    def may_prune(self, name: str) -> bool:
-        """Return whether pruning removes a service that is not in `spec`."""
-        return self.prunable is None or name in self.prunable
+    def list_pruned(
+        self, orphans: Iterable[str], pending: Pending, *, prune: bool
+    ) -> tuple[str, ...]:
+        """Return the services outside `spec` that this deploy, or an unfinished one, removes."""
+        return tuple(
+            name
+            for name in orphans
+            if pending.is_pruning(name)
+            or (prune and (self.prunable is None or name in self.prunable))
+        )
 
 
 def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:

@@ -368,6 +368,7 @@ def _complete(tx: Transaction, stack: Stack, update: StackUpdate) -> None:
             revision=stack.revision,
             interrupted_revision=update.interrupted_revision,
             rollback_message=update.message,
+            resumed_at_ns=tx.now_ns,
         )
         stack = replace(stack, update=resumed, suspended_update=None)
         tx.update(stack)

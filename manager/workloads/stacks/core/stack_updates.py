@@ -26,7 +26,7 @@ from skep.manager.orchestration.services import failed_images, revisions
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.resources.core.files import collect_files
 from skep.manager.workloads.resources.core.networks import prune_networks
-from skep.manager.workloads.resources.core.stack_revisions import record_failure
+from skep.manager.workloads.resources.core.stack_revisions import record_failure, record_removals
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover import early
@@ -94,12 +94,15 @@ def start_update(  # noqa: PLR0913 - independent inputs
         removed=removed,
         removed_writers=writers,
         started_at_ns=tx.now_ns,
-        prune=request.prune,
+        prune=request.prune or (old is not None and old.state.is_active and old.prune),
         message="update in progress",
         author=author_of(tx),
         restorable=_find_restorable(tx, stack, removed, writers),
     )
-    return _with_retired(tx, stack, update, old) if old is not None else update
+    if old is None:
+        return update
+    resumed_at_ns = tx.now_ns if old.awaiting_promotion else old.resumed_at_ns
+    return _with_retired(tx, stack, replace(update, resumed_at_ns=resumed_at_ns), old)
 
 
 def _with_retired(view: View, stack: Stack, update: StackUpdate, old: StackUpdate) -> StackUpdate:
@@ -315,6 +318,8 @@ def _continue_update(
     # A service that was just released may unblock a dependent service in the next step.
     awaiting = checker.find_awaiting_promotion(changes) if changed == update else ()
     changed = replace(changed, awaiting_promotion=awaiting)
+    if update.awaiting_promotion and not awaiting:
+        changed = replace(changed, resumed_at_ns=tx.now_ns)
     if changed != update:
         tx.update(replace(stack, update=changed))
     return checker.next_deadline_at_ns(changes)
@@ -328,6 +333,7 @@ def complete(tx: Transaction, stack: Stack) -> None:
         service = tx.named(Service, name)
         if service is not None and service.stack_id == stack.id:
             retire(tx, service)
+    record_removals(tx, stack, update.removed)
     update = replace(
         update,
         state=UpdateState.COMPLETED,
