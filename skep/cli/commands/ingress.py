@@ -122,8 +122,8 @@ def _find_traefik() -> str:
     if path is None:
         raise Failure(
             "Traefik is not installed on this machine; use --engine docker to run the official "
-            "image, or install Traefik 3.7 from https://github.com/traefik/traefik/releases or "
-            "conda-forge, and add it to PATH or pass --program"
+            "image, or install Traefik 3.7.15 or a later 3.7 release from "
+            "https://github.com/traefik/traefik/releases, and add it to PATH or pass --program"
         )
     return path
 
