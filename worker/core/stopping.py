@@ -64,6 +64,7 @@ def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
     spec, policy = assignment.spec, stop_policy(latest.spec.task.run)
     run = with_stop_policy(spec.task.run, policy)
     spec = replace(spec, task=replace(spec.task, run=run))
+    assignment = replace(assignment, is_routed=latest.is_routed)
     # The new hooks may have been written by a different user.
     return replace(
         assignment, spec=spec, principal=latest.principal, staggers_kills=latest.staggers_kills
@@ -104,7 +105,7 @@ def is_routed(assignment: Assignment) -> bool:
     A router cannot retry on a task that it does not know yet, so the task waits for all routers
     beyond `DRAIN_DEADLINE_S`, until its drain timeout.
     """
-    return bool(routing_of(assignment.spec).ports)
+    return assignment.is_routed or bool(routing_of(assignment.spec).ports)
 
 
 def assignment_of_orphan(orphan: ExistingTask) -> Assignment:

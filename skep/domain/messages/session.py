@@ -211,6 +211,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """Whether the leader sets `Task.kill_delay_ns` when the task becomes unhealthy."""
     listen: ListenPolicy | None = None
     """How to wait for the task to listen, unless its image has a health check."""
+    is_routed: bool = False
+    """Whether the service has routes, which it may have gained after this revision."""
 
 
 class FileKind(enum.Enum):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.rows.objects import Service
 from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
@@ -38,10 +38,13 @@ async def callers(world: World) -> None:
     """Promote a release while one router is late, and then stop a task that stays busy."""
     cluster = SimCluster(world)
     client = await start_cluster(cluster)
-    for spec in (ROUTER, with_release(WEB, "r1")):
+    for spec in (ROUTER, with_release(replace(WEB, routes=()), "r1")):
         await client.services.create(spec)
     await wait_for_services(cluster)
     old = _list_running(cluster)
+    # The tasks are older than their route.
+    await client.services.change("web", lambda spec: replace(spec, routes=WEB.routes))
+    await wait_for_services(cluster)
     await client.services.change("web", lambda spec: with_release(spec, "r2"))
     await world.eventually(
         "the release is ready",

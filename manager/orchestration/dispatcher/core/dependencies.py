@@ -28,6 +28,7 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import select_credentials
+from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.storage import list_copies
@@ -154,6 +155,7 @@ class Dependencies:
             principal=principal,
             staggers_kills=not spec.mode.is_job,
             listen=listening.find_policy(self.view, task),
+            is_routed=service is not None and bool(routing_of(service.spec).ports),
         )
 
     def stop_policy(self, task: Task) -> StopPolicy | None:
