@@ -125,7 +125,8 @@ def _start_body(stream: Stream, head: bytes, default: int | None) -> int | None:
 def _pass_chunk(stream: Stream, data: memoryview, at: int) -> int | None:
     if stream.is_after_chunks:
         stream.is_chunked = stream.is_after_chunks = False
-        return at + 2 if data[at : at + 2] == b"\r\n" else None  # Trailers are not followed.
+        # Trailers are not followed.
+        return at + 2 if bytes(data[at : at + 2]) == b"\r\n" else None
     if (line := _CHUNK.match(data, at)) is None:
         return None
     size = int(line[1], 16)

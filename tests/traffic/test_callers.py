@@ -191,7 +191,8 @@ def test_task_without_traffic_delivers_stored_responses_unchanged(site: Site) ->
     stored = b"HTTP/1.1 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n"
 
     def deploy(version: str) -> None:
-        api = node(site, "archive", VERSION=version) | {"ports": [f"{port}:{TARGET}"]}
+        api = node(site, "archive", VERSION=version)
+        api["ports"] = [f"{port}:{TARGET}"]
         api["deploy"]["update_config"] |= {"x-strategy": "blue-green"}
         api["deploy"]["update_config"] |= {"x-canary": {"keep_old": "10m"}}
         assert site.deploy(name, api=api).returncode == 0
