@@ -184,6 +184,17 @@ def test_service_rollback_never_restores_a_paused_update(stage: Stage) -> None:
         stage.roll_back("web")
 
 
+def test_service_rollback_does_not_fail_a_later_deploy_of_another_service(stage: Stage) -> None:
+    for first, second in ((1, 1), (1, 2), (3, 2)):
+        deploy(stage, service("api", first), web(second))
+    stage.roll_back("web")
+    run(stage)
+    stage.deploy(shop(service("api", 5)), partial=True)
+    run(stage)
+    roll_back(stage)
+    assert serving(stage) == ["3", "1"]
+
+
 # Undoing one of several deploys
 
 

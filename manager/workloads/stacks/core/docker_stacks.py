@@ -16,7 +16,7 @@ from skep.domain.base import SECOND_NS, StackId, replace
 from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
 from skep.domain.releases import is_same_version
-from skep.domain.rows.objects import Network, Service
+from skep.domain.rows.objects import Network, Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -86,8 +86,8 @@ def with_completion(tx: Transaction, stack: Stack) -> Stack:
 def find_failure(view: View, stack: Stack) -> Text:
     """Return how a service has abandoned the stack's latest revision, or "" if none has.
 
-    A user may have rolled the service back. In a Docker-deployed revision, its update may also have
-    failed.
+    A user may have rolled back a service that it changed. In a Docker-deployed revision, a
+    service's update may also have failed.
     """
     row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     if row is None or row.abandoned_at_ns is not None:
@@ -99,7 +99,8 @@ def find_failure(view: View, stack: Stack) -> Text:
         update = service.update
         is_undone = update.state.is_rollback and update.is_requested
         is_recent = update.started_at_ns >= row.created_at_ns
-        if is_undone and is_recent and not is_same_version(spec, service.spec):
+        is_lost = is_undone and is_recent and not is_same_version(spec, service.spec)
+        if is_lost and _has_changed(view, row, service, spec):
             return f"{service.name} was rolled back manually"
         if stack.update is not None:
             continue
@@ -109,6 +110,15 @@ def find_failure(view: View, stack: Stack) -> Text:
         ):
             return f"{service.name}: " + (service.update.reason or service.update.message)
     return ""
+
+
+def _has_changed(view: View, row: StackRevision, service: Service, spec: ServiceSpec) -> bool:
+    """Return whether a stack revision has changed a service, whose `spec` it lists."""
+    previous = view.get(StackRevision, stack_revision_id(row.stack_id, row.predecessor))
+    if previous is None or view.get(Revision, revision_id(service.id, row.number)) is not None:
+        return True
+    listed = (old for old in previous.spec.services if old.name == spec.name)
+    return not any(is_same_version(old, spec) for old in listed)
 
 
 def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> tuple[StackId, int]:
