@@ -18,7 +18,7 @@ from skep.domain.messages.control import RemoveResponse, WatchAction
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task, revision_id
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, ServiceSpec, UpdateOrder
@@ -26,6 +26,7 @@ from skep.domain.storage import forbids_overlap, has_writable_storage, storage_o
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
+from tests.sim.checkers.rollback_specs import find_mismatch
 from tests.sim.cluster.operator_services import has_host_port
 
 # Status transitions that managers make automatically. All others require a user request.
@@ -69,9 +70,11 @@ class UpdateChecker:
     _nodes: dict[NodeId, Node] = field(default_factory=dict)
     _tasks: dict[ServiceId, dict[TaskId, Task]] = field(default_factory=dict)
     _revisions: dict[str, Revision] = field(default_factory=dict)
+    _history: dict[ServiceId, dict[int, Revision]] = field(default_factory=dict)
     _given_up: set[str] = field(default_factory=set)
     _successors: set[str] = field(default_factory=set)
     _has_user_request: bool = False
+    _has_stack_revision: bool = False
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
     _unaffected_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
     _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
@@ -83,6 +86,7 @@ class UpdateChecker:
         self._has_user_request = any(_method_name(request) in USER_METHODS for request in requests)
         # A stack update changes several services for one request.
         self._has_user_request |= any(isinstance(change.row, Stack) for change in changes)
+        self._has_stack_revision = any(isinstance(change.row, StackRevision) for change in changes)
         for request in requests:
             if _method_name(request) == "RemoveTask":
                 response = msgspec.msgpack.decode(request.response, type=RemoveResponse)
@@ -139,6 +143,7 @@ class UpdateChecker:
                 self._nodes[row.id] = row
             case Revision():
                 self._revisions[row.id] = row
+                self._history.setdefault(row.service_id, {})[row.number] = row
                 if is_gone:
                     del self._revisions[row.id]
 
@@ -177,7 +182,7 @@ class UpdateChecker:
         if is_new:
             self._unaffected_slots[new.id] = self._find_unaffected_slots(new, after)
         if is_new and after.state is UpdateState.ROLLBACK_STARTED:
-            self._check_rollback(new, after, context)
+            self._check_rollback(new, after, tables, context)
 
     def _find_unaffected_slots(self, new: Service, status: UpdateStatus) -> frozenset[int]:
         """Return the slots that a starting rollback does not affect.
@@ -350,18 +355,21 @@ class UpdateChecker:
             return True
         return task.node_id is None and node.availability is not Availability.ACTIVE
 
-    def _check_rollback(self, new: Service, status: UpdateStatus, context: str) -> None:
+    def _check_rollback(
+        self, new: Service, status: UpdateStatus, tables: Tables, context: str
+    ) -> None:
         """Check that a rollback restores its target revision and keeps that revision's tasks."""
         base = self._revision(new, status.base_revision)
         if base is None:
             self.fail(f"{context}: revision {status.base_revision} not found")
             return
-        # Scaling during the update is kept, and so are later labels; see `ReleaseChecker`.
-        failed = self._revision(new, status.revision)
-        is_edited = failed is None or failed.predecessor != base.number
-        labels = (base if is_edited else new).spec.labels
-        if base.spec != replace(new.spec, replicas=base.spec.replicas, labels=labels):
-            self.fail(f"{context}: the spec does not match revision {base.number}")
+        history = [row for row in self._history[new.id].values() if row.number < new.revision]
+        deploys = (row for row in tables.all(StackRevision) if row.stack_id == new.stack_id)
+        deploys_by_number = {row.number: row for row in deploys if self._has_stack_revision}
+        numbers = {number for row in deploys_by_number.values() for number in row.undoes}
+        undone = [row for number, row in deploys_by_number.items() if number in numbers]
+        if mismatch := find_mismatch(new, history, undone):
+            self.fail(f"{context}: the spec does not match revision {base.number}: {mismatch}")
         alive = [
             task
             for task in self._tasks.get(new.id, {}).values()
