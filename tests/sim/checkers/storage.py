@@ -179,7 +179,9 @@ class StorageChecker:
         if spec is None:
             return  # Its service was removed, so it will be stopped.
         for mount in spec.task.run.mounts:
-            self._volume_used(task, _name_for(mount, task))
+            # A volume with a device is only a definition. Removing it leaves the device's files.
+            if "device" not in dict(mount.driver_options):
+                self._volume_used(task, _name_for(mount, task))
         expected = {id_: self._contents[id_] for id_ in used_files(spec.task.run)}
         if files != expected:
             self._fail(f"{task.id} ({task.name}) starts with {files}, expected {expected}")
