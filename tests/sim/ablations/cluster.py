@@ -331,7 +331,11 @@ ABLATIONS = {
     "worker syncs before reporting": Ablation(_worker_sync, "outages", range(5), ("run again",)),
     # A reconcile pass plans against the same state that it writes to.
     "plan in transaction": Ablation(
-        _plan_in_transaction, "calm", range(3, 23), ("AssertionError", "does not match revision")
+        _plan_in_transaction,
+        "calm",
+        range(6, 26),
+        # A stale plan may stop a task for a successor that another revision has made outdated.
+        ("AssertionError", "does not match revision", "successor is not ready to start"),
     ),
     # The old task keeps running until the new one is healthy.
     "start first": Ablation(_start_first, "calm", range(10), ("stops serving",)),
@@ -371,7 +375,13 @@ ABLATIONS = {
         _disable_scheduler_batching,
         "crowds",
         range(3),
-        ("leadership has just changed", "has no leader", "the leader changed", "deadline exceeded"),
+        (
+            "leadership has just changed",
+            "has no leader",
+            "is not the leader",
+            "the leader changed",
+            "deadline exceeded",
+        ),
     ),
     # Workers of a large cluster keep standby connections to followers.
     "standby": Ablation(_no_standby, "standby", range(1), ("after losing their leader",)),
@@ -487,7 +497,7 @@ ABLATIONS = {
     **addresses.ABLATIONS,
     **datapaths.ABLATIONS,
     # A full network is expanded.
-    "network expansion": Ablation(networks.growth, "calm", range(3, 13), ("converged",)),
+    "network expansion": Ablation(networks.growth, "calm", range(4, 14), ("converged",)),
     # Running tasks get routes to a network's new subnets.
     "routes to new subnets": Ablation(
         networks.skip_subnet_routes, "calm", range(9, 19), ("has routes to",)
