@@ -17,7 +17,7 @@ from skep.domain.messages.control import (
 from skep.domain.messages.files import CreateConfigRequest
 from skep.domain.rows.objects import Config, Network, Service
 from skep.domain.rows.stacks import StackRevision
-from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     DOCKER,
@@ -35,7 +35,7 @@ from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.api.control.core.services import update_service
 from skep.manager.workloads.resources.core.files import create_config
-from skep.manager.workloads.resources.core.outcomes import list_stack_history
+from skep.manager.workloads.resources.core.outcomes import list_service_history, list_stack_history
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
@@ -305,6 +305,18 @@ def test_abort_keeps_added_renamed_and_shared_objects(stage: Stage) -> None:
     assert not exists(stage, "job")
     assert stage.store.tables.named(Network, "back") is not None
     assert update(stage).state is UpdateState.COMPLETED
+
+
+def test_history_shows_that_an_abort_has_kept_a_later_release(stage: Stage) -> None:
+    deploy(stage, api(1), web(1))
+    deploy(stage, api(2), web(1, labels=LABEL))
+    stage.update(web(2, labels=LABEL))
+    run(stage)
+    abort(stage)
+    assert serving(stage) == ["1", "2"]
+    rollback, kept, *_ = list_service_history(stage.store.tables, stage.service("web"))
+    assert (rollback.spec.labels, rollback.note) == ((), "automatic rollback of an earlier change")
+    assert (kept.number, kept.outcome) == (3, RevisionOutcome.SUPERSEDED)
 
 
 def test_rollback_keeps_a_later_service_update(stage: Stage) -> None:

@@ -282,8 +282,11 @@ def roll_back(  # noqa: PLR0913 - independent options
     tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)
-    note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
-    _add_revision(tx, service, rolled_back, note, to, is_rollback=True)
+    # A stack may undo an earlier deploy's settings, while the service keeps its current release.
+    is_kept = to.number == service.revision
+    what = "of an earlier change" if is_kept else f"to {to.number}"
+    note = f"{'automatic ' if automatic else ''}rollback {what}"
+    _add_revision(tx, service, rolled_back, note, to, is_rollback=not is_kept)
     return rolled_back
 
 
