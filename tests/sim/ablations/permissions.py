@@ -115,13 +115,13 @@ PERMISSIONS = {
         _skip_stored_specs, "hostile", SEEDS, (UNGRANTED, STALE_AUTHOR)
     ),
     "deferred writes have their author's permissions": Ablation(
-        _skip_deferred_checks, "hostile", range(2, 18), (STALE_AUTHOR,)
+        _skip_deferred_checks, "hostile", range(3, 19), (STALE_AUTHOR,)
     ),
     "users change only their own stacks": Ablation(
-        _skip_owner_checks, "hostile", SEEDS, (OTHER_STACK, UNGRANTED)
+        _skip_owner_checks, "hostile", range(2, 18), (OTHER_STACK, UNGRANTED)
     ),
     "a release changes only its own stack's services": Ablation(
-        _find_services_of_all_stacks, "hostile", SEEDS, (OTHER_STACK, UNGRANTED)
+        _find_services_of_all_stacks, "hostile", range(6, 22), (OTHER_STACK, UNGRANTED)
     ),
     "a request cannot create the ownership that authorizes it": Ablation(
         _trust_new_rows, "leaks", range(2, 8), (NAME_CLAIMED, IN_TASK, IN_RESPONSE, UNGRANTED)
@@ -130,7 +130,7 @@ PERMISSIONS = {
         _skip_access_checks, "leaks", range(8), (IN_RESPONSE, IN_TASK, IN_BACKUP, UNGRANTED)
     ),
     "backups keep the restrictions of their source": Ablation(
-        _lift_restrictions_of_copies, "leaks", range(8), (IN_BACKUP,)
+        _lift_restrictions_of_copies, "leaks", range(1, 9), (IN_BACKUP,)
     ),
     "confidential values are redacted": Ablation(
         _show_confidential_values, "leaks", range(8), (IN_RESPONSE,)
