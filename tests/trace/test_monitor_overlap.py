@@ -139,6 +139,28 @@ def test_an_irreversible_step_waits_for_indirect_dependencies(
     assert list_waiting(stage) == []
 
 
+@pytest.mark.parametrize("names", [NAMES, ("auth", *NAMES)], ids=["starting", "waiting"])
+@pytest.mark.parametrize(
+    ("options", "exiting"), [(JOB, "proxy"), (STORAGE, "")], ids=["job", "storage"]
+)
+def test_an_irreversible_step_waits_behind_an_unchanged_service(
+    stage: Stage, names: tuple[str, ...], options: Options, exiting: str
+) -> None:
+    deploy_first(stage, chain(1, names, api=SLOW, proxy=options), exiting=exiting)
+    unchanged = {"command": ("serve", "1")}
+    deploy(stage, chain(2, names, api=SLOW, web=unchanged, proxy=options))
+    pass_time(stage, 59)
+    assert list_waiting(stage) == ["proxy"]
+    pass_time(stage, 1)
+    assert list_waiting(stage) == []
+
+
+def test_a_service_without_tasks_waits_because_its_image_may_have_a_volume(stage: Stage) -> None:
+    deploy_first(stage, chain(1, proxy={"replicas": 0}))
+    deploy(stage, chain(2))
+    assert list_waiting(stage) == ["proxy"]
+
+
 @pytest.mark.parametrize("stack", [chain(2, (*NAMES, "new")), chain(2, proxy=STORAGE)])
 def test_a_new_service_and_new_storage_wait(stage: Stage, stack: StackSpec) -> None:
     deploy_first(stage, chain(1))

@@ -56,12 +56,16 @@ class MonitorOverlap:
 
     def find_awaited(self, name: str) -> str:
         """Return a dependency whose monitor period a service's change must wait for, or ""."""
-        awaited = self._monitored and self._monitored & self._graph.find_dependencies(name)
-        if awaited and self._rolls_back and self._is_reversible(name):
-            # A failure undoes only the deploy that introduced the failed change.
-            revision = self._changes[name].revision
-            return min((on for on in awaited if self._changes[on].revision != revision), default="")
-        return min(awaited, default="")
+        unfinished = self._monitored | self._upcoming
+        if not (upstream := unfinished and unfinished & self._graph.find_dependencies(name)):
+            return ""
+        # A failure undoes only the deploy that introduced the failed change.
+        own = {on for on in upstream if self._changes[on].revision == self._changes[name].revision}
+        monitored = upstream & self._monitored
+        if not self._is_reversible(name):
+            # An unchanged service in between meets its condition before these periods even begin.
+            return min(monitored | own, default="")
+        return min(monitored - own if self._rolls_back else monitored, default="")
 
     @cached_property
     def _graph(self) -> DependencyGraph:
@@ -83,6 +87,27 @@ class MonitorOverlap:
         )
 
     @cached_property
+    def _upcoming(self) -> frozenset[str]:
+        """The existing services whose updates have not ended, including those that still wait.
+
+        A handover has its own order, in which a dependency may wait for its dependent.
+        """
+        if self._has_handover:
+            return frozenset()
+        services = (self._view.named(Service, name) for name in self._changes)
+        return frozenset(
+            service.name
+            for service in services
+            if service is not None and not service.spec.mode.is_job and service.canary is None
+            if self._changes[service.name].is_waiting or _is_updating(service)
+        )
+
+    @cached_property
+    def _has_handover(self) -> bool:
+        rows = self._view.all(Service)
+        return any(row.handover and row.stack_id == self._stack.id for row in rows)
+
+    @cached_property
     def _rolls_back(self) -> bool:
         """Whether a failure of any changed service is certain to roll the stack back."""
         stack, update = self._stack, self._update
@@ -93,19 +118,21 @@ class MonitorOverlap:
             or any(change.keep_on_failure for change in update.services)
             or any(spec.update.failure_action is FailureAction.PAUSE for spec in specs)
             # A handover can stop a service for good, or make a rollback impossible.
-            or any(row.handover and row.stack_id == stack.id for row in self._view.all(Service))
+            or self._has_handover
         )
 
     def _is_reversible(self, name: str) -> bool:
         """Return whether restoring a service's spec undoes everything that its change does.
 
-        A new service may turn out to run once, or to have a volume that its image declares.
+        Only its tasks show whether a service runs once, or has a volume that its image declares.
         """
         change, service = self._changes.get(name), self._view.named(Service, name)
         if change is None or change.before is None or service is None:
             return False
         tasks = tuple(self._view.tasks_of_service(service.id))
-        return not any(task.status.written_file for task in tasks) and not any(
+        if not tasks or any(task.status.written_file for task in tasks):
+            return False
+        return not any(
             spec.mode.is_job
             or spec.task.run.pre_start
             or has_writable_storage(spec, tasks)
