@@ -277,3 +277,20 @@ def test_a_failed_dependent_is_restored_without_waiting(stage: Stage) -> None:
     stage.fail("proxy.1")
     run_without(stage, "api")
     assert list_releases(stage) == [{"2"}, {"1"}, {"1"}]
+
+
+def test_a_failed_dependent_waits_for_a_dependency_that_is_down(stage: Stage) -> None:
+    """A crash may take a dependent down, whose failure may be reported first."""
+    deploy_first(stage, chain(1))
+    deploy(stage, chain(2))
+    web, api = stage.task("web.1"), stage.task("api.1")
+    stage.report(web, TaskState.FAILED)
+    while stage.step("orchestrator"):
+        pass
+    stage.report(api, TaskState.FAILED)
+    stage.step("stacks")
+    run_without(stage, "api")
+    assert update(stage).failed == "web"
+    assert list_releases(stage) == [set(), set(), {"2"}]
+    pass_time(stage, 8)
+    assert list_releases(stage) == [{"1"}] * 3

@@ -17,7 +17,8 @@ def awaits_restored_dependency(view: View, service: Service) -> bool:
     """Return whether a service's rollback must not start any task yet.
 
     It waits for the failed service, and for the services between the two, until each has a healthy
-    task of the restored version, or its rollback has ended.
+    task of the restored version, or its rollback has ended. It also waits for any other dependency
+    that is down, because the failure of a dependent may be reported before its cause.
     """
     stack = view.get(Stack, service.stack_id or "")
     update = None if stack is None else stack.update
@@ -25,8 +26,16 @@ def awaits_restored_dependency(view: View, service: Service) -> bool:
         return False
     graph = DependencyGraph(stack.spec.dependencies)
     affected = {update.failed, *graph.find_dependents(update.failed)}
-    rows = (view.named(Service, name) for name in graph.find_dependencies(service.name) & affected)
-    return any(row and row.stack_id == stack.id and _is_unrestored(view, row) for row in rows)
+    rows = (view.named(Service, name) for name in graph.find_dependencies(service.name))
+    return any(
+        _is_unrestored(view, row) and (row.name in affected or _is_down(view, row))
+        for row in rows
+        if row is not None and row.stack_id == stack.id
+    )
+
+
+def _is_down(view: View, service: Service) -> bool:
+    return not any(task.status.is_available for task in view.tasks_of_service(service.id))
 
 
 def _is_unrestored(view: View, service: Service) -> bool:
