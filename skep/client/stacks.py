@@ -23,7 +23,7 @@ from skep.client.objects import Nodes
 from skep.client.project_uploads import request_plan, upload_content
 from skep.client.stack_lifecycle import StackLifecycle
 from skep.client.storage import write_files
-from skep.client.wait import StackWaiter
+from skep.client.wait import StackWaiter, is_finishing
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, Struct, pairs, replace
 from skep.domain.messages.control import (
@@ -52,7 +52,6 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
-from skep.domain.undo import default_rollback_target
 from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.stacks import missing_revision, no_rollback_target
 
@@ -65,6 +64,7 @@ log = logging.getLogger(__name__)
 
 # Short enough to feel immediate, long enough to put negligible load on a manager.
 POLL_INTERVAL_S = 0.2
+FINAL_POLL_INTERVAL_S = 0.04
 
 # The default lifetime of a preview, long enough to last over a weekend.
 PREVIEW_LIFETIME_S = 3 * 86400.0
@@ -632,6 +632,8 @@ class Stacks(StackLifecycle):
             response = await cluster.stacks.rollback("shop")
             await cluster.stacks.wait("shop", revision=response.stack.revision, timeout_s=300)
         """
+        from skep.domain.undo import default_rollback_target
+
         revisions = await self.history(ref)
         undo_from = 0 if revision is not None else undo_from or revisions[0].number
         if revision is None and (revision := default_rollback_target(revisions)) is None:
@@ -809,7 +811,8 @@ class Stacks(StackLifecycle):
                 return view
             if pause_for_budget and budget_waits(view.services):
                 deadline = clock.now() + timeout_s
-            await clock.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - clock.now())))
+            delay_s = FINAL_POLL_INTERVAL_S if is_finishing(view) else POLL_INTERVAL_S
+            await clock.sleep(min(delay_s, max(0.0, deadline - clock.now())))
         raise waiter.timeout_error(timeout_s)
 
     async def remove(self, ref: str) -> RemoveResponse:

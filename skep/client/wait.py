@@ -115,6 +115,14 @@ class StackWaiter:
         return timeout_error(self.view, timeout_s)
 
 
+def is_finishing(view: StackView) -> bool:
+    """Return whether all of a deploy's services have converged, so that it is about to complete."""
+    update = view.stack.update
+    if update is None or not update.state.is_active or any(c.is_waiting for c in update.services):
+        return False
+    return all(item.is_converged for item in view.services)
+
+
 def _reject_paused_canaries(view: StackView) -> None:
     awaiting = view.select(view.awaiting_promotion)
     outcomes = ((item, outcome_of_release(item.service)) for item in awaiting)

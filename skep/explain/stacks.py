@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from skep.domain.messages.control import (
     ServiceView,
@@ -18,11 +19,13 @@ from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
 from skep.domain.tasktext import Text, join_text
-from skep.domain.undo import Undo
 from skep.explain import state
 from skep.explain.failing_requests import name_host
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names
+
+if TYPE_CHECKING:
+    from skep.domain.undo import Undo
 
 # The color class and the title of each status.
 _STATUSES = {

@@ -7,7 +7,10 @@ from typing import Any
 
 import pytest
 
+from skep.client.wait import is_finishing
+from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.objects import Service
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
@@ -24,6 +27,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_stack_order import HEALTH_CHECK, ONCE, after, commands, exists, update
@@ -294,3 +298,19 @@ def test_a_failed_dependent_waits_for_a_dependency_that_is_down(stage: Stage) ->
     assert list_releases(stage) == [set(), set(), {"2"}]
     pass_time(stage, 8)
     assert list_releases(stage) == [{"1"}] * 3
+
+
+def test_a_client_polls_faster_only_in_the_last_moments_of_a_deploy(stage: Stage) -> None:
+    def is_polled_faster() -> bool:
+        tables = stage.store.tables
+        views = tuple(service_view(tables, row) for row in tables.all(Service))
+        return is_finishing(stackstatus.evaluate(stage.stack(), views))
+
+    stage.deploy(chain(1))
+    assert not is_polled_faster()
+    stage.run()
+    assert is_polled_faster()
+    pass_time(stage, 1)
+    assert not is_polled_faster()
+    deploy(stage, chain(2))
+    assert not is_polled_faster()

@@ -279,3 +279,14 @@ def test_broken_pipe_is_not_an_error() -> None:
         ["bash", "-c", command], capture_output=True, text=True, check=True, timeout=60
     )
     assert result.stderr == ""
+
+
+def test_reading_commands_do_not_import_the_checks_of_specs() -> None:
+    script = (
+        "import sys, skep.cli.commands.service; "
+        "print([m for m in ('skep.domain.checks', 'skep.domain.undo') if m in sys.modules])"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60
+    )
+    assert result.stdout == "[]\n"
