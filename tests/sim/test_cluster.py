@@ -400,7 +400,31 @@ def test_removed_nodes_are_rejected_and_others_renew(
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", [("ablation", name) for name in ABLATIONS], ids=_name)
+# Each ablation repeats its scenario. Those of the slowest scenarios do not fit into the time limit
+# of CI, and run only in the sim-long suite.
+_SLOW_SCENARIOS = (
+    "asymmetric-partitions",
+    "calm",
+    "handovers",
+    "hostile",
+    "leaks",
+    "listening",
+    "lossy-paths",
+    "mass-failure",
+    "repaired-jobs",
+    "taking-turns",
+    "watched-releases",
+)
+_ABLATIONS = [name for name, item in ABLATIONS.items() if item.scenario not in _SLOW_SCENARIOS]
+
+
+def test_every_ablation_finds_the_code_that_it_disables() -> None:
+    for ablation in ABLATIONS.values():
+        with pytest.MonkeyPatch.context() as patch:
+            ablation.remove(patch)
+
+
+@pytest.mark.parametrize("job", [("ablation", name) for name in _ABLATIONS], ids=_name)
 def test_every_safeguard_is_needed(jobs: dict[Job, Future[Any]], job: Job) -> None:
     seed = jobs[job].result()
     assert seed is not None, f"no seed fails without this safeguard: {job[1]}"
