@@ -61,7 +61,9 @@ async def check_start(
 def _inspect(record: TaskRecord, path: str) -> File | None:
     if any(f"{os.path.realpath(path)}/".startswith(f"{m.target}/") for m in record.mounts):
         return File()
-    with impersonate.as_user(record.user):
+    # The task reaches an exposed path even though its user cannot enter a directory above it.
+    is_exposed = any(item.path == os.path.abspath(path) for item in record.exposed)
+    with impersonate.as_user(None if is_exposed else record.user):
         try:
             mode = os.stat(path).st_mode
         except OSError:

@@ -10,6 +10,7 @@ import pytest
 
 from skep.domain import ingress
 from skep.domain.base import TaskId, replace
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.system_users import DNS_UID, ROUTER_UID
 from skep.errors import Rejected
@@ -31,7 +32,9 @@ async def run_router(harness: Harness, *command: str, directory: str = "", user:
     run = replace(task.spec.task.run, container=ContainerSpec(network_mode="host"))
     labels = ((ingress.ROUTER, "true"),)
     spec = replace(task.spec, labels=labels, task=replace(task.spec.task, run=run))
-    await harness.engine.prepare(replace(task, spec=spec), NODE)
+    # A replacement is prepared before it may run, which also checks its command.
+    row = replace(task.task, desired_state=DesiredState.READY)
+    await harness.engine.prepare(replace(task, spec=spec, task=row), NODE)
     await harness.engine.start(T1)
     await harness.engine.wait(T1)
     return harness.output("t1") + harness.output("t1", "stderr")
