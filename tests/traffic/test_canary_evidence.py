@@ -72,6 +72,7 @@ def wrong_document_root(site: Site, name: str) -> None:
         assert f"skep service update {shop.name}" in output
         again = site.cluster.run("service", "update", shop.name, within_s=WAIT_S)
         assert (again.returncode, "resuming" in again.stderr) == (Exit.PAUSED, True), again.stderr
+        assert shop.wait_for_verdict().resumed_at_ns
     site.cluster.skep("service", "abort", shop.name, within_s=WAIT_S)
     wait_for_successes(shop)
 

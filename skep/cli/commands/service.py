@@ -295,9 +295,14 @@ def update(options: ServiceUpdateOptions) -> None:
             service = await cluster.services.change(before.id, edit, resolve_image=resolve_image)
         if resolve_image is ResolveImage.ALWAYS:
             _warn_of_image_problems(service)
+        is_held = before.canary is not None and before.canary.is_held
+        if is_held and service.spec == before.spec and service.canary and service.canary.is_held:
+            # `change` leaves a release paused, so that scaling does not return a canary's traffic.
+            service = await cluster.services.update(
+                service.id, service.spec, version=service.version
+            )
         is_overridden = await _override_budget(cluster, service, options)
         if service.spec == before.spec and not is_overridden:
-            is_held = before.canary is not None and before.canary.is_held
             outcome = (
                 "resuming its update" if is_paused(before) or is_held else "nothing was changed"
             )

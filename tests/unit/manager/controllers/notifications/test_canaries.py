@@ -13,8 +13,11 @@ def test_paused_release_is_notified_and_resumed(shell: Shell, inbox: Inbox) -> N
     shell.skep(f"stack deploy {write(shell, 'v2', CANARY % '')}")
     shell.cluster.advance(30)
     assert inbox.titles() == ["Release of service shop_api is paused for a lack of evidence"]
-    assert shell.skep("service update shop_api") == Exit.NO_EVIDENCE
+    assert shell.skep("service update --detach shop_api") == 0
     assert "resuming its update" in shell.err
+    shell.skep("service why shop_api")
+    assert "paused" not in shell.out
+    assert shell.skep("service wait shop_api") == Exit.NO_EVIDENCE
     assert shell.skep("service promote shop_api") == 0
     shell.cluster.advance(120)
     assert inbox.titles()[-1] == "Release of service shop_api is no longer paused"
