@@ -49,6 +49,7 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -68,6 +69,7 @@ func New(_ context.Context, next http.Handler, _ *Config, _ string) (http.Handle
 		}}
 		label := []string{{stages[0]}}
 		timer := time.AfterFunc(time.Hour, func() {{ label[0] = stages[3] }})
+		lock, isBroken := &sync.Mutex{{}}, false
 		// The interpreter mixes up variables if a function has unnamed parameters.
 		trace := &httptrace.ClientTrace{{
 			GetConn: func(address string) {{ header["{PROGRESS_HEADER}"] = label }},
@@ -76,16 +78,24 @@ func New(_ context.Context, next http.Handler, _ *Config, _ string) (http.Handle
 				if info.Err == nil {{
 					label[0] = stages[2]
 					timer.Reset({HANG_MS} * time.Millisecond)
+					return
 				}}
+				// Traefik reports a broken upload as 5xx, even if the task has begun to respond.
+				lock.Lock()
+				isBroken = true
+				label[0] = stages[1]
+				lock.Unlock()
 			}},
 		}}
 		// A prompt response can overtake WroteRequest. "100 Continue" precedes the body.
 		if header.Get("Expect") == "" {{
 			started := time.Now()
 			trace.GotFirstResponseByte = func() {{
-				if time.Since(started) < {HANG_MS}*time.Millisecond {{
+				lock.Lock()
+				if !isBroken && time.Since(started) < {HANG_MS}*time.Millisecond {{
 					label[0] = stages[2]
 				}}
+				lock.Unlock()
 			}}
 		}}
 		defer timer.Stop()

@@ -100,10 +100,17 @@ def test_split_preserves_sticky_sessions_and_survives_a_netproxy_restart(tmp_pat
 
 
 class Failing(Web):
-    """A task that responds with 500 once it has read a whole request."""
+    """A task that responds with 500 once it has read a request. For /early, it starts sooner."""
+
+    def __init__(self, responding: asyncio.Event) -> None:
+        super().__init__()
+        self._responding = responding
 
     async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
+            if b"/early" in await reader.readline():
+                writer.write(b"HTTP/1.1 200")
+                self._responding.set()
             await reader.readuntil(b"whole")
             writer.write(b"HTTP/1.0 500 Error\r\nContent-Length: 0\r\n\r\n")
 
@@ -115,6 +122,7 @@ def test_only_complete_requests_are_errors(
     """A router from before the plugin keeps serving, and proves no errors."""
     if not has_plugin:
         monkeypatch.setattr(ingress, "PROGRESS_FLAGS", ())
+    responding = asyncio.Event()
 
     async def post(host: str, body: str, header: str = "") -> bytes:
         reader, writer = await asyncio.open_connection(host, HTTP_PORT)
@@ -125,8 +133,19 @@ def test_only_complete_requests_are_errors(
                 writer.write_eof()
             return await reader.readline()
 
+    async def break_upload_after_first_byte(host: str) -> None:
+        reader, writer = await asyncio.open_connection(host, HTTP_PORT)
+        with contextlib.closing(writer):
+            head = "POST /early HTTP/1.1\r\nHost: a.org\r\nTransfer-Encoding: chunked\r\n"
+            writer.write(f"{head}\r\n1\r\nx\r\n".encode())
+            await responding.wait()
+            # Another request gives the router time to read the first bytes.
+            await post(host, "part")
+            writer.write(b"broken\r\n")
+            assert b" 50" in await reader.readline()
+
     async def scenario() -> None:
-        tasks: list[Web] = [await Failing().start() for _ in range(2)]
+        tasks: list[Web] = [await Failing(responding).start() for _ in range(2)]
         async with asyncio.timeout(LIMIT_S), routing(tmp_path, [await Web().start()]) as running:
             server, host = running
             while has_plugin and not server._has_progress:  # noqa: ASYNC110
@@ -139,8 +158,9 @@ def test_only_complete_requests_are_errors(
                 assert b" 500 " in await post(host, "whole", header)
             for _ in range(4):
                 await post(host, "part")
+            await break_upload_after_first_byte(host)
             counts: Sequence[BucketCounts] = ()
-            while sum(item.requests for item in counts) < 7:
+            while sum(item.requests for item in counts) < 9:
                 counts = (await server.counters.read_live(snapshot.services)).services[0].buckets
             totals = [sum(getattr(c, name) for c in counts) for name in ("errors", "chosen_errors")]
             assert totals == ([3, 1] if has_plugin else [0, 0])
