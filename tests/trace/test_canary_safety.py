@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import ClusterId, pairs, replace
+from skep.domain.rows.analysis import CanaryAnalysis, DependentsTally, RouteCounts
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, UpdateStrategy
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import DOCKER, Port, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError, Rejected
+from skep.manager.controllers.analysis.core import dependents
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.transaction import Transaction
@@ -144,6 +146,14 @@ def test_restored_cluster_leaves_an_automatic_release_to_a_user(strategy: Update
     assert running(stage) == [2, 2, 2, 2]
 
 
+def test_restored_cluster_still_says_why_a_canary_was_withdrawn() -> None:
+    stage, backup = releasing(CanaryPolicy(strategy=UpdateStrategy.CANARY)), Database()
+    stage.store.commit(lambda tx: transitions.withdraw(tx, stage.service(), "suspect"))
+    backup.tables.put(stage.service())
+    [service] = build_restored_database(backup, ClusterId("new"), 0, 0).tables.all(Service)
+    assert service.canary == stage.service().canary
+
+
 @pytest.mark.parametrize("outcome", [1, 2])
 def test_deploy_waits_for_a_canary_that_a_service_update_started(outcome: int) -> None:
     stage = cluster()
@@ -249,3 +259,31 @@ def test_withdrawn_canary_has_no_traffic_until_a_user_decides(decision: str) -> 
     expected = {"promote": [2, 2, 2, 2], "abort": [1, 1, 1, 1], "resume": [1, 1, 1, 1, 2]}
     assert exposed(stage) == expected[decision]
     assert not stage.service().is_awaiting_promotion
+
+
+@pytest.mark.parametrize("retry", ["resume", "update", "abort and update", "resume much later"])
+def test_failures_of_a_withdrawn_canary_are_not_the_next_baseline(retry: str) -> None:
+    policy = CanaryPolicy(strategy=UpdateStrategy.CANARY)
+    stage, good, bad = releasing(policy), RouteCounts(successes=99), RouteCounts(errors=99)
+    analysis = CanaryAnalysis(dependents=DependentsTally(before=good))
+    first = stage.service().canary
+    assert first is not None
+    judged = replace(first, analysis=analysis)
+    stage.store.commit(
+        lambda tx: transitions.withdraw(
+            tx, transitions.write_status(tx, stage.service(), judged), "suspect"
+        )
+    )
+    if "abort" in retry:
+        abort(stage)
+    wait(stage, 3600 if "later" in retry else 60)
+    if "resume" in retry:
+        stage.store.commit(lambda tx: transitions.resume(tx, stage.service()))
+    else:
+        stage.update(web(3, policy))
+    seen = dependents.Observation(("front",), earlier=bad)
+    second = stage.service().canary
+    assert second is not None
+    tally = dependents.set_baseline(second.analysis or CanaryAnalysis(), seen).dependents
+    assert tally is not None
+    assert tally.before == (bad if "later" in retry else good)

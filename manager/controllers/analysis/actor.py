@@ -46,8 +46,8 @@ class _Progress:
 def _is_idle(status: CanaryStatus, analysis: CanaryAnalysis) -> bool:
     """Return whether a release is paused, and has had no requests since its analysis was stored."""
     stored = status.analysis or CanaryAnalysis()
-    is_same = (stored.canary, stored.expected_served) == (analysis.canary, analysis.expected_served)
-    return status.is_held and is_same
+    is_same = stored.expected_successes == analysis.expected_successes
+    return status.is_held and is_same and stored.canary == analysis.canary
 
 
 class CanaryJudge(Reconciler):

@@ -34,7 +34,7 @@ def withdraw(tx: Transaction, service: Service, verdict: str) -> Service:
     """Return all traffic to the stable revision, and keep the canary until a user decides."""
     assert service.canary is not None, service
     canary = replace(service.canary, is_held=True, is_withdrawn=True, share=0, verdict=verdict)
-    return write_status(tx, service, canary)
+    return write_status(tx, service, replace(canary, since_ns=tx.now_ns))
 
 
 def resume(tx: Transaction, service: Service) -> Service:

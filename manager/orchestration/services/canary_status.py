@@ -8,8 +8,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 
-from skep.domain.base import replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.releases import release_identity, with_preserved_fields
+from skep.domain.rows.analysis import CanaryAnalysis, DependentsTally
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.updates import UpdateStatus
@@ -18,6 +19,9 @@ from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.released import with_later_changes
+
+# For this long after a canary has lost its traffic, the routers' recent counts still include it.
+RECENT_COUNTS_NS = 600 * SECOND_NS
 
 
 def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bool) -> Service:
@@ -33,6 +37,8 @@ def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bo
         return replace(new, update=_continued(old, new, status, tx.now_ns))
     is_promoted = earlier is not None and not earlier.phase.is_undecided
     canary = None if is_rollback else _start(tx, new, status)
+    if canary is not None and old.update is not None:
+        canary = replace(canary, analysis=_inherit_baseline(old.update.canary, tx.now_ns))
     retired = _find_retired(tx, old, new, is_promoted=is_promoted)
     return replace(new, update=replace(status, canary=canary, retired_revisions=retired))
 
@@ -73,8 +79,21 @@ def as_resumed(canary: CanaryStatus, now_ns: int) -> CanaryStatus:
         step=0,
         since_ns=now_ns,
         resumed_at_ns=now_ns,
-        analysis=None,
+        analysis=_inherit_baseline(canary, now_ns),
     )
+
+
+def _inherit_baseline(earlier: CanaryStatus | None, now_ns: int) -> CanaryAnalysis | None:
+    """Return the first analysis of an attempt that follows `earlier`, or None to start afresh.
+
+    The failures that an earlier attempt caused for dependents must not count as their normal rate.
+    """
+    tally = earlier.analysis.dependents if earlier and earlier.analysis else None
+    if earlier is None or tally is None or earlier.phase is CanaryPhase.PROMOTED:
+        return None
+    if not earlier.share and now_ns - earlier.since_ns > RECENT_COUNTS_NS:
+        return None
+    return CanaryAnalysis(dependents=DependentsTally(before=tally.before, is_inherited=True))
 
 
 def _as_unpaused(canary: CanaryStatus) -> CanaryStatus:

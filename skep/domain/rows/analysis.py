@@ -41,6 +41,7 @@ class RevisionTally(Struct, frozen=True, kw_only=True):
     """The histogram of the requests whose latency was judged, as in `BucketCounts`."""
     by_bucket: tuple[int, ...] = ()
     """The number of requests in each bucket."""
+    successes_by_bucket: tuple[int, ...] = ()
 
     @property
     def known(self) -> int:
@@ -51,6 +52,11 @@ class RevisionTally(Struct, frozen=True, kw_only=True):
     def served(self) -> int:
         """The requests that were successful or redirected."""
         return self.known - self.errors - self.rejected
+
+    @property
+    def successes(self) -> int:
+        """The requests that were successful."""
+        return self.served - self.redirects
 
 
 class DependentsTally(Struct, frozen=True, kw_only=True):
@@ -66,6 +72,8 @@ class DependentsTally(Struct, frozen=True, kw_only=True):
     expected_activity: float = 0.0
     """The canary's share of the activity of both revisions."""
     is_activity_in_bytes: bool = False
+    is_inherited: bool = False
+    """Whether `before` precedes an earlier attempt, and so must not be measured again."""
 
 
 class EvidenceWindow(Struct, frozen=True, kw_only=True):
@@ -117,9 +125,9 @@ class CanaryAnalysis(Struct, frozen=True, kw_only=True):
     """How long there have been no metrics at all, or 0 if there are."""
     expected_requests: float = 0.0
     """How many of the completed requests the canary would have had at its configured shares."""
-    expected_served: float = 0.0
-    """How many requests the canary would have served, going by the stable revision or by its
-    dependents.
+    expected_successes: float = 0.0
+    """How many successful responses the canary would have had, going by the stable revision or by
+    its dependents.
     """
     assigned_errors: float = 0.0
     """The canary's excess of errors among the requests that the router assigned to a bucket."""

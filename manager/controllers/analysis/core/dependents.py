@@ -19,7 +19,9 @@ from skep.manager.controllers.analysis.core import evidence, verdicts
 
 MIN_BASELINE_REQUESTS = 20
 # Both ratios vary over time. Lower baselines would pause releases for a few unrelated requests.
-MIN_ERROR_RATIO, MIN_UNSUCCESSFUL_RATIO = 0.01, 0.04
+MIN_ERROR_RATIO, MIN_UNSUCCESSFUL_RATIO = 0.002, 0.04
+# Assumed if there were too few requests before the release.
+UNKNOWN_ERROR_RATIO = 0.02
 # Among more errors than this, those of the canary would not stand out.
 MAX_ERROR_RATIO = 0.1
 # The baseline enters the tests as a stable revision with this many times the requests.
@@ -46,6 +48,8 @@ class Observation(NamedTuple):
 
 def set_baseline(analysis: CanaryAnalysis, seen: Observation) -> CanaryAnalysis:
     """Return the analysis of a canary that has had no traffic yet, with the latest baseline."""
+    if analysis.dependents is not None and analysis.dependents.is_inherited:
+        return analysis
     return replace(analysis, dependents=DependentsTally(names=seen.names, before=seen.earlier))
 
 
@@ -64,7 +68,7 @@ def add_interval(
         is_activity_in_bytes=seen.is_in_bytes if seen.activity else old.is_activity_in_bytes,
     )
     before, counts = old.before, seen.counts
-    error_ratio, unsuccessful_ratio = 2 * MIN_ERROR_RATIO, 1.0
+    error_ratio, unsuccessful_ratio = UNKNOWN_ERROR_RATIO, 1.0
     if before.requests >= MIN_BASELINE_REQUESTS:
         error_ratio = _bound_ratio(before.errors, before.requests, MIN_ERROR_RATIO)
         unsuccessful = before.requests - before.successes
@@ -83,7 +87,7 @@ def add_interval(
     return replace(
         analysis,
         dependents=tally,
-        expected_served=analysis.expected_served + counts.successes * share / FULL_SHARE,
+        expected_successes=analysis.expected_successes + counts.successes * share / FULL_SHARE,
         evidence=test(analysis.evidence, counts.errors, error_ratio),
         rejections=test(analysis.rejections, counts.errors + counts.others, unsuccessful_ratio),
     )

@@ -24,7 +24,7 @@ from skep.domain.spec.canary import (
     FULL_SHARE,
     CanaryPolicy,
 )
-from skep.manager.controllers.analysis.core import dependents, evidence, verdicts
+from skep.manager.controllers.analysis.core import dependents, evidence, shortfalls, verdicts
 from skep.manager.controllers.analysis.core.dependents import Observation
 
 PERIOD_S = 3.0
@@ -41,8 +41,9 @@ MIN_BASELINE_REQUESTS, MAX_UNCOMPARED_ERROR_RATIO = 20, 0.05
 # A client can aim its requests at the canary with a cookie. A rollback therefore needs this many
 # errors among the requests without one, beyond this many times the stable revision's rate.
 MIN_ASSIGNED_ERRORS, TOLERATED_ASSIGNED_RATIO = 3, 2
-# A canary that fails more than this fraction of its requests is also compared by volume.
-MAX_MASKED_RATIO = 0.2
+# A canary with more than these fractions of excess errors, or of 4xx responses and redirects, is
+# also compared by volume. Good sites have many of the latter, and their clients differ in activity.
+MAX_MASKED_ERROR_RATIO, MAX_MASKED_RATIO = 0.2, 0.9
 
 
 class Interval(NamedTuple):
@@ -161,6 +162,9 @@ def _find_regression(
         if not _is_beyond_clients(analysis):
             return Decision(Action.WITHDRAW, f"{verdict}; those clients may have chosen the canary")
         return Decision(Action.ROLL_BACK, verdict)
+    is_confirmed = analysis.observed_ns >= max(shortfalls.CONFIRMED_NS, policy.warmup_ns)
+    if is_confirmed and (shortfall := shortfalls.find_shortfall(analysis, status)):
+        return Decision(Action.WITHDRAW, shortfall)
     return None
 
 
@@ -211,7 +215,7 @@ def _add_requests(
     end_ns = analysis.observed_ns + interval.span_ns
     exposure = evidence.Exposure(end_ns, interval.span_ns, interval.task_ratio)
     odds = status.share / max(FULL_SHARE - status.share, 1)
-    served = sum(counts.successes + counts.redirects for counts in stable)
+    successes = sum(counts.successes for counts in stable)
     new, old = (sum(c.errors - c.chosen_errors for c in side) for side in (canary, stable))
     excess = analysis.assigned_errors + new - TOLERATED_ASSIGNED_RATIO * odds * old
 
@@ -226,7 +230,7 @@ def _add_requests(
         canary=_tally(analysis.canary, canary, judge_latency),
         stable=_tally(analysis.stable, stable, judge_latency),
         expected_requests=analysis.expected_requests + total * status.share / FULL_SHARE,
-        expected_served=analysis.expected_served + served * odds,
+        expected_successes=analysis.expected_successes + successes * odds,
         assigned_errors=max(excess, 0.0),
         rejections=test(analysis.rejections, lambda counts: counts.rejected),
         redirects=test(analysis.redirects, lambda counts: counts.redirects),
@@ -240,14 +244,17 @@ def _tally(
     tally: RevisionTally, buckets: Sequence[BucketCounts], judge_latency: bool
 ) -> RevisionTally:
     by_bucket = list(tally.by_bucket or (0,) * BUCKETS)
+    successes = list(tally.successes_by_bucket or (0,) * BUCKETS)
     for counts in buckets:
         by_bucket[counts.bucket] += counts.requests
+        successes[counts.bucket] += counts.successes
     histograms = [counts.latencies for counts in buckets] if judge_latency else []
     return RevisionTally(
         requests=sum(by_bucket),
         errors=tally.errors + sum(counts.errors for counts in buckets),
         latencies=evidence.sum_columns((tally.latencies, *histograms)),
         by_bucket=tuple(by_bucket),
+        successes_by_bucket=tuple(successes),
         rejected=tally.rejected + sum(counts.rejected for counts in buckets),
         redirects=tally.redirects + sum(counts.redirects for counts in buckets),
         unknown=tally.unknown + sum(counts.unknown for counts in buckets),
@@ -277,7 +284,7 @@ def _conclude(analysis: CanaryAnalysis, policy: CanaryPolicy, status: CanaryStat
         doubt = _find_doubt(analysis, policy, status)
     else:
         served, doubt = (
-            round(analysis.expected_served),
+            round(analysis.expected_successes),
             dependents.find_doubt(analysis, status, tally),
         )
         gap = dependents.find_gap(tally, policy.min_requests)
@@ -326,11 +333,14 @@ def _find_doubt(analysis: CanaryAnalysis, policy: CanaryPolicy, status: CanarySt
     ):
         return f"too few stable requests for a comparison; {results}"
     # Failures that a client aims at the stable revision hide the canary's from the tests.
-    failures = canary.rejected + analysis.assigned_errors
-    if failures > MAX_MASKED_RATIO * canary.known and evidence.is_short_of(
-        canary.served, analysis.expected_served
-    ):
-        return f"the canary served far fewer requests than its share; {results}"
+    may_be_masked = (
+        analysis.assigned_errors > MAX_MASKED_ERROR_RATIO * canary.known
+        or canary.rejected + canary.redirects > MAX_MASKED_RATIO * canary.known
+    )
+    if may_be_masked and evidence.is_short_of(canary.successes, analysis.expected_successes):
+        return f"the canary had far fewer successful responses than its share; {results}"
+    if shortfall := shortfalls.find_shortfall(analysis, status):
+        return shortfall
     if canary.requests >= policy.min_requests:
         return ""
     if canary.requests < int(MIN_SHARE_FRACTION * analysis.expected_requests):

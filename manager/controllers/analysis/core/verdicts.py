@@ -54,8 +54,8 @@ def compare_successes(analysis: CanaryAnalysis, status: CanaryStatus) -> str:
         (canary.unknown, "not counted, because the result is unknown"),
     )
     details = "".join(f"; {kind}: {count}" for count, kind in kinds if count)
-    new = _format_ratio(canary.served - canary.redirects, canary.known, details)
-    old = _format_ratio(stable.served - stable.redirects, stable.known)
+    new = _format_ratio(canary.successes, canary.known, details)
+    old = _format_ratio(stable.successes, stable.known)
     return (
         f"revision {status.revision} responded successfully to {new} in {period}, compared with "
         f"{old} for revision {status.stable_revision}"

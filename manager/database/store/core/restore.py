@@ -98,5 +98,6 @@ def _pause_canary(service: Service) -> Service:
     update, canary = service.update, service.canary
     if not (update and canary and canary.phase.is_undecided and service.spec.canary.is_automatic):
         return service
-    canary = replace(canary, is_held=True, verdict="the cluster was restored during the release")
+    verdict = canary.verdict if canary.is_held else "the cluster was restored during the release"
+    canary = replace(canary, is_held=True, verdict=verdict)
     return replace(service, update=replace(update, canary=canary))

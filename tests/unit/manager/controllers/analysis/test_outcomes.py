@@ -47,6 +47,10 @@ def judge(canary: Counts, stable: Counts | None = None) -> str:
         ({"redirects": 10}, {}, "withdraw: revision 2 redirected"),
         ({"rejected": 10}, {"redirects": 10}, "withdraw"),
         ({"redirects": 10}, {"redirects": 10}, "promote"),
+        ({"redirects": 5}, {"redirects": 5}, "promote"),
+        ({"redirects": 10}, {"redirects": 5}, "withdraw: revision 2 responded successfully to 0"),
+        ({"rejected": 10}, {"rejected": 7}, "withdraw: revision 2 responded successfully to 0"),
+        ({"requests": 6}, {}, "withdraw: revision 2 had 420 successful responses in 60 s, where"),
         ({"rejected": 6}, {"rejected": 6}, "promote"),
         ({"rejected": 10}, {"rejected": 6}, "withdraw"),
         ({"rejected": 10}, {"rejected": 10}, "pause: no evidence"),
@@ -64,17 +68,32 @@ def test_successes_are_compared(canary: Counts, stable: Counts, expected: str) -
         ({"requests": 30, "errors": 20, "chosen_errors": 20}, {}),
         ({"errors": 1}, {"requests": 1000, "errors": 1}),
         ({"rejected": 4}, {"requests": 1000, "rejected": 990}),
+        ({"redirects": 4}, {"requests": 1000, "redirects": 990}),
         ({"errors": 4}, {"requests": 1000, "errors": 990, "chosen_errors": 990}),
     ],
     ids=[
         "errors aimed at the canary",
         "diluted stable errors",
         "masked 4xx responses",
+        "masked redirects",
         "masked errors",
     ],
 )
 def test_a_client_with_cookies_can_only_withdraw_a_canary(canary: Counts, stable: Counts) -> None:
     assert judge(canary, stable).startswith("withdraw")
+
+
+def test_busy_clients_of_the_stable_revision_do_not_withdraw_a_canary() -> None:
+    def draw(_: float, layout: Layout) -> list[BucketCounts]:
+        count = layout.share // BUCKET_SHARE
+        return [
+            BucketCounts(
+                revision=CANARY if n < count else STABLE, bucket=n, requests=3 * load, rejected=load
+            )
+            for n, load in enumerate((3,) * (BUCKETS - 2) + (30, 30))
+        ]
+
+    assert judge_release(draw, AUTOMATIC, replicas=1).decision.action is Action.PROMOTE
 
 
 def test_unknown_results_are_no_evidence() -> None:
@@ -117,6 +136,11 @@ def test_a_regression_of_dependents_withdraws_the_canary() -> None:
     )
     assert "withdraw" in judge_by_dependents(lambda share: routes(others=share))
     assert "withdraw" in judge_by_dependents(lambda share: routes(others=50 + share))
+
+
+def test_a_service_that_few_requests_need_is_still_judged() -> None:
+    """The front end calls it for 4% of its requests, and all calls to the canary fail."""
+    assert "withdraw" in judge_by_dependents(lambda share: routes(errors=share // 25))
 
 
 def test_failures_from_before_the_release_do_not_count() -> None:
