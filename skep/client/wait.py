@@ -23,6 +23,7 @@ from skep.client.errors import (
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import StackVerdict, StackView
+from skep.domain.releases import is_same_version
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.stacks import waiting_reasons
@@ -54,6 +55,7 @@ class StackWaiter:
         self._revision = revision
         self._verdict_since = 0.0
         self._crashed: set[str] = set()
+        self._changed: set[str] = set()
 
     def is_done(self, view: StackView, now: float) -> bool:
         """Return whether the wait has succeeded. Raises WaitError if it has failed."""
@@ -76,7 +78,10 @@ class StackWaiter:
         if view.awaiting_promotion:
             _reject_paused_canaries(view)
             return True
+        if update is not None and update.state.is_active:
+            self._changed |= {c.name for c in update.services if c.revision == self._revision}
         if view.verdict is StackVerdict.SUCCEEDED:
+            self._reject_undone(view)
             return held_s >= self._required_stable_s(view)
         if update is not None and stackstatus.has_failed(update):
             message = f"{stack.name}: {update.message}"
@@ -87,6 +92,16 @@ class StackWaiter:
         if view.verdict is not StackVerdict.PENDING and held_s >= HOLD_S:
             raise _service_failure(view)
         return False
+
+    def _reject_undone(self, view: StackView) -> None:
+        """Raise Superseded if a user's rollback has undone one of the deploy's changes."""
+        specs = {spec.name: spec for spec in view.stack.spec.services}
+        for row in (item.service for item in view.select(self._changed & specs.keys())):
+            is_requested = row.update is not None and row.update.is_requested
+            is_later = is_requested and row.revision != self._revision
+            if is_later and not is_same_version(row.spec, specs[row.name]):
+                message = f"{view.stack.name}: {row.name} was rolled back by hand during the deploy"
+                raise Superseded(message, view.services)
 
     def _required_stable_s(self, view: StackView) -> float:
         """Return how long the stack must stay successful.

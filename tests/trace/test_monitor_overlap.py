@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
-from skep.client.wait import is_finishing
+from skep.client.errors import Superseded
+from skep.client.wait import StackWaiter, is_finishing
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.control import StackView
 from skep.domain.rows.objects import Service
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -300,17 +302,39 @@ def test_a_failed_dependent_waits_for_a_dependency_that_is_down(stage: Stage) ->
     assert list_releases(stage) == [{"1"}] * 3
 
 
-def test_a_client_polls_faster_only_in_the_last_moments_of_a_deploy(stage: Stage) -> None:
-    def is_polled_faster() -> bool:
-        tables = stage.store.tables
-        views = tuple(service_view(tables, row) for row in tables.all(Service))
-        return is_finishing(stackstatus.evaluate(stage.stack(), views))
+def read_view(stage: Stage) -> StackView:
+    tables = stage.store.tables
+    views = tuple(service_view(tables, row) for row in tables.all(Service))
+    return stackstatus.evaluate(stage.stack(), views)
 
+
+def test_a_client_polls_faster_only_in_the_last_moments_of_a_deploy(stage: Stage) -> None:
     stage.deploy(chain(1))
-    assert not is_polled_faster()
+    assert not is_finishing(read_view(stage))
     stage.run()
-    assert is_polled_faster()
+    assert is_finishing(read_view(stage))
     pass_time(stage, 1)
-    assert not is_polled_faster()
+    assert not is_finishing(read_view(stage))
     deploy(stage, chain(2))
-    assert not is_polled_faster()
+    assert not is_finishing(read_view(stage))
+
+
+@pytest.mark.parametrize("is_hotfix", [False, True])
+def test_a_deploy_does_not_succeed_once_a_user_has_rolled_a_service_back(
+    stage: Stage, is_hotfix: bool
+) -> None:
+    deploy_first(stage, chain(1, api=SLOW))
+    deploy(stage, chain(2, api=SLOW))
+    waiter = StackWaiter(0.0, stage.stack().revision)
+    assert not waiter.is_done(read_view(stage), 0.0)
+    pass_time(stage, 6)
+    if is_hotfix:
+        stage.update(build("web", 3, {}))
+        pass_time(stage, 6)
+    stage.roll_back("web")
+    pass_time(stage, 60)
+    if is_hotfix:
+        assert waiter.is_done(read_view(stage), 60.0)
+    else:
+        with pytest.raises(Superseded, match="web was rolled back"):
+            waiter.is_done(read_view(stage), 60.0)
