@@ -148,12 +148,48 @@ def test_rollback_skips_a_canary_that_a_service_update_replaced(undecided: Stage
     assert serving(undecided) == ["3", "1"]
 
 
-def test_rollback_skips_a_canary_that_was_removed(undecided: Stage) -> None:
+@pytest.mark.parametrize("is_promoted", [False, True])
+def test_rollback_restores_the_released_version_of_a_removed_service(
+    undecided: Stage, is_promoted: bool
+) -> None:
+    if is_promoted:
+        promote(undecided)
     undecided.remove("api")
     run(undecided)
     deploy(undecided, api(3), web(1))
     roll_back(undecided)
-    assert not exists(undecided, "api")
+    assert serving(undecided) == ["2" if is_promoted else "1", "1"]
+
+
+def test_rollback_undoes_a_hotfix_that_a_deploy_has_only_adopted(stage: Stage) -> None:
+    deploy(stage, web(1))
+    stage.update(web(2))
+    run(stage)
+    deploy(stage, web(2))
+    roll_back(stage)
+    assert serving(stage, "web") == ["1"]
+
+
+def test_rollback_of_an_adopted_service_rollback_skips_the_abandoned_version(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, web(version))
+    stage.roll_back("web")
+    run(stage)
+    deploy(stage, web(1))
+    with pytest.raises(CallError):
+        roll_back(stage)
+    assert serving(stage, "web") == ["1"]
+
+
+@pytest.mark.parametrize("to", [0, 1])
+def test_service_rollback_does_not_restore_what_the_stack_has_undone(stage: Stage, to: int) -> None:
+    for version in (1, 2):
+        deploy(stage, service("api", version), web(version), dependencies=NEEDS_API)
+    roll_back(stage, to)
+    for name in ("api", "web"):
+        with pytest.raises(CallError, match="no previous spec"):
+            stage.roll_back(name)
+    assert stage.roll_back("web", 2).spec == web(2)
 
 
 def test_rollback_skips_a_canary_that_a_docker_client_replaced(stage: Stage) -> None:
@@ -246,6 +282,17 @@ def test_hotfix_that_waits_for_a_canary_is_released_after_the_abort(stage: Stage
     assert serving(stage) == ["1+2", "1"]
     abort(stage)
     assert (serving(stage), update(stage).state) == (["1", "3"], UpdateState.COMPLETED)
+
+
+def test_update_of_a_waiting_service_warns_that_it_will_be_overwritten(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, api(version), web(version), dependencies=NEEDS_API)
+    (note,) = stage.update(web(3)).notes
+    assert "revision 2 of stack shop has yet to update web, and will overwrite" in note
+    assert stage.update(api(2, labels=LABEL)).notes == ()
+    deploy(stage, api(2), web(3), dependencies=NEEDS_API)
+    promote(stage)
+    assert serving(stage) == ["2", "3"]
 
 
 def test_manual_rollback_of_a_hotfix_releases_nothing_that_waits(stage: Stage) -> None:

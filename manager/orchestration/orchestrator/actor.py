@@ -327,6 +327,7 @@ class Reaper(ServiceReconciler):
         if service is not None and service.is_removing and not remaining:
             record_writer(tx, service)
             retire_numbers(tx, service)
+            released.record_deletion(tx, service)
             tx.remove(Service, service_id)
             service = None
         self._trim_revisions(tx, service_id, service, remaining)

@@ -12,9 +12,11 @@ from skep.domain.releases import is_same_version
 from skep.domain.reverts import is_valid, revert_value
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
 
 
 def with_later_changes(view: View, old: Service, new: Service) -> Service:
@@ -47,6 +49,38 @@ def find_released(view: View, service: Service) -> Revision | None:
     if service.released_revision != service.revision:
         return find_base(view, service)
     return view.get(Revision, revision_id(service.id, service.revision))
+
+
+def was_released(view: View, service: Service, spec: ServiceSpec) -> bool:
+    """Return whether a service has fully released a version, and has not abandoned it since."""
+    if is_same_version(service.spec, spec):
+        row = find_released(view, service)
+        return row is not None and is_same_version(row.spec, spec)
+    rows = sorted(view.revisions_of(service.id), key=lambda row: row.number, reverse=True)
+    last = next((row.number for row in rows if is_same_version(row.spec, spec)), None)
+    endings = (row.predecessor_outcome for row in rows if row.predecessor == last)
+    return next(endings, None) is RevisionOutcome.SUPERSEDED
+
+
+def record_deletion(tx: Transaction, service: Service) -> None:
+    """Record whether a service that is being deleted had released its stack's version of it."""
+    stack = tx.get(Stack, service.stack_id or "")
+    if stack is None or stack.is_removing:
+        return
+    specs = {spec.name: spec for spec in stack.spec.services}
+    names = [name for name in stack.unreleased if name in specs and name != service.name]
+    if service.name in specs and not was_released(tx, service, specs[service.name]):
+        names.append(service.name)
+    if tuple(names) != stack.unreleased:
+        tx.update(replace(stack, unreleased=tuple(names)))
+
+
+def without_undone(view: View, old: Service, new: Service, release: int) -> Service:
+    """Keep a service's default rollback from restoring what stack revision `release` has undone."""
+    stack = view.get(Stack, old.stack_id or "")
+    row = stack and view.get(StackRevision, stack_revision_id(stack.id, release))
+    is_undone = row is not None and row.restores and new.previous_revision == old.revision
+    return replace(new, previous_revision=None) if is_undone else new
 
 
 def find_conflict(view: View, service: Service) -> str:

@@ -94,6 +94,7 @@ def change(  # noqa: PLR0913 - independent options
         changed = scale(tx, _as_scaled_by_user(service, tx.now_ns), spec.replicas)
     else:
         changed = _with_spec(tx, service, spec, release)
+        changed = released.without_undone(tx, service, changed, release)
         if not is_rollback and _retries_canary(tx, service, changed):
             changed = replace(changed, task_revision=changed.revision)
         changed = replace(changed, update=_status_after(tx, service, changed))

@@ -90,6 +90,8 @@ class Stack(Object, frozen=True, kw_only=True):
     host_paths: tuple[HostPath, ...] = ()
     watch: ReleaseWatch | None = None
     """The watch of the latest release, if it has one."""
+    unreleased: tuple[str, ...] = ()
+    """The services that were last deleted without having released their version in `spec`."""
 
     @property
     def active_watch(self) -> ReleaseWatch | None:

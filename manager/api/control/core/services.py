@@ -61,7 +61,10 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
 from skep.manager.workloads.resources.core.other_writers import check_other_writers
-from skep.manager.workloads.resources.core.stack_revisions import resolve_number
+from skep.manager.workloads.resources.core.stack_revisions import (
+    resolve_number,
+    warn_of_waiting_change,
+)
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
 from skep.manager.workloads.stacks.core import adoption
@@ -131,7 +134,7 @@ def update_service(
         changed = resume(tx, changed)
     check_not_withdrawn(tx, service, changed)
     restart_dependents(tx, service)
-    changed = _check_neighbors(tx, changed, service.spec)
+    changed = _check_neighbors(tx, warn_of_waiting_change(tx, service, changed), service.spec)
     return with_storage_notes(tx, _adopt_volumes(tx, changed, survey, new_id), service.spec)
 
 
@@ -370,6 +373,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     )
     check_not_withdrawn(tx, service, rolled_back)
     restart_dependents(tx, service)
+    rolled_back = warn_of_waiting_change(tx, service, rolled_back)
     rolled_back = _check_neighbors(tx, rolled_back, service.spec, is_rollback=True)
     return with_storage_notes(tx, rolled_back, service.spec)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.revisions import resolve_revision
+from skep.domain.revisions import is_same_definition, resolve_revision
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import (
     ReleasedService,
@@ -127,6 +127,24 @@ def list_pending(view: View, stack: Stack, *, is_own: bool = False) -> tuple[str
         row.name for row in rows if row and row.stack_id == stack.id and not row.is_removing
     )
     return (*(change.name for change in changes if change.is_waiting), *remaining)
+
+
+def warn_of_waiting_change(view: View, old: Service, new: Service) -> Service:
+    """Return a changed service, with a warning if a waiting deploy is going to overwrite it."""
+    stack = view.get(Stack, new.stack_id or "")
+    update = None if stack is None else stack.unfinished_update
+    if stack is None or update is None or new.revision == old.revision:
+        return new
+    change = next((c for c in update.services if c.name == new.name and c.is_waiting), None)
+    spec = next((spec for spec in stack.spec.services if spec.name == new.name), None)
+    if change is None or change.is_restarted or spec is None or is_same_definition(spec, new.spec):
+        return new
+    note = (
+        f"warning: revision {change.revision or stack.revision} of stack {stack.name} has yet to "
+        f"update {new.name}, and will overwrite this change when it continues; to keep the change, "
+        "add it to the stack file and deploy again"
+    )
+    return replace(new, notes=(*new.notes, note))
 
 
 def _record_unfinished(tx: Transaction, stack: Stack, previous: StackRevision) -> None:

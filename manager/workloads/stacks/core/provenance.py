@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 from skep.domain.base import replace
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.releases import is_same_version
 from skep.domain.reverts import by_name
 from skep.domain.revisions import is_same_definition
@@ -18,7 +20,7 @@ from skep.domain.rows.stacks import ReleasedService, Stack, StackRevision, stack
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.undo import has_effect, released_spec
+from skep.domain.undo import has_effect, is_same_stack, released_spec
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import released
@@ -93,7 +95,7 @@ def find_lineage(
             if change.before is None and _is_first(view, stack, change.revision):
                 continue  # A rollback must not remove the services of the first deploy.
         elif service is None:
-            entries += _list_recreated(old, new.get(name))
+            entries += _list_deleted(view, stack, old, new.get(name))
             continue
         elif name in new and all(is_same_version(service.spec, s) for s in (old, new[name])):
             entries += _list_edits(view, service, old, new[name])
@@ -105,7 +107,23 @@ def find_lineage(
             entries.append(ReleasedService(name=name))
         elif not is_same_definition(row.spec, old):
             entries.append(_describe(row, old))
+    entries = entries if replaced else _without_adopted(view, stack, spec, entries)
     return _with_replaced(view, stack, tuple(entries), replaced)
+
+
+def _without_adopted(
+    view: View, stack: Stack, spec: StackSpec, entries: list[ReleasedService]
+) -> list[ReleasedService]:
+    """Attribute updates from outside the stack to a deploy that does nothing but adopt them."""
+    if not entries or not is_same_stack(released_spec(stack.spec, entries), spec):
+        return entries
+    listed = by_name(stack.spec.services)
+    return [entry for entry in entries if not _was_released(view, listed[entry.name])]
+
+
+def _was_released(view: View, spec: ServiceSpec) -> bool:
+    service = view.named(Service, spec.name)
+    return service is not None and released.was_released(view, service, spec)
 
 
 def _is_first(view: View, stack: Stack, number: int) -> bool:
@@ -113,10 +131,23 @@ def _is_first(view: View, stack: Stack, number: int) -> bool:
     return row is None or not row.predecessor
 
 
-def _list_recreated(old: ServiceSpec, new: ServiceSpec | None) -> list[ReleasedService]:
-    """Return no spec for a removed service whose version may be a canary that was not promoted."""
-    is_unknown = new is not None and old.canary.is_enabled and not is_same_version(old, new)
-    return [ReleasedService(name=old.name)] if is_unknown else []
+def _list_deleted(
+    view: View, stack: Stack, old: ServiceSpec, new: ServiceSpec | None
+) -> list[ReleasedService]:
+    """Return what a deleted service had released last, unless that is `old`, the stack's spec."""
+    if old.name not in stack.unreleased or (new is not None and is_same_version(old, new)):
+        return []
+    for row, previous in pairwise(revisions_of(view, stack)):
+        if row.restores or row.predecessor != previous.number or not previous.is_checked:
+            break
+        listed = by_name(previous.spec.services).get(old.name)
+        authors = (entry.principal for entry in previous.principals if entry.service == old.name)
+        author = next(authors, CLUSTER_PRINCIPAL)
+        default = ReleasedService(name=old.name, spec=listed, principal=author)
+        entry = next((entry for entry in row.released if entry.name == old.name), default)
+        if entry.spec is None or not is_same_version(entry.spec, old):
+            return [entry]
+    return [ReleasedService(name=old.name)]
 
 
 def _list_edits(
