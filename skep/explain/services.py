@@ -446,8 +446,9 @@ def _rollback_paused(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str,
 
 
 def _rolled_back(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
+    ended = "was aborted" if update.canary and update.canary.is_aborted_by_user else "failed"
     what = (
-        f"the latest update, to {_revision_text(inputs, update.revision)}, failed "
+        f"the latest update, to {_revision_text(inputs, update.revision)}, {ended} "
         f"{_ago(inputs, update)}{_reason_suffix(update)}; rolled back to "
         f"{_revision_text(inputs, update.base_revision)}"
     )

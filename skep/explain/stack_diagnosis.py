@@ -125,6 +125,7 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
     diff_advice = "see what changed: " + command(f"skep stack diff {name}")
     logs_advice = "check the logs: " + logs_command(update.failed) if update.failed else Advice()
     redeploy = "fix the problem and deploy the stack again"
+    ended = "was aborted" if update.is_aborted else "failed"
     match update.state:
         case UpdateState.UPDATING:
             what = f"updating to revision {update.revision} for {elapsed}"
@@ -136,8 +137,8 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
             advice = join((redeploy, rollback_advice, logs_advice))
         case UpdateState.ROLLBACK_STARTED:
             what = (
-                f"revision {update.revision} failed{reason}; rolling back{_to_revision(base)} for "
-                f"{elapsed}"
+                f"revision {update.revision} {ended}{reason}; rolling back{_to_revision(base)} "
+                f"for {elapsed}"
             )
             advice = as_advice("no action needed")
         case UpdateState.ROLLBACK_PAUSED:
@@ -149,7 +150,7 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
                 f"skep stack history {name}"
             )
         case UpdateState.ROLLBACK_COMPLETED if is_automatic_rollback(update):
-            what = f"revision {update.revision} failed {ago}{reason}"
+            what = f"revision {update.revision} {ended} {ago}{reason}"
             if partial is not None:
                 what += f"; the other services were rolled back to revision {update.base_revision}"
             elif base:

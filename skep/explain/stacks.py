@@ -167,6 +167,13 @@ def failure(update: StackUpdate) -> Text:
     return _with_name(update.failed, update.reason) if update.failed else update.reason
 
 
+def describe_cause(update: StackUpdate) -> Text:
+    """Return a clause that says why an update has stopped, such as "api failed: exit 1"."""
+    if update.is_aborted:
+        return f"the release of {update.failed} was " + update.reason
+    return f"{update.failed} failed: " + update.reason
+
+
 def _with_name(name: str, reason: Text) -> Text:
     """Prefix a reason with a service's name, unless that would repeat the name."""
     return reason if str(reason).startswith(name) else join_text(": ", filter(None, (name, reason)))

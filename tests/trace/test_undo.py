@@ -242,9 +242,18 @@ def test_abort_keeps_hotfixes(undecided: Stage, hotfix: int) -> None:
     abort(undecided)
     assert serving(undecided) == ["1", str(hotfix)]
     assert specified(undecided) == {"api": 1, "web": hotfix}
-    expected = "rolled back to revision 1, keeping the later changes to web, because api failed"
+    expected = "rolled back to revision 1, keeping the later changes to web, because the release"
     assert expected in update(undecided).message
     assert outcomes(undecided).startswith("superseded aborted superseded")
+
+
+def test_abort_is_not_called_a_failure_and_names_the_other_services(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, api(version), web(version))
+    abort(stage)
+    message = str(update(stage).message)
+    assert message.startswith("rolled back to revision 1 because the release of api was aborted by")
+    assert message.endswith("; this also undoes the deploy's changes to web")
 
 
 def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stage) -> None:

@@ -11,7 +11,7 @@ from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.tasktext import Text
-from skep.manager.database.store.core.authors import act_for, audit_deferred
+from skep.manager.database.store.core.authors import act_for, audit_deferred, author_of
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import released, revisions
 from skep.manager.orchestration.services.canary_status import as_promoted, as_resumed
@@ -82,6 +82,14 @@ def abort(
         audit_deferred(tx, "AutomaticRollback", service.name)
     message = "update rolled back: " + verdict
     return revisions.roll_back(tx, replace(service, update=status), base, message, automatic=True)
+
+
+def abort_for_user(tx: Transaction, service: Service, guard: revisions.RollbackGuard) -> Service:
+    """Abort a release at the request of the transaction's caller; see `abort`."""
+    assert service.update is not None, service
+    assert service.canary is not None, service
+    status = replace(service.update, canary=replace(service.canary, is_aborted_by_user=True))
+    return abort(tx, replace(service, update=status), f"aborted by {author_of(tx)}", guard)
 
 
 def write_status(tx: Transaction, service: Service, canary: CanaryStatus) -> Service:

@@ -61,3 +61,5 @@ class CanaryStatus(Struct, frozen=True, kw_only=True):
     """Why the release was promoted, aborted or paused."""
     analysis: CanaryAnalysis | None = None
     """The metrics of an automatic canary, updated about every 10 seconds."""
+    is_aborted_by_user: bool = False
+    """Whether a user has aborted the release, rather than a failure or the analysis."""

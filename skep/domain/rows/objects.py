@@ -361,6 +361,13 @@ class Service(Object, frozen=True, kw_only=True):
         return is_over and self.requested_revision != self.revision
 
     @property
+    def is_aborted_by_user(self) -> bool:
+        """Whether the service has an earlier spec because a user has aborted its release."""
+        is_undone = self.requested_revision != self.revision
+        canary = self.update.canary if self.update and is_undone else None
+        return canary is not None and canary.is_aborted_by_user
+
+    @property
     def requested_revision(self) -> int:
         """The last revision that a user requested, ignoring automatic rollbacks."""
         update = self.update

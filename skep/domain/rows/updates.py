@@ -231,6 +231,8 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """If the update has continued after the rollback of another deploy, the rollback's message."""
     resumed_at_ns: int = 0
     """When it last stopped waiting for a promotion or a rollback. Its time limits restart then."""
+    is_aborted: bool = False
+    """Whether `failed` did not fail by itself, but a user aborted its release."""
 
     def list_names(self) -> set[str]:
         """Return the services that the update changes or removes."""

@@ -52,7 +52,7 @@ def abort_service(tx: Transaction, request: AbortServiceRequest) -> Service:
             f"the release of service {service.name!r} has already been promoted; to undo it: skep "
             f"service rollback {service.name}"
         )
-    return canary.abort(tx, service, f"aborted by {author_of(tx)}", find_rollback_denial)
+    return canary.abort_for_user(tx, service, find_rollback_denial)
 
 
 def _find_release(tx: Transaction, ref: str, revision: int | None) -> tuple[Service, CanaryStatus]:

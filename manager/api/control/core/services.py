@@ -30,7 +30,6 @@ from skep.errors import CallError, Code, Rejected, invalid_field
 from skep.manager.api.control.core import autoscale
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
-from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestration.orchestrator.core.plan import Decision
@@ -39,7 +38,7 @@ from skep.manager.orchestration.orchestrator.core.slots import is_live, may_serv
 from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.budgets import find_budget
-from skep.manager.orchestration.services.canary import abort, resume
+from skep.manager.orchestration.services.canary import abort_for_user, resume
 from skep.manager.orchestration.services.canary_status import select_track
 from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.orchestration.services.runs import (
@@ -340,7 +339,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     is_to_stable = service.update is not None and number in (None, service.update.base_revision)
     if is_to_stable and service.canary is not None and service.canary.phase.keeps_stable:
         # Otherwise, a stack update would go on to release the services that depend on this one.
-        return abort(tx, service, f"aborted by {author_of(tx)}", find_rollback_denial)
+        return abort_for_user(tx, service, find_rollback_denial)
     if number is None:
         number = service.previous_revision
     if number is None:

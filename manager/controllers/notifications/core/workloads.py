@@ -90,14 +90,15 @@ class Workloads:
             return Condition(key, State.HEALTHY, title)
         outcome = "was partially rolled back" if update.partial else "was rolled back"
         outcome = "is paused" if update.state.is_paused else outcome
+        ended = "was aborted by a user" if update.is_aborted else "failed"
 
         def describe() -> list[str]:
             service = self._view.named(Service, update.failed)
-            culprit = [f"Service {update.failed} failed."] if update.failed else []
+            culprit = [f"Service {update.failed} {ended}."] if update.failed else []
             details = self._describe(service)()[:-1] if service else []
             return [*culprit, *details, f"Details: skep stack why {stack.name}"]
 
-        title = f"Release of stack {stack.name} failed and {outcome}"
+        title = f"Release of stack {stack.name} {ended} and {outcome}"
         return Condition(key, State.FAILING, title, describe, 0.0, str(update.revision))
 
     def _check_update(self, service: Service, stack: Stack | None) -> Condition:
@@ -109,7 +110,8 @@ class Workloads:
         if stack is not None and _is_reported_with_stack(update.started_at_ns, stack):
             return Condition(key, State.UNKNOWN)
         outcome = "is paused" if update.state.is_paused else "was rolled back"
-        title = f"Update of service {service.name} failed and {outcome}"
+        ended = "was aborted by a user" if service.is_aborted_by_user else "failed"
+        title = f"Update of service {service.name} {ended} and {outcome}"
         describe = self._describe(service)
         return Condition(key, State.FAILING, title, describe, 0.0, str(update.revision))
 

@@ -140,7 +140,7 @@ def plan_reversal(tx: Transaction, stack: Stack, update: StackUpdate) -> Reversa
         if change.name not in reverter.changes
         if change.name in unreleased or change.name not in undone
     )
-    rest = replace(update, services=others, removed=pruned, failed="", reason="")
+    rest = replace(update, services=others, removed=pruned, failed="", reason="", is_aborted=False)
     is_pruning = any(tx.named(Service, name) for name in pruned)
     is_unfinished = is_pruning or any(change.name in unreleased for change in others)
     remaining = replace(rest, finished_at_ns=None) if is_unfinished else None

@@ -16,7 +16,7 @@ from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate
 from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.service import FailureAction
 from skep.domain.tasktext import Text
-from skep.explain.stacks import describe_inseparable, describe_kept, failure
+from skep.explain.stacks import describe_cause, describe_inseparable, describe_kept, failure
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import cancel_unstarted
@@ -55,6 +55,8 @@ def fail_update(
     update = replace(
         update, failed=name, reason=reason, finished_at_ns=tx.now_ns, awaiting_promotion=()
     )
+    if (service := tx.named(Service, name)) is not None and service.is_aborted_by_user:
+        update = replace(update, is_aborted=True)
     change = next((change for change in update.services if change.name == name), None)
     number = (change and change.revision) or update.revision
     if number != update.base_revision:
@@ -72,7 +74,7 @@ def fail_update(
 
 
 def _pause(tx: Transaction, stack: Stack, update: StackUpdate, reason: Text) -> None:
-    message = f"paused because {update.failed} failed: " + reason
+    message = "paused because " + describe_cause(replace(update, reason=reason))
     paused = replace(update, state=UpdateState.PAUSED, reason=reason, message=message)
     tx.update(replace(stack, update=paused))
 
@@ -108,7 +110,7 @@ def start_rollback(tx: Transaction, stack: Stack, whole: StackUpdate, reversal: 
     `whole` is the stack's update, which may include other deploys.
     """
     update, base = reversal.update, reversal.base
-    name, cause = update.failed, f"because {update.failed} failed: " + update.reason
+    name, cause = update.failed, "because " + describe_cause(update)
     plan = partial_rollback.plan_rollback(tx, stack, update, base)
     partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
     # The restored spec could not say that another service keeps serving for a retained one.
@@ -132,7 +134,7 @@ def start_rollback(tx: Transaction, stack: Stack, whole: StackUpdate, reversal: 
         removed=(),
         started_at_ns=tx.now_ns,
         finished_at_ns=None,
-        message=_describe_rollback(update, partial),
+        message=_describe_rollback(update, partial) + _describe_others(update, plan),
         partial=partial,
         removed_writers=(),
         interrupted_revision=stack.revision,
@@ -392,8 +394,15 @@ def _with_retained_failure(
     return replace(update, partial=partial, message=_describe_rollback(update, partial))
 
 
+def _describe_others(update: StackUpdate, plan: partial_rollback.RollbackPlan) -> str:
+    """Name the services that an abort affects, although the user has not named them."""
+    names = sorted(update.list_names() - {update.failed, *plan.retained, *plan.superseded})
+    others = f"; this also undoes the deploy's changes to {', '.join(names)}"
+    return others if names and update.is_aborted else ""
+
+
 def _describe_rollback(update: StackUpdate, partial: PartialRollback | None = None) -> Text:
-    cause = f"because {update.failed} failed: " + update.reason
+    cause = "because " + describe_cause(update)
     kept = describe_kept(update.kept) + ("," if update.kept else "")
     message = f"rolled back to revision {update.base_revision}{kept} " + cause
     return message if partial is None else "partially " + message + "; " + partial.message
