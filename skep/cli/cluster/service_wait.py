@@ -176,13 +176,14 @@ async def explain_failure(
         if not isinstance(error, client.Superseded):
             # The failure can be reported without the logs.
             with contextlib.suppress(client.ClientError):
-                evidence += await _evidence(cluster, view, str(failure))
+                evidence += await read_evidence(cluster, view, str(failure))
         evidence += remedies.image_as_command_hint(view)
     failure.evidence, failure.steps = tuple(evidence), tuple(steps)
     return failure
 
 
-async def _evidence(cluster: Cluster, view: ServiceView, reported: str) -> list[str]:
+async def read_evidence(cluster: Cluster, view: ServiceView, reported: str) -> list[str]:
+    """Return the error and the last output of the task that best explains a failure."""
     tasks = await cluster.tasks.list(service=view.service.id, all=True)
     task = convergence.failing_task(view.service, tasks, reported)
     if task is None:

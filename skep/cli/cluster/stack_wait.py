@@ -12,13 +12,14 @@ from skep.cli.cluster.service_wait import (
     explain_failure,
     print_outcome,
     print_warnings,
+    read_evidence,
 )
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
 from skep.cli.views import convergence
 from skep.cli.views.deploy import REMOVED, Changes, list_failing_routes
 from skep.client import Cluster, NotFound
-from skep.client.convergence import is_stalled
+from skep.client.convergence import has_crashed, is_stalled
 from skep.client.wait import default_timeout_s, timeout_error
 from skep.domain.messages.control import DeployStackResponse, ServiceView, StackView
 from skep.domain.rows.problems import Phase
@@ -66,7 +67,8 @@ async def wait(  # noqa: PLR0913 - three are options
         if (update := (reporter.stack or stack).update) and is_automatic_rollback(update):
             # The lines describe the restored versions, which would look like a success.
             reporter.progress.display.done()
-        raise await _explain(cluster, error, reporter.stack or stack, deploy) from None
+        failure = await _explain(cluster, error, reporter.stack or stack, deploy)
+        raise reporter.with_removed_service(failure, error) from None
     finally:
         reporter.progress.finish()
     await _conclude(cluster, reporter, view, stack, deploy)
@@ -166,12 +168,15 @@ class Reporter:
         self._limits = limits
         self._stable_s = stable_s
         self._started = self._unstuck_at = cluster.clock.now()
+        self._evidence: dict[str, list[str]] = {}
+        self._failed = ""
 
     async def report(self, view: StackView) -> None:
         """Display the stack's progress. Raises NotConverged if it has stalled for too long."""
         self.stack, update, now = view.stack, view.stack.update, self._cluster.clock.now()
         active = update if update is not None and update.state.is_active else None
         self.progress.busy_stops.observe(view.services)
+        await self._save_evidence(view)
         for line in self.changes.observe(view):
             self.progress.note(line)
         changes = () if active is None else active.services
@@ -198,6 +203,33 @@ class Reporter:
             self._unstuck_at = now
         elif (limit_s := self._limits.leftover_s) is not None and now - self._unstuck_at >= limit_s:
             raise timeout_error(view, round(now - self._started))
+
+    async def _save_evidence(self, view: StackView) -> None:
+        """Read the logs of failing new services now, because a rollback removes them."""
+        if (update := view.stack.update) is None:
+            return
+        self._failed = update.failed or self._failed
+        if update.base_revision is None or not update.state.is_active:
+            return
+        created = {change.name for change in update.services if change.before is None}
+        for item in view.services:
+            name = item.service.name
+            is_failing = has_crashed(item) or name == update.failed
+            if name in created and is_failing and name not in self._evidence:
+                self._evidence[name] = []
+                with contextlib.suppress(client.ClientError):
+                    self._evidence[name] = await read_evidence(self._cluster, item, "")
+
+    def with_removed_service(self, failure: Failure, error: client.WaitError) -> Failure:
+        """Add logs and next steps to a failure, if the rollback has removed the failed service."""
+        name, stack = self._failed, self.stack
+        remaining = {item.service.name for item in error.views if not item.service.is_removing}
+        if isinstance(error, client.RolledBack) and stack and name and name not in remaining:
+            note = f"{name} was removed with its logs; to inspect it, deploy again with --keep"
+            saved = () if error.failed else self._evidence.get(name, ())
+            failure.evidence = (*saved, *failure.evidence, note)
+            failure.steps = ((f"skep stack history {stack.name}", "list the releases"),)
+        return failure
 
     def close(self) -> None:
         """Erase the progress lines, and print the warnings about stopped tasks."""

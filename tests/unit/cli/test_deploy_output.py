@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 
 import pytest
@@ -93,6 +94,19 @@ def test_failed_service_is_not_reported_as_updated(shop: Shell) -> None:
     assert "updated shop_web" not in progress
     assert progress.count("rolling back stack shop: ") == 1, shop.err
     assert not shop.out
+
+
+def test_failure_of_an_added_service_is_explained_after_its_removal(shell: Shell) -> None:
+    text = "name: shop\nservices:\n  web: {command: web}\n"
+    assert deploy(shell, "", text=text) == 0
+    shell.cluster.agents.script("shop_new", inprocess.Exit(3, after_s=0.5))
+    text += "  new: {command: new}\n"
+    assert deploy(shell, "", text=text) == Exit.ROLLED_BACK
+    assert re.search(r"shop_new\.1 on \S+: .*exit", shell.err), shell.err
+    assert "deploy again with --keep" in shell.err
+    assert "skep stack history shop" in shell.err
+    assert deploy(shell, "", "--keep", text) != 0
+    assert shell.skep("service inspect shop_new") == 0
 
 
 def test_terminal_does_not_keep_the_progress_of_a_rollback(
