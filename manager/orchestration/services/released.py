@@ -78,7 +78,7 @@ def record_deletion(tx: Transaction, service: Service) -> None:
 def without_undone(view: View, old: Service, new: Service, release: int) -> Service:
     """Keep a service's default rollback from restoring what stack revision `release` has undone."""
     stack = view.get(Stack, old.stack_id or "")
-    row = stack and view.get(StackRevision, stack_revision_id(stack.id, release))
+    row = None if stack is None else view.get(StackRevision, stack_revision_id(stack.id, release))
     is_undone = row is not None and row.restores and new.previous_revision == old.revision
     return replace(new, previous_revision=None) if is_undone else new
 

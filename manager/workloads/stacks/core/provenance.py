@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from skep.domain.base import replace
-from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.releases import is_same_version
 from skep.domain.reverts import by_name
 from skep.domain.revisions import is_same_definition
@@ -21,6 +20,7 @@ from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.undo import has_effect, is_same_stack, released_spec
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import released
@@ -73,7 +73,11 @@ def list_unreleased(tx: Transaction, stack: Stack, update: StackUpdate) -> Itera
 
 
 def find_lineage(
-    view: View, stack: Stack | None, pending: Pending, spec: StackSpec, written: Collection[str]
+    tx: Transaction,
+    stack: Stack | None,
+    pending: Pending,
+    spec: StackSpec,
+    written: Collection[str],
 ) -> Lineage:
     """Return what a deploy of `spec` replaces. Call it before the deploy changes any service.
 
@@ -85,30 +89,30 @@ def find_lineage(
     for name, old in pending.specs.items():
         if name in new and name not in written:
             continue
-        service = view.named(Service, name)
+        service = tx.named(Service, name)
         service = service if service and service.stack_id == stack.id else None
         change = pending.changes.get(name) if name in pending.unreleased else None
         if change is not None and not pending.is_replaced(name, new.get(name)):
             continue  # The earlier deploy continues.
         if change is not None:
             replaced.add(change.revision)
-            if change.before is None and _is_first(view, stack, change.revision):
+            if change.before is None and _is_first(tx, stack, change.revision):
                 continue  # A rollback must not remove the services of the first deploy.
         elif service is None:
-            entries += _list_deleted(view, stack, old, new.get(name))
+            entries += _list_deleted(tx, stack, old, new.get(name))
             continue
         elif name in new and all(is_same_version(service.spec, s) for s in (old, new[name])):
-            entries += _list_edits(view, service, old, new[name])
+            entries += _list_edits(tx, service, old, new[name])
             continue
         elif service.update is not None and service.released_revision != service.revision:
             replaced.add(service.update.revision)
-        row = _find_released(view, service, change)
+        row = _find_released(tx, service, change)
         if row is None:
             entries.append(ReleasedService(name=name))
         elif not is_same_definition(row.spec, old):
             entries.append(_describe(row, old))
-    entries = entries if replaced else _without_adopted(view, stack, spec, entries)
-    return _with_replaced(view, stack, tuple(entries), replaced)
+    entries = entries if replaced else _without_adopted(tx, stack, spec, entries)
+    return _with_replaced(tx, stack, tuple(entries), replaced)
 
 
 def _without_adopted(
@@ -132,17 +136,17 @@ def _is_first(view: View, stack: Stack, number: int) -> bool:
 
 
 def _list_deleted(
-    view: View, stack: Stack, old: ServiceSpec, new: ServiceSpec | None
+    tx: Transaction, stack: Stack, old: ServiceSpec, new: ServiceSpec | None
 ) -> list[ReleasedService]:
     """Return what a deleted service had released last, unless that is `old`, the stack's spec."""
     if old.name not in stack.unreleased or (new is not None and is_same_version(old, new)):
         return []
-    for row, previous in pairwise(revisions_of(view, stack)):
+    for row, previous in pairwise(revisions_of(tx, stack)):
         if row.restores or row.predecessor != previous.number or not previous.is_checked:
             break
         listed = by_name(previous.spec.services).get(old.name)
         authors = (entry.principal for entry in previous.principals if entry.service == old.name)
-        author = next(authors, CLUSTER_PRINCIPAL)
+        author = next(authors, caller_principal(tx.caller))
         default = ReleasedService(name=old.name, spec=listed, principal=author)
         entry = next((entry for entry in row.released if entry.name == old.name), default)
         if entry.spec is None or not is_same_version(entry.spec, old):
