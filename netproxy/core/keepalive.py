@@ -90,7 +90,11 @@ class HttpTracker:
     def _pass_request(self, data: memoryview, at: int) -> int | None:
         if (head := _REQUEST.match(data, at)) is None:
             return None
-        size = _start_body(self.streams[0], head[0].lower(), default=0)
+        text = head[0].lower()
+        # A client that closes the connection or upgrades it needs no announcement.
+        if b"\nconnection:" in text and not _KEPT.search(text):
+            return None
+        size = _start_body(self.streams[0], text, default=0)
         return None if size is None else head.end() + size
 
     def _pass_response(self, data: memoryview, at: int) -> int | None:

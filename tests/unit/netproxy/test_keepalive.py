@@ -179,6 +179,14 @@ def test_stored_response_that_follows_a_pipelined_request_is_unchanged(
     assert connection.ask(GET, KEPT + tail + KEPT) == KEPT + tail + CLOSED
 
 
+@pytest.mark.parametrize("field", [b"Connection: close", KEEP_ALIVE])
+def test_response_is_changed_only_if_the_client_would_keep_the_connection(
+    connection: Relayed, field: bytes
+) -> None:
+    sent = message(EMPTY)
+    assert (connection.ask(request(field), sent) == sent) == (field != KEEP_ALIVE)
+
+
 def test_only_the_last_of_pipelined_requests_ends_the_connection(connection: Relayed) -> None:
     assert connection.ask(GET * 3, KEPT * 3) == KEPT * 2 + CLOSED
 

@@ -262,6 +262,10 @@ def _pass_head(a: Assembler, *, is_response: bool, is_closing: bool) -> None:
         a.load(R2, FP, _ENTRY, 8)
         a.load(R2, R2, _REQUESTS_AT + _HEADS - _POSITION, 2)
         a.jump_if(R1, "==", R2, "give up")
+    else:
+        a.compute(R2, "=", R8)
+        a.compute(R2, "&=", Mark.CONNECTION | Mark.KEPT)
+        a.jump_if(R2, "==", Mark.CONNECTION, "give up")
     a.compute(R1, "+=", 1)
     a.compute(R1, "&=", 0xFFFF)
     a.store(FP, _HEADS, R1, 2)
