@@ -1,6 +1,6 @@
 """Decides when an automatic canary advances, is promoted, is paused or is rolled back.
 
-A promotion needs successful requests, and a rollback needs failures that no client can fabricate.
+A promotion needs successful requests, and a rollback needs server errors for complete requests.
 Other signs of a regression **withdraw** the canary: it pauses, and loses its traffic. Without
 evidence either way, it pauses with its share.
 
