@@ -143,7 +143,8 @@ class Shop:
 
     def wait_for_slowest_callers(self) -> None:
         """Wait for more calls than the fast callers can make while the slowest one pauses."""
-        self.sample(900 if self._site.net.is_kernel else 600)
+        # Each target gets at most 105 calls per second, and the longest pause is 3.4 s.
+        self.sample(450 * (3 if self._site.net.is_kernel else 2))
 
     def start_counting(self) -> None:
         self.sample(50)
