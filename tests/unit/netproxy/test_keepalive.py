@@ -51,10 +51,10 @@ class Relayed:
                 self._tracker = None
         return bytes(buffer)
 
-    def ask(self, sent: bytes, answer: bytes) -> bytes:
+    def exchange(self, sent: bytes, response: bytes) -> bytes:
         """Send data in each direction, and return what the client receives."""
         assert self.send(sent) == sent
-        return self.send(answer, is_response=True)
+        return self.send(response, is_response=True)
 
 
 class Forwarded(Relayed):
@@ -106,18 +106,18 @@ def connection(request: pytest.FixtureRequest) -> Relayed:
 def test_connection_header_is_replaced_at_any_offset(connection: Relayed) -> None:
     for first in (b"A: b", b"A: bc", b"Content-Type: a", b"Set-Cookie: " + b"x" * 3000):
         sent = message(first, DATE, KEEP_ALIVE, EMPTY)
-        assert connection.ask(GET, sent) == message(first, DATE, CLOSE, EMPTY)
+        assert connection.exchange(GET, sent) == message(first, DATE, CLOSE, EMPTY)
     sent = message(CHUNKED, b"connection:Keep-Alive", body=b"0\r\n\r\n")
-    assert connection.ask(GET, sent) == sent.replace(b"Keep-Alive", b"     close")
+    assert connection.exchange(GET, sent) == sent.replace(b"Keep-Alive", b"     close")
 
 
 def test_response_without_a_connection_header_keeps_all_of_its_fields(connection: Relayed) -> None:
     sent = message(DATE, b'Signature: headers="date"', b"X-Connection: keep-alive", EMPTY)
-    assert connection.ask(GET, sent) == sent.replace(b"HTTP/1.1", b"HTTP/1.0")
+    assert connection.exchange(GET, sent) == sent.replace(b"HTTP/1.1", b"HTTP/1.0")
 
 
 @pytest.mark.parametrize(
-    ("sent", "answer"),
+    ("sent", "response"),
     [
         (GET, message(CHUNKED, body=b"a\r\n0123456789\r\n1\r\nx\r\n0\r\n\r\n")),
         (GET, message(EMPTY, b"Connection: keep-alive, Upgrade")),
@@ -128,13 +128,15 @@ def test_response_without_a_connection_header_keeps_all_of_its_fields(connection
         (request(CHUNKED, start=b"PUT /a", body=b"1\r\na\r\n0\r\n\r\n"), CLOSED),
     ],
 )
-def test_later_response_is_changed_instead(connection: Relayed, sent: bytes, answer: bytes) -> None:
-    assert connection.ask(sent, answer) == answer
-    assert connection.ask(GET, KEPT) == CLOSED
+def test_later_response_is_changed_instead(
+    connection: Relayed, sent: bytes, response: bytes
+) -> None:
+    assert connection.exchange(sent, response) == response
+    assert connection.exchange(GET, KEPT) == CLOSED
 
 
 @pytest.mark.parametrize(
-    ("sent", "answer"),
+    ("sent", "response"),
     [
         (request(start=b"CONNECT db:80"), KEPT),
         (request(start=b"HEAD /"), KEPT),
@@ -157,10 +159,10 @@ def test_later_response_is_changed_instead(connection: Relayed, sent: bytes, ans
     ],
 )
 def test_nothing_is_changed_after_anything_but_plain_http(
-    connection: Relayed, sent: bytes, answer: bytes
+    connection: Relayed, sent: bytes, response: bytes
 ) -> None:
-    assert connection.ask(sent, answer) == answer
-    assert [connection.ask(GET, KEPT) for _ in range(2)] == [KEPT, KEPT]
+    assert connection.exchange(sent, response) == response
+    assert [connection.exchange(GET, KEPT) for _ in range(2)] == [KEPT, KEPT]
 
 
 @pytest.mark.parametrize(
@@ -174,9 +176,9 @@ def test_stored_response_that_follows_a_pipelined_request_is_unchanged(
     connection: Relayed, head: bytes, tail: bytes
 ) -> None:
     connection.is_closing = False
-    assert connection.ask(GET, head) == head
+    assert connection.exchange(GET, head) == head
     connection.is_closing = True
-    assert connection.ask(GET, KEPT + tail + KEPT) == KEPT + tail + CLOSED
+    assert connection.exchange(GET, KEPT + tail + KEPT) == KEPT + tail + CLOSED
 
 
 @pytest.mark.parametrize("field", [b"Connection: close", KEEP_ALIVE])
@@ -184,16 +186,16 @@ def test_response_is_changed_only_if_the_client_would_keep_the_connection(
     connection: Relayed, field: bytes
 ) -> None:
     sent = message(EMPTY)
-    assert (connection.ask(request(field), sent) == sent) == (field != KEEP_ALIVE)
+    assert (connection.exchange(request(field), sent) == sent) == (field != KEEP_ALIVE)
 
 
 def test_only_the_last_of_pipelined_requests_ends_the_connection(connection: Relayed) -> None:
-    assert connection.ask(GET * 3, KEPT * 3) == KEPT * 2 + CLOSED
+    assert connection.exchange(GET * 3, KEPT * 3) == KEPT * 2 + CLOSED
 
 
 def test_uploaded_request_is_not_counted(connection: Relayed) -> None:
-    assert connection.ask(request(length_of(GET), start=b"POST /"), KEPT) == CLOSED
-    assert connection.ask(GET, KEPT) == KEPT
+    assert connection.exchange(request(length_of(GET), start=b"POST /"), KEPT) == CLOSED
+    assert connection.exchange(GET, KEPT) == KEPT
 
 
 def test_both_planes_agree_on_random_streams_and_keep_the_bodies(fds: dict[Program, int]) -> None:
@@ -224,17 +226,17 @@ def test_both_planes_agree_on_random_streams_and_keep_the_bodies(fds: dict[Progr
 
 def test_retransmission_is_not_mistaken_for_the_next_response(fds: dict[Program, int]) -> None:
     connection, sent = Forwarded(fds), message(length_of(KEPT), b"Connection: a", body=KEPT)
-    assert connection.ask(GET, sent) == sent
+    assert connection.exchange(GET, sent) == sent
     connection.sequences[True] -= len(KEPT)
-    assert connection.ask(GET, KEPT + KEPT) == KEPT + CLOSED
+    assert connection.exchange(GET, KEPT + KEPT) == KEPT + CLOSED
 
 
 def test_connection_is_given_up_if_any_of_it_was_missed(fds: dict[Program, int]) -> None:
-    assert Forwarded(fds, opened=None).ask(GET, KEPT) == KEPT
+    assert Forwarded(fds, opened=None).exchange(GET, KEPT) == KEPT
     for is_response in (False, True):
         connection = Forwarded(fds)
         connection.sequences[is_response] += 1
-        assert connection.ask(GET, KEPT) == KEPT
+        assert connection.exchange(GET, KEPT) == KEPT
 
 
 @pytest.mark.parametrize(
@@ -245,4 +247,4 @@ def test_connection_opened_long_after_the_withdrawal_is_kept(
 ) -> None:
     connection = Forwarded(fds, opened)
     connection.closing = Program.CLOSING_EARLIER
-    assert connection.ask(GET, KEPT) == received
+    assert connection.exchange(GET, KEPT) == received
