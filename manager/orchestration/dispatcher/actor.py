@@ -65,11 +65,11 @@ from skep.manager.orchestration.dispatcher.core.nodes import (
     nodes_fetching_with,
     nodes_with_new_directive,
     record_managers,
-    record_volume_deletion,
 )
 from skep.manager.orchestration.dispatcher.core.outages import record_outages
 from skep.manager.orchestration.dispatcher.datagrams import HeartbeatServer
 from skep.manager.orchestration.dispatcher.datapaths import PathHealth
+from skep.manager.orchestration.dispatcher.deletions import VolumeDeletions
 from skep.manager.orchestration.dispatcher.draining import DrainCoordinator
 from skep.manager.orchestration.dispatcher.nodestates import NodeStates, try_write
 from skep.manager.orchestration.dispatcher.reports import Reports
@@ -144,6 +144,8 @@ class Dispatcher(Actor[Tick]):
         self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
         self.census = Census(env, store, term, is_first_leader=is_first_leader)
         self._sessions: dict[NodeId, Session] = {}
+        is_connected = self._sessions.__contains__
+        self._deletions = VolumeDeletions(store, term, is_connected, self._send_directive)
         self._send_semaphore = asyncio.Semaphore(SESSIONS_PER_ITERATION)
         self._timer: Timer | None = None
         self._tick_at = 0.0
@@ -190,6 +192,7 @@ class Dispatcher(Actor[Tick]):
             await try_write("managers", self._record_managers())
         self._drain()
         self.copies.write_due()
+        await self._deletions.record_all()
         await self.paths.update(self.suspicious_nodes)
 
     def _set_timer(self) -> None:
@@ -333,9 +336,7 @@ class Dispatcher(Actor[Tick]):
         return SessionHooks(
             active=lambda: self._mark_active(node_id, in_session=True),
             store=lambda batch: self._reports.commit(node_id, session_id, batch),
-            volume_deleted=lambda deleted: self._store.update(
-                partial(record_volume_deletion, node_id=node_id, deleted=deleted), term=self._term
-            ),
+            volume_deleted=partial(self._deletions.reported, node_id),
             pending_assignments=lambda sent, has_new_policies: sent.update(
                 self._store.tables.tasks_of_node(node_id),
                 Dependencies(self._store.tables, self.copies.find),

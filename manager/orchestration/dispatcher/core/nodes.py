@@ -30,6 +30,7 @@ from skep.domain.rows.nodes import (
     NodeDescription,
     NodeRole,
     NodeState,
+    RemovedVolume,
     share_engine,
 )
 from skep.domain.rows.objects import Registry
@@ -349,20 +350,33 @@ def nodes_sharing_engine(view: View, node_id: NodeId, engine: str) -> list[Node]
     ]
 
 
+def find_deleting_nodes(view: View, node_id: NodeId, deleted: VolumeDeleted) -> list[NodeId]:
+    """Return the nodes with this node's engine on which a deletion is still pending."""
+    return [
+        node.id
+        for node in nodes_sharing_engine(view, node_id, deleted.engine)
+        if any(_is_about(deleted, volume) for volume in node.removed_volumes)
+    ]
+
+
+def _is_about(deleted: VolumeDeleted, volume: RemovedVolume) -> bool:
+    key = (deleted.id, deleted.engine, deleted.requested_at_ns)
+    return (volume.id, volume.engine, volume.requested_at_ns) == key
+
+
 def record_volume_deletion(tx: Transaction, node_id: NodeId, deleted: VolumeDeleted) -> None:
     """Record the result of deleting a removed volume's files on a node.
 
     Other nodes that share the engine must not repeat the deletion, because a new volume with the
     same name may exist by then.
     """
-    key = (deleted.id, deleted.engine, deleted.requested_at_ns)
     for node in nodes_sharing_engine(tx, node_id, deleted.engine):
         remaining = tuple(
             replace(volume, problem=deleted.problem[:PROBLEM_LIMIT])
-            if (volume.id, volume.engine, volume.requested_at_ns) == key
+            if _is_about(deleted, volume)
             else volume
             for volume in node.removed_volumes
-            if (volume.id, volume.engine, volume.requested_at_ns) != key or deleted.problem
+            if not _is_about(deleted, volume) or deleted.problem
         )
         if remaining != node.removed_volumes:
             tx.update(replace(node, removed_volumes=remaining))

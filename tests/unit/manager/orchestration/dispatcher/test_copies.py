@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.base import NodeId, VolumeId, pairs, replace
 from skep.domain.messages.session import (
     LeaderMessage,
     StatusBatch,
@@ -16,10 +16,16 @@ from skep.domain.messages.session import (
 )
 from skep.domain.principal import ADMIN_ONLY, CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import CopyReport, ExpectedCopy, LocalCopy
-from skep.domain.rows.nodes import RemovedVolume
+from skep.domain.rows.nodes import (
+    BOOT_ATTRIBUTE,
+    ENGINE_ATTRIBUTE,
+    Node,
+    NodeDescription,
+    RemovedVolume,
+)
 from skep.domain.rows.objects import Task, TaskStatus, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.database.raft.core.model import ProposalUnknown
 from skep.manager.database.store.core.transaction import Transaction
@@ -168,5 +174,46 @@ def test_a_new_volume_does_not_get_the_id_of_a_deleted_one() -> None:
         await place(setup)
         await report(stream, "x")
         assert expected_ids(stream) == ["x"]
+
+    with_setup(body)
+
+
+@pytest.mark.parametrize("disconnects", [False, True])
+def test_a_deletion_waits_for_all_connected_nodes_that_share_the_engine(disconnects: bool) -> None:
+    """The second node may still report the old copy, or delete a new volume with its name."""
+    description = NodeDescription(
+        hostname="one", attributes=pairs({ENGINE_ATTRIBUTE: "e", BOOT_ATTRIBUTE: "b"})
+    )
+    removed = RemovedVolume(
+        id=VolumeId("old"), name="data", engine=DOCKER, principal=CLUSTER_PRINCIPAL
+    )
+    deleted = WorkerMessage(volume=VolumeDeleted(id=removed.id, engine=DOCKER))
+
+    def remove(tx: Transaction) -> None:
+        for node in tx.all(Node):
+            if node.name != "m1":
+                tx.update(replace(node, removed_volumes=(removed,)))
+
+    def count_directives(stream: FakeStream) -> int:
+        return sum(message.directive is not None for message in stream.messages(LeaderMessage))
+
+    async def body(setup: Setup) -> None:
+        first, _ = setup.open(hello("w1", description=description))
+        second, served = setup.open(hello("w2", description=description))
+        await asyncio.sleep(0.1)
+        await setup.store.update(remove)
+        await asyncio.sleep(0.1)
+        before = count_directives(second)
+        first.deliver(deleted)
+        await asyncio.sleep(1.0)
+        assert setup.node("w1").removed_volumes == setup.node("w2").removed_volumes == (removed,)
+        assert count_directives(second) == before + 1
+        if disconnects:
+            served.cancel()
+            setup.served.remove(served)
+        else:
+            second.deliver(deleted)
+        await asyncio.sleep(1.0)
+        assert setup.node("w1").removed_volumes == setup.node("w2").removed_volumes == ()
 
     with_setup(body)
