@@ -50,11 +50,11 @@ $(STAMP): constraints.txt pyproject.toml $(TERMINAL)
 	@$(BIN)/python -m compileall -qq -j 0 -x '/(pip|setuptools|mypyc?|pygments|nicegui)/' .venv/lib skep manager worker netproxy || true
 	@touch $@
 
-up: setup  ## start a local cluster and deploy the example; ARGS="..." is passed to `skep up`
-	@$(BIN)/skep up examples/timecheck.yaml $(ARGS)
+up: setup  ## start a local cluster and deploy the example; ARGS="..." is passed to `skep local up`
+	@$(BIN)/skep local up examples/timecheck.yaml $(ARGS)
 
 down: setup  ## stop the local cluster and remove its data
-	@$(BIN)/skep down $(ARGS)
+	@$(BIN)/skep local down $(ARGS)
 
 test: setup  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest
 	@$(BIN)/python -m $(if $(SUITE)$(if $(ARGS),,fast),tests.run $(SUITE) --,pytest) $(ARGS)

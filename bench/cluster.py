@@ -1,6 +1,6 @@
 """Measure a local cluster: startup, idle resource usage, starting 50 tasks, and failover.
 
-Times are reported as the median and p90 of the trials. The cluster is the one that `skep up`
+Times are reported as the median and p90 of the trials. The cluster is the one that `skep local up`
 creates: three managers, three workers and the example stack. `bench.rollout` measures the
 replacement of killed tasks.
 """
@@ -52,7 +52,7 @@ def measure(effort: Effort) -> Iterable[Row]:
         with timed_cluster() as (_, took_s):
             times.append(took_s)
     with timed_cluster() as (cluster, took_s):
-        yield from seconds("skep up until converged", [*times, took_s], None)
+        yield from seconds("skep local up until converged", [*times, took_s], None)
         yield from measure_idle(cluster, effort.select(60.0, 10.0, 0.1))
         yield from measure_web_servers(cluster, *effort.select((FIFTY, 5), (FIFTY, 1), (1, 1)))
         yield from measure_leader_failover(cluster, trials)

@@ -1,7 +1,7 @@
-r"""Deploy a stack from a script, as in CI: wait for the rollout and explain any failure.
+"""Deploy a stack from a script, as in CI: wait for the rollout and explain any failure.
 
-skep up\npython examples/deploy.py 127.32.0.1:7410 examples/timecheck.yaml   # exits with 1 on
-failure
+skep local up examples/timecheck.yaml
+python examples/deploy.py 127.32.0.1:7410 examples/timecheck.yaml   # exits with 1 on failure
 """
 
 import sys

@@ -1,7 +1,7 @@
-r"""Update a service with the synchronous client, wait for the rollout, and report the result.
+"""Update a service with the synchronous client, wait for the rollout, and report the result.
 
-skep up examples/timecheck.yaml\npython examples/release.py 127.32.0.1:7410 demo_web web:2     #
-exits with 1 on failure
+skep local up examples/timecheck.yaml
+python examples/release.py 127.32.0.1:7410 demo_web web:2   # exits with 1 on failure
 """
 
 import sys

@@ -1,6 +1,6 @@
 # A service that is updated two replicas at a time, and rolled back automatically if the new ones fail.
 #
-# Run `skep up examples/rolling.yaml`, then change RELEASE below (or set RELEASE=2 in the
+# Run `skep local up examples/rolling.yaml`, then change RELEASE below (or set RELEASE=2 in the
 # environment) and run it again. To see how a second file overrides the first, run `skep stack
 # config` with `-c examples/rolling.yaml -c examples/rolling-prod.yaml`.
 name: rolling

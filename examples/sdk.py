@@ -1,7 +1,7 @@
-r"""Manage a cluster from Python: create, watch, scale and remove a service.
+"""Manage a cluster from Python: create, watch, scale and remove a service.
 
-skep up examples/timecheck.yaml\npython examples/sdk.py 127.32.0.1:7410        # the control address
-printed by `skep up`
+skep local up examples/timecheck.yaml
+python examples/sdk.py 127.32.0.1:7410   # the control address printed by `skep local up`
 """
 
 import asyncio

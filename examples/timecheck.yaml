@@ -1,4 +1,4 @@
-# A first stack. Run `skep up examples/timecheck.yaml`, then open the addresses that it prints.
+# A first stack. Run `skep local up examples/timecheck.yaml`, then open the addresses that it prints.
 #
 # It requires only a shell and python3 in a standard location (/usr/bin or /usr/local/bin).
 name: demo

@@ -1,1 +1,1 @@
-"""Single-machine clusters, as used by `skep up`, `skep down` and `skep local`."""
+"""Single-machine clusters, as used by `skep local`."""

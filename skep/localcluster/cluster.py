@@ -43,7 +43,7 @@ def open_cluster(
                 raise OperationError(
                     f"addresses 127.{cluster.block}.0.x of cluster '{cluster_home.name}' are in "
                     "use by another cluster; stop that cluster, or remove this one with 'skep "
-                    "down'",
+                    "local down'",
                     ErrorKind.REFUSED,
                 )
             save(cluster_home, cluster)
@@ -82,7 +82,7 @@ def _check_options_match(cluster: core.LocalCluster, options: core.ClusterOption
         if requested not in (None, actual):
             raise OperationError(
                 f"cluster '{cluster.name}' was created with {flag} {actual}; omit {flag}, or "
-                f"remove the cluster first: skep down --cluster {cluster.name}",
+                f"remove the cluster first: skep local down --cluster {cluster.name}",
                 ErrorKind.REFUSED,
             )
 
@@ -193,7 +193,8 @@ def _stop_nodes(
     for node, result in clean_nodes(cluster_home, cluster, workers, "--force"):
         if result.returncode:
             raise OperationError(
-                f"failed to clean up {node.name}: {netproxy_error(result)}; run 'skep down' again"
+                f"failed to clean up {node.name}: {netproxy_error(result)}; "
+                "run 'skep local down' again"
             )
 
 
@@ -231,13 +232,13 @@ def _purge_tasks(
         if result.returncode == -signal.SIGKILL:
             raise OperationError(
                 f"tasks on {node.name} did not stop within {PURGE_DEADLINE_S:g} s; run 'skep "
-                "down' again",
+                "local down' again",
                 ErrorKind.TIMED_OUT,
             )
         if result.returncode:
             detail = procs.last_error_line(result)
             raise OperationError(
-                f"failed to stop tasks on {node.name}: {detail}; run 'skep down' again"
+                f"failed to stop tasks on {node.name}: {detail}; run 'skep local down' again"
             )
 
 

@@ -56,7 +56,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def make_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MakeCluster]:
-    """A function that starts a dedicated cluster. Positional arguments are flags of `skep up`."""
+    """A function that starts a dedicated cluster. Its arguments are flags of `skep local up`."""
     with contextlib.ExitStack() as stack:
 
         def start(*flags: str, managers: int = 1, workers: int = 2) -> LocalCluster:

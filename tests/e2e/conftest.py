@@ -48,15 +48,15 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
 
 @pytest.fixture(scope="package")
 def example_specs(shared_cluster: LocalCluster) -> dict[str, ServiceSpec]:
-    """The service specs of the example stack, as created by `skep up`."""
+    """The service specs of the example stack, as created by `skep local up`."""
     return list_specs(shared_cluster)
 
 
 @pytest.fixture
 def cluster(shared_cluster: LocalCluster, example_specs: dict[str, ServiceSpec]) -> LocalCluster:
-    """The shared cluster, reset before each test to the state after `skep up`."""
+    """The shared cluster, reset before each test to the state after `skep local up`."""
     if not is_cluster_healthy(shared_cluster):
-        shared_cluster.skep("up", "examples/timecheck.yaml", within_s=120.0)
+        shared_cluster.skep("local", "up", "examples/timecheck.yaml", within_s=120.0)
     for name, spec in example_specs.items():
         # Writes nothing if nothing has changed.
         shared_cluster.sdk.services.change(name, lambda _: spec)  # noqa: B023

@@ -134,7 +134,7 @@ def test_secrets_appear_in_no_file_or_output(locked: LocalCluster) -> None:
 def test_restarted_managers_wait_for_unlock_key(locked: LocalCluster) -> None:
     key = locked.sdk.autolock.unlock_key()
     restart(locked, *MANAGERS)
-    rejected = locked.run("up")
+    rejected = locked.run("local", "up")
     assert rejected.returncode == 5
     assert "is locked: the unlock key is required by m1, m2, m3" in rejected.stderr
     assert b"skep_manager_locked 1.0" in metrics(locked)

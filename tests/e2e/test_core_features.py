@@ -1,4 +1,4 @@
-"""Core features with real processes: the cluster that `skep up` creates, under many kinds of
+"""Core features with real processes: the cluster that `skep local up` creates, under many kinds of
 failure.
 """
 
@@ -330,7 +330,7 @@ def test_down_leaves_nothing(tmp_path: Path) -> None:
         pids = [int(row["pid"]) for row in cluster.processes()]
         pids += [int(task["pid"]) for task in cluster.running()]
         assert all(is_alive(pid) for pid in pids)
-        cluster.skep("down", within_s=60.0)
+        cluster.skep("local", "down", within_s=60.0)
         assert not any(is_alive(pid) for pid in pids)
     left = _processes_mentioning(str(tmp_path))
     assert left == []

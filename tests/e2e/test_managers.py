@@ -140,9 +140,10 @@ def test_up_renews_expired_admin_certificate(alone: LocalCluster) -> None:
     (identity / "identity.json").write_text(json.dumps({**metadata, "expires_at_ns": 10**9}))
     stderr = alone.run("node", "ls").stderr
     assert (
-        "the certificate of admin admin expired on 1970-01-01; to renew it, run: skep up" in stderr
+        "the certificate of admin admin expired on 1970-01-01; to renew it, run: skep local up"
+        in stderr
     )
-    assert "renewed the expired certificate" in alone.run("up").stderr
+    assert "renewed the expired certificate" in alone.run("local", "up").stderr
     assert (
         json.loads((identity / "identity.json").read_text())["expires_at_ns"]
         > metadata["starts_at_ns"]

@@ -68,7 +68,7 @@ def test_dns_server_is_passed_in_environment(net: Net) -> None:
 
 
 def test_kernel_plane_reports_that_it_requires_root(tmp_path: Path) -> None:
-    result = LocalCluster(tmp_path, PREFIX).run("up", "--plane", "kernel")
+    result = LocalCluster(tmp_path, PREFIX).run("local", "up", "--plane", "kernel")
     assert result.returncode != 0
     assert "root" in result.stderr
     assert "--plane" in result.stderr

@@ -24,15 +24,8 @@ def test_encrypted_network_is_rejected_if_no_node_supports_it(
 def test_node_in_use_is_not_cleaned_up(cluster: LocalCluster) -> None:
     # Other tests remove nodes, so some may have no task.
     used = str(cluster.running()[0]["node"])
-    other_netproxies = " ".join(f"{name}.netproxy" for name in ("w1", "w2", "w3") if name != used)
-    rejected = cluster.run("local", "clean", used, "--yes")
-    assert rejected.returncode == 5
-    assert f"{used}.netproxy is still running" in rejected.stderr
-    cluster.skep("local", "stop", f"{used}.netproxy")
     try:
-        rejected = cluster.run("local", "clean", "--all")
-        assert f"{other_netproxies} are still running" in rejected.stderr
-        rejected = cluster.run("local", "clean", used, "--yes")
+        rejected = cluster.run("local", "stop", "--prune", f"{used}.netproxy")
         assert rejected.returncode == 5
         assert "tasks are still running on this node" in rejected.stderr
     finally:

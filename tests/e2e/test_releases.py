@@ -334,7 +334,7 @@ def ended(
     shared_cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory
 ) -> dict[str, ReleaseResult]:
     """The outcome of each release, by name."""
-    shared_cluster.skep("up", "examples/timecheck.yaml", within_s=120.0)
+    shared_cluster.skep("local", "up", "examples/timecheck.yaml", within_s=120.0)
     return asyncio.run(roll_out_all(shared_cluster, tmp_path_factory.mktemp("spoiled")))
 
 

@@ -9,7 +9,7 @@ from tests.support.testmachines import HOST_ADDRESS, LOGIN, PRIVATE_PORT
 
 DEMO = "name: demo\nservices: {web: {image: 'nginx:1.27'}}\n"
 SHOP = "name: shop\nservices: {web: {image: 'nginx:1.27'}}\nvolumes: {data: }\n"
-UP = "skep up --plane kernel --engine docker"
+UP = "skep local up --plane kernel --engine docker"
 RELEASE = "skep service update demo_web --update-strategy canary --canary-share 50 --env-add"
 PASSPHRASE = KeyInput("assphrase", "correct horse\n")
 
@@ -80,11 +80,10 @@ USER = Scene(
 )
 OPERATOR = Scene(
     before={
-        "skep local clean w2 --yes": "skep local stop w2",
         "skep node ls": """
-            skep down
-            skep down --name lab
-            skep up
+            skep local down
+            skep local down --name lab
+            skep local up
         """,
         "skep node rm w2": """
             skep local kill w2
@@ -92,7 +91,7 @@ OPERATOR = Scene(
         """,
         "skep context export anna": "rm anna.skep",
         "skep context rm lab": "skep context use default",
-        "skep cluster restore *": "skep down",
+        "skep cluster restore *": "skep local down",
         "skep cluster recover *": "skep local kill m1 m2 m3",
     },
     inputs={

@@ -11,10 +11,10 @@ from tests.pages.shell import KeyInput
 from tests.support.local_cluster import ROOT
 from tests.support.testmachines import ADDRESSES, HOST_ADDRESS, LOGIN, PRIVATE_PORT
 
-PROCESSES = "skep up --managers 1"
+PROCESSES = "skep local up --managers 1"
 CONTAINERS = """
     skep node setup-docker
-    skep up --plane kernel --engine docker --managers 1
+    skep local up --plane kernel --engine docker --managers 1
 """
 # Files that the pages assume to exist.
 SHOP = """\
@@ -114,7 +114,7 @@ ONE_MACHINE = {
         before={'skep deploy --preview "pr-$PR_NUMBER"*': "export PR_NUMBER=13"},
     ),
     "README.md": Scene(
-        first="skep up timecheck.yaml",
+        first="skep local up timecheck.yaml",
         files={
             name: (ROOT / "examples" / name).read_text() for name in ("timecheck.yaml", "web.py")
         },
@@ -151,7 +151,7 @@ ONE_MACHINE = {
     "operations.md": Scene(first=PROCESSES),
     "managers.md": Scene(
         first="""
-            skep up --managers 5 --workers 1
+            skep local up --managers 5 --workers 1
             skep cluster transfer-leader m1
             skep cluster transfer-leader m3
             skep local kill m2

@@ -76,7 +76,7 @@ def test_front_page_instructions_create_cluster(
             player.play(steps)
             assert not player.problems, "\n".join(player.problems)
             assert __version__ in shell.run("skep version").output
-            assert shell.run("skep down --name default").code == 0
+            assert shell.run("skep local down").code == 0
         finally:
             chroot_shell.close()
             # A machine cannot shut down while nsenter has a process in it.

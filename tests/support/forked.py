@@ -251,7 +251,7 @@ def run(
     try:
         output, errors = child.communicate(within_s)
     except BaseException:
-        # Also kill the command on an interrupt, because it holds the lock that `skep down` needs.
+        # Also kill the command on an interrupt: it holds the lock that `skep local down` needs.
         child.kill()
         procs.wait_for_exit([process] if process else [], KILLED_S)
         raise

@@ -116,7 +116,7 @@ def use_engines(cluster: LocalCluster, engines: Mapping[str, Dockerd]) -> None:
 
 
 def remove_containers(cluster: LocalCluster, engines: Mapping[str, Dockerd]) -> None:
-    """Remove the tasks of nodes that use engines unknown to `skep down`.
+    """Remove the tasks of nodes that use engines unknown to `skep local down`.
 
     Otherwise their cgroups and namespaces would be left behind, occupying one of the few local
     cluster slots on the machine.

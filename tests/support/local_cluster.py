@@ -182,13 +182,14 @@ class LocalCluster(Commands):
             local.start(home, plan, processes.choose(plan, [*names]), print)
 
     def down(self) -> None:
-        """Run `skep down`. Errors are printed, not raised."""
+        """Run `skep local down`. Errors are printed, not raised."""
         for client in self._clients.values():
             client.close()
         self._clients.clear()
-        if (result := self.run("down", within_s=120.0)).returncode:
+        if (result := self.run("local", "down", within_s=120.0)).returncode:
             print(
-                f"skep down exited with code {result.returncode}: {result.stderr}", file=sys.stderr
+                f"skep local down exited with code {result.returncode}: {result.stderr}",
+                file=sys.stderr,
             )
 
 
@@ -202,7 +203,9 @@ def local_cluster(
     """
     cluster = LocalCluster(home, prefix)
     try:
-        cluster.skep("up", *(() if stack is None else (str(stack),)), *flags, within_s=120.0)
+        cluster.skep(
+            "local", "up", *(() if stack is None else (str(stack),)), *flags, within_s=120.0
+        )
         yield cluster
     finally:
         cluster.down()

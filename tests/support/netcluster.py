@@ -458,7 +458,7 @@ def unavailable_reason(plane: str) -> str:
 
 @contextlib.contextmanager
 def net_cluster(plane: str, home: Path, *flags: str, prefix: tuple[str, ...] = ()) -> Iterator[Net]:
-    """Run a cluster of three managers and three workers, unless `skep up` flags override that."""
+    """Run three managers and three workers, unless `skep local up` flags override that."""
     ready = home / "ready"
     ready.mkdir()
     # Tasks write here, and may run as any user.

@@ -61,7 +61,7 @@ def inside(name: str, *words: str, check: bool = True, within_s: float = COMMAND
 def clean(*names: str) -> None:
     """Remove clusters, containers and volumes from machines, but keep Skep installed."""
     for name in names:
-        inside(name, "skep", "down", check=False)
+        inside(name, "skep", "local", "down", check=False)
         inside(name, "skep", "leave", "--force", check=False)
         script = (
             "docker ps -aq | xargs -r docker rm -f;"

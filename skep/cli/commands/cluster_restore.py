@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from skep.cli.cluster import service_wait
-from skep.cli.commands import disaster_recovery, up
+from skep.cli.commands import disaster_recovery, local_cluster
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import ClusterRestoreOptions
 from skep.client import Cluster
@@ -44,7 +44,8 @@ def _restore_local(options: ClusterRestoreOptions, backup: ClusterBackup) -> Non
     if home.load() is not None:
         raise Failure(
             f"cluster '{home.name}' already exists, and restoring a backup creates a new cluster; "
-            f"choose another name with --name, or remove it with 'skep down --name {home.name}'",
+            f"choose another name with --name, or remove it with "
+            f"'skep local down --name {home.name}'",
             Exit.REFUSED,
         )
     if options.engine is None:
@@ -80,8 +81,10 @@ def _restore_local(options: ClusterRestoreOptions, backup: ClusterBackup) -> Non
         if revisions and not options.detach:
             await service_wait.converge(cluster, revisions, service_wait.WaitLimits(left_s))
 
-    up.bring_up(
-        home, options, up.StartHooks(before_start=write_databases, when_ready=finish_restore)
+    local_cluster.bring_up(
+        home,
+        options,
+        local_cluster.StartHooks(before_start=write_databases, when_ready=finish_restore),
     )
 
 

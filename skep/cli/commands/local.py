@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from skep.cli.errors import Failure
-from skep.cli.parser.cluster import LocalListOptions, LocalProcessOptions
+from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import LocalListOptions, LocalProcessOptions, LocalStopOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.discovery.local import core, processes, procs
@@ -55,9 +55,33 @@ def start(options: LocalProcessOptions) -> None:
         print(process.name if process in started else f"{process.name} is already running")
 
 
-def stop(options: LocalProcessOptions) -> None:
-    """Stop processes with SIGTERM."""
-    for state in _running(options):
+def stop(options: LocalStopOptions) -> None:
+    """Stop processes with SIGTERM. With --prune, also remove the netproxies' kernel state."""
+    if not options.prune:
+        _stop(_running(options))
+        return
+    home, cluster = processes.find(options.cluster)
+    selected = processes.choose(cluster, options.names)
+    nodes = [process.node for process in selected if process.kind is core.Kind.NETPROXY]
+    if not nodes:
+        workers = ", ".join(node.name for node in cluster.workers()) or "none"
+        raise Failure(f"--prune requires a worker or its netproxy; workers: {workers}", Exit.USAGE)
+    with home.locked():
+        states = processes.states(home, cluster)
+        _stop([state for state in states if state.running and state.process in selected])
+        results = local.clean_nodes(home, cluster, nodes)
+    failures = []
+    for node, result in results:
+        if result.returncode:
+            failures.append(f"{node.name}: {local.netproxy_error(result)}")
+        for line in result.stdout.splitlines():
+            print(f"{node.name}: {line}")
+    if failures:
+        raise Failure("; ".join(failures), Exit.REFUSED)
+
+
+def _stop(running: list[processes.State]) -> None:
+    for state in running:
         assert state.running is not None
         killed = local.stop([state.running])
         print(state.process.name)

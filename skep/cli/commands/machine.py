@@ -451,7 +451,7 @@ def rotate(options: CARotateOptions) -> None:
     if contextfile.target(options).managers is None:
         raise Failure(
             "cannot rotate the root certificate of a local cluster, which needs it to admit new "
-            "managers; run 'skep down' and 'skep up' to create a new one",
+            "managers; run 'skep local down' and 'skep local up' to create a new one",
             Exit.REFUSED,
         )
 

@@ -1,21 +1,13 @@
-"""`skep local clean`, `skep node setup-docker` and `skep node setup-podman`.
-
-These commands clean up leftover node state and configure the host's container engine.
-"""
+"""`skep node setup-docker` and `skep node setup-podman`: configure the host's container engine."""
 
 from __future__ import annotations
 
-import subprocess
-from collections.abc import Sequence
 from pathlib import Path
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.cluster import LocalCleanOptions
 from skep.cli.parser.machine import NodeSetupDockerOptions, NodeSetupPodmanOptions
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, Layout, this_machine
-from skep.discovery.local import core, processes
-from skep.localcluster import cluster as local
 from skep.nodesetup import host
 from skep.worker.engine.docker.adapters import setup as docker
 from skep.worker.engine.docker.adapters.live_restore import enable_live_restore
@@ -97,65 +89,3 @@ def _reload(pid_file: Path, *, reload: bool) -> None:
         print(f"reloading the configuration of dockerd (pid {pid}); containers keep running")
     else:
         print(f"to reload dockerd, run: kill -HUP {pid}")
-
-
-def clean(options: LocalCleanOptions) -> None:
-    """Clean up nodes. Without --yes, only list what would be removed."""
-    home, cluster = processes.find(options.cluster)
-    nodes = _select_nodes(cluster, options.refs, all_nodes=options.all)
-    with home.locked():
-        running = [
-            state.process.name
-            for state in processes.states(home, cluster)
-            if state.running and state.process.node in nodes
-            if state.process.kind is core.Kind.NETPROXY
-        ]
-        if running:
-            names = " ".join(running)
-            raise Failure(
-                f"{names} {'is' if len(running) == 1 else 'are'} still running; before cleaning "
-                f"up, run: skep local stop {names} --cluster {cluster.name}",
-                Exit.REFUSED,
-            )
-        flags = () if options.yes else ("--dry-run",)
-        failed = _print(local.clean_nodes(home, cluster, nodes, *flags))
-    if failed:
-        raise Failure("; ".join(failed), Exit.REFUSED)
-    if not options.yes:
-        print("nothing was removed; use --yes to remove these items")
-
-
-def _print(
-    results: Sequence[tuple[core.LocalNode, subprocess.CompletedProcess[str]]],
-) -> list[str]:
-    """Print the results, and return an error message for each node that failed."""
-    failed = []
-    for node, result in results:
-        lines = result.stdout.splitlines()
-        for line in lines:
-            print(f"{node.name}: {line}")
-        if result.returncode:
-            failed.append(f"{node.name}: {local.netproxy_error(result)}")
-        elif not lines:
-            print(f"{node.name}: nothing to clean up")
-    return failed
-
-
-def _select_nodes(
-    cluster: core.LocalCluster, names: Sequence[str], *, all_nodes: bool
-) -> tuple[core.LocalNode, ...]:
-    workers = {node.name: node for node in cluster.workers()}
-    if all_nodes == bool(names):
-        raise Failure("specify either the nodes to clean up or --all", Exit.USAGE)
-    for name in names:
-        if name not in workers:
-            raise Failure(
-                f"'{name}' has no netproxy in local cluster '{cluster.name}'; available nodes: "
-                f"{', '.join(workers) or 'none'}",
-                Exit.USAGE,
-            )
-    return (
-        tuple(workers.values())
-        if all_nodes
-        else tuple(workers[name] for name in dict.fromkeys(names))
-    )

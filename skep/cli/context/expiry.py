@@ -52,7 +52,7 @@ def _renewal_hint(identity: Identity, directory: str) -> str:
     for name in home.names():
         local = home.Home(name)
         if directory and Path(directory) == local.identity:
-            return f"to renew it, run: skep up{local.option}"
+            return f"to renew it, run: skep local up{local.option}"
     issuer = "another admin, or root on a manager," if identity.role is Role.ADMIN else "an admin"
     return (
         f"ask {issuer} for a new one ('skep user rotate {identity.name}'), then run: skep context "

@@ -1,4 +1,4 @@
-"""Flags for `skep up`, `down`, `local`, `cluster`, `manager`, `unlock` and `upgrade`."""
+"""Flags for `skep local`, `cluster`, `manager`, `unlock` and `upgrade`."""
 
 from __future__ import annotations
 
@@ -40,29 +40,14 @@ class LocalStartOptions(LocalClusterOptions, TimedWaitOptions):
     watch: bool
 
 
-class UpOptions(LocalStartOptions):
-    """Options for `skep up`."""
+class LocalUpOptions(LocalStartOptions):
+    """Options for `skep local up`."""
 
     file: str | None
 
 
-def up(up: Parser) -> None:
-    """Add the options of `skep up`."""
-    up.options_type = UpOptions
-    waiting(up)
-    up.argument("file", "FILE", "stack file to deploy", nargs="?")
-    add_local_cluster_flags(up)
-    up.switch("--watch", "stay in the foreground and show the 'skep top' dashboard")
-
-
-class DownOptions(LocalClusterOptions):
-    """Options for `skep down`."""
-
-
-def down(down: Parser) -> None:
-    """Add the options of `skep down`."""
-    down.options_type = DownOptions
-    local_name(down)
+class LocalDownOptions(LocalClusterOptions):
+    """Options for `skep local down`."""
 
 
 class LocalListOptions(ListOptions, LocalClusterOptions):
@@ -70,21 +55,26 @@ class LocalListOptions(ListOptions, LocalClusterOptions):
 
 
 class LocalProcessOptions(LocalClusterOptions):
-    """Options for `skep local start`, `skep local stop`, and `skep local kill`."""
+    """Options for `skep local start` and `skep local kill`."""
 
     names: list[str]
 
 
-class LocalCleanOptions(LocalClusterOptions):
-    """Options for `skep local clean`."""
+class LocalStopOptions(LocalProcessOptions):
+    """Options for `skep local stop`."""
 
-    refs: list[str]
-    all: bool
-    yes: bool
+    prune: bool
 
 
 def local(local: Subparsers) -> None:
     """Add the commands of `skep local`."""
+    text = "start a local cluster, and optionally deploy a stack"
+    up = command(local, "up", "local_cluster.up", LocalUpOptions, text, waiting)
+    up.argument("file", "FILE", "stack file to deploy", nargs="?")
+    add_local_cluster_flags(up)
+    up.switch("--watch", "stay in the foreground and show the 'skep top' dashboard")
+    text = "stop a local cluster and delete all of its data"
+    command(local, "down", "local_cluster.down", LocalDownOptions, text, local_name)
     command(
         local,
         "ls",
@@ -99,17 +89,18 @@ def local(local: Subparsers) -> None:
         ("stop", "stop processes with SIGTERM; their tasks keep running"),
         ("kill", "kill processes with SIGKILL; their tasks keep running"),
     ):
-        parser = command(local, name, f"local.{name}", LocalProcessOptions, text, local_name)
+        options = LocalStopOptions if name == "stop" else LocalProcessOptions
+        parser = command(local, name, f"local.{name}", options, text, local_name)
         parser.refs(
             "NAME",
             "process name, such as m1, w1.agent or w1.netproxy; w1 selects both of its processes",
             "names",
         )
-    text = "remove the kernel state left by a stopped local node"
-    clean = command(local, "clean", "nodesetup.clean", LocalCleanOptions, text, local_name)
-    clean.argument("refs", "NODE", "node of the local cluster, such as w1", nargs="*")
-    clean.switch("--all", "clean up all nodes of the local cluster")
-    clean.switch("-y --yes", "remove the state (default: only list what would be removed)")
+        if name == "stop":
+            text = (
+                "also remove the kernel state of the stopped netproxies, unless tasks still use it"
+            )
+            parser.switch("--prune", text)
 
 
 def add_local_cluster_flags(command: Parser) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import functools
 import importlib
-import os
 from collections.abc import Callable, Sequence
 
 from skep.cli.options import Options
@@ -15,9 +14,7 @@ from skep.cli.project_directory import is_in_project
 # Each entry has the command's name, its handler ("" for a command group), the function in this
 # package that adds its flags or subcommands, and its help text.
 _TOP_LEVEL_COMMANDS = (
-    ("up", "up.up", "cluster.up", "start a local cluster, and optionally deploy a stack"),
-    ("down", "up.down", "cluster.down", "stop a local cluster and delete all of its data"),
-    ("local", "", "cluster.local", "manage the processes of a local cluster"),
+    ("local", "", "cluster.local", "run a cluster on this machine, to try Skep or to develop"),
     (
         "init",
         "machine.init",
@@ -181,21 +178,8 @@ class CompleteOptions(Options):
 
 # Compose commands that mean something else in Skep, and how to get either meaning.
 _COMPOSE_COMMANDS = {
-    "up": (
-        "starts a local cluster; to deploy this project, run 'skep deploy [SERVICE...]', and to "
-        "start the cluster, run 'skep up --name default'"
-    ),
-    "down": (
-        "deletes a local cluster and all of its data; to remove this project, run 'skep stack rm "
-        "[--volumes] STACK', and to delete the cluster, run 'skep down --name default'"
-    ),
     "config": "manages configs; to print this project's files, run 'skep stack config'",
 }
-# Arguments of these commands that Compose does not have.
-_SKEP_ARGUMENTS = (
-    *("--name", "--cluster", "--managers", "--workers", "--plane", "--engine", "--docker-host"),
-    *("--autolock", "--vip", "--ports", "-h", "--help"),
-)
 
 
 def _reject_compose_command(words: Sequence[str]) -> None:
@@ -203,11 +187,7 @@ def _reject_compose_command(words: Sequence[str]) -> None:
     name, *arguments = words or [""]
     if name not in _COMPOSE_COMMANDS:
         return
-    if any(word.partition("=")[0] in _SKEP_ARGUMENTS for word in arguments):
-        return
-    if name == "up" and any(
-        word.endswith((".yml", ".yaml")) or os.path.isfile(word) for word in arguments
-    ):
+    if "-h" in arguments or "--help" in arguments:
         return
     if name == "config" and arguments and not arguments[0].startswith("-"):
         return

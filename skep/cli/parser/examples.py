@@ -5,7 +5,7 @@ from __future__ import annotations
 GROUPS = (
     (
         "common commands",
-        "up down deploy stop start restart ps logs scale exec run cp port-forward top ui",
+        "deploy stop start restart ps logs scale exec run cp port-forward top ui",
     ),
     (
         "workload commands",
@@ -23,15 +23,18 @@ GROUPS = (
 
 _EXAMPLES = {
     "skep": (
-        ("skep up compose.yaml", "start a local cluster and deploy a stack"),
+        ("skep local up compose.yaml", "start a local cluster and deploy a stack"),
         ("skep deploy", "apply the changes in compose.yaml"),
         ("skep ps", "list tasks and their nodes"),
         ("skep logs -f shop", "follow the logs of a stack"),
         ("skep help service create", "show help for a command"),
     ),
-    "skep up": (
-        ("skep up", "start an empty cluster with three managers and three workers"),
-        ("skep up compose.yaml --workers 1", "start a cluster with one worker, and deploy a stack"),
+    "skep local up": (
+        ("skep local up", "start an empty cluster with three managers and three workers"),
+        (
+            "skep local up compose.yaml --workers 1",
+            "start a cluster with one worker, and deploy a stack",
+        ),
     ),
     "skep deploy": (
         ("skep deploy", "deploy the stack in compose.yaml"),

@@ -245,7 +245,7 @@ def choose_block(taken: Collection[int]) -> int:
             return block
     raise Rejected(
         f"all {len(BLOCKS)} loopback blocks on this machine are in use by other clusters; remove "
-        "one with 'skep down --name NAME'"
+        "one with 'skep local down --name NAME'"
     )
 
 

@@ -95,7 +95,8 @@ class Home:
             options = " or ".join(f"--cluster {name}" for name in names()[:3])
             hint = f"use {options}" if options else "there are no local clusters"
             raise OperationError(
-                f"cluster '{self.name}' not found in {root()}; {hint}; start one with 'skep up', "
+                f"cluster '{self.name}' not found in {root()}; {hint}; start one with "
+                "'skep local up', "
                 "or connect to another cluster with --managers-address",
                 ErrorKind.INVALID,
             )

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from skep import client
-from skep.cli.commands import top, up
+from skep.cli.commands import local_cluster, top
 from skep.cli.views.board import State, render
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
@@ -314,25 +314,25 @@ def test_top_prints_once_without_a_terminal(shell: Shell) -> None:
 
 def test_up_watch_shows_the_dashboard_and_reports_the_cluster_still_running(shell: Shell) -> None:
     plan = core.plan_cluster("lab", core.ClusterOptions(1, 1), 32, shell.cluster.env.ids)
-    up._watch(Home("lab"), plan)
+    local_cluster._watch(Home("lab"), plan)
     out, err = shell.capsys.readouterr()
     assert out.startswith("skep: lab   leader m1")
-    assert err == "cluster 'lab' is still running; run 'skep down --cluster lab' to stop it\n"
-    assert shell.skep("up --watch --managers 0") == 2
+    assert err == "cluster 'lab' is still running; run 'skep local down --cluster lab' to stop it\n"
+    assert shell.skep("local up --watch --managers 0") == 2
 
 
 def test_up_detects_when_its_cluster_is_not_the_current_one(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert not up._is_current(Home("default"))
+    assert not local_cluster._is_current(Home("default"))
     monkeypatch.delenv("SKEP_ADDRESS")
-    assert up._is_current(Home("default"))
-    assert not up._is_current(Home("lab"))
+    assert local_cluster._is_current(Home("default"))
+    assert not local_cluster._is_current(Home("lab"))
     shell.skep("context create prod --managers-address h:1")
     shell.skep("context use prod")
-    assert not up._is_current(Home("default"))
+    assert not local_cluster._is_current(Home("default"))
     (shell.directory / "config.json").write_text("{")
-    assert not up._is_current(Home("default"))
+    assert not local_cluster._is_current(Home("default"))
 
 
 def test_last_started_cluster_becomes_the_current_context(
@@ -346,20 +346,20 @@ def test_last_started_cluster_becomes_the_current_context(
 
     shell.skep("context create prod --managers-address h:1")
     shell.skep("context use prod")
-    up._make_current(Home("lab"))
+    local_cluster._make_current(Home("lab"))
     assert "to switch back, run: skep context use prod" in shell.capsys.readouterr().err
-    assert up._is_current(Home("lab"))
+    assert local_cluster._is_current(Home("lab"))
     assert current_context() == "context lab"
     assert shell.skep("node ls") == 2
     assert "cluster 'lab' not found" in shell.err
-    up._make_current(Home("default"))
+    local_cluster._make_current(Home("default"))
     assert current_context() == "local cluster default"
     # A context for another cluster already has this name.
-    up._make_current(Home("prod"))
+    local_cluster._make_current(Home("prod"))
     assert current_context() == "local cluster default"
-    up._make_current(Home("lab"))
+    local_cluster._make_current(Home("lab"))
     assert [row["name"] for row in shell.rows("context ls")] == ["default", "lab", "prod"]
-    assert shell.skep("down --name lab") == 0
+    assert shell.skep("local down --name lab") == 0
     assert [row["name"] for row in shell.rows("context ls")] == ["default", "prod"]
     assert current_context() == "local cluster default"
 

@@ -116,7 +116,7 @@ def test_shell_offers_the_candidates_from_the_command(terminal: CompletionShell)
 
 
 def test_shell_completes_file_names_itself(terminal: CompletionShell) -> None:
-    assert terminal.complete(":files\n", "up", "") == [FILES]
+    assert terminal.complete(":files\n", "local", "up", "") == [FILES]
 
 
 def test_scale_target_is_completed_without_a_trailing_space(terminal: CompletionShell) -> None:
@@ -162,7 +162,7 @@ def complete(line: str) -> list[str]:
 
 
 def test_commands_and_groups_are_offered() -> None:
-    assert {"up", "service", "node", "context", "events"} <= set(complete(""))
+    assert {"local", "service", "node", "context", "events"} <= set(complete(""))
     assert "__complete" not in complete("")
     assert complete("serv") == ["service"]
     expected = ["accept-duplicate", "demote", "dismiss-duplicate", "inspect", "ls", "promote", "ps"]
@@ -212,7 +212,7 @@ def test_commands_and_groups_are_offered() -> None:
         ("service rollback --to ", ""),
         ("service diff --cluster=lab web 1 ", "revisions-of-weblab"),
         # Files, and the arguments of the service's command.
-        ("up ", ":files"),
+        ("local up ", ":files"),
         ("stack deploy -c ", ":files"),
         ("service create -- ls -", ":files"),
     ],

@@ -147,8 +147,8 @@ def test_only_inspect_accepts_a_short_id_prefix(project: Shell) -> None:
     assert project.skep(f"stack rm --detach {stack.id[:12]}") == 0
 
 
-def test_down_is_rejected_if_dotenv_names_the_files(project: Shell) -> None:
+def test_config_is_rejected_if_dotenv_names_the_files(project: Shell) -> None:
     (project.directory / "compose.yaml").rename("prod.yml")
     project.file("COMPOSE_FILE=prod.yml", ".env")
-    assert project.skep("down") == 2
+    assert project.skep("config") == 2
     assert "unlike in Compose" in project.err

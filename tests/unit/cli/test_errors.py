@@ -50,7 +50,7 @@ from tests.support.inprocess.shell import STACK, Shell
         ("service create --name x --replicas 99999999999999999999 -- y", 2, "is too large"),
         ("service scale x=99999999999999999999", 2, "is too large"),
         ("service rm x --timeout 0s", 2, "--timeout must be greater than 0; use --detach"),
-        ("up --managers x", 2, "invalid value 'x': must be a non-negative integer"),
+        ("local up --managers x", 2, "invalid value 'x': must be a non-negative integer"),
         ("local ls", 2, "cluster 'default' not found in"),
         (
             "node ls --context nope",
@@ -59,7 +59,7 @@ from tests.support.inprocess.shell import STACK, Shell
         ),
         ("service ps nope_web.1", 1, "list the service's tasks: skep service ps nope_web"),
         ("node ls --managers-address nowhere", 2, "invalid address 'nowhere'"),
-        ("up /nowhere.yml", 2, "/nowhere.yml: No such file"),
+        ("local up /nowhere.yml", 2, "/nowhere.yml: No such file"),
     ],
 )
 def test_every_error_is_one_line(shell: Shell, line: str, code: int, message: str) -> None:
@@ -166,8 +166,8 @@ def test_stale_reads_work_without_a_quorum(shell: Shell) -> None:
 def test_missing_cluster_suggests_skep_up(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
     assert shell.skep("node ls") == 2
-    assert "there are no local clusters; start one with 'skep up'" in shell.err
-    assert shell.skep("down") == 0
+    assert "there are no local clusters; start one with 'skep local up'" in shell.err
+    assert shell.skep("local down") == 0
     assert "nothing to stop" in shell.out
 
 
@@ -179,7 +179,7 @@ def test_unknown_cluster_error_lists_the_existing_clusters(
         with local.open_cluster(home.Home(name), core.ClusterOptions(1, 0)):
             pass
     assert shell.skep("node ls --cluster nope") == 2
-    assert "use --cluster demo or --cluster lab; start one with 'skep up'" in shell.err
+    assert "use --cluster demo or --cluster lab; start one with 'skep local up'" in shell.err
 
 
 def test_docker_host_uses_the_cli_identity(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

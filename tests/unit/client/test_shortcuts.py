@@ -18,7 +18,7 @@ def test_connect_without_address_uses_cli_context(
 ) -> None:
     monkeypatch.setenv("SKEP_CONFIG", str(tmp_path / "config.json"))
     monkeypatch.setenv("SKEP_HOME", str(tmp_path))
-    with pytest.raises(client.Unavailable, match="skep up"):
+    with pytest.raises(client.Unavailable, match="skep local up"):
         client.connect(env=cluster.env)
     monkeypatch.setenv("SKEP_ADDRESS", ",".join(ADDRESSES))
     sdk = client.connect(env=cluster.env)

@@ -1,4 +1,4 @@
-"""Tests for `skep local clean`: node selection, safety checks and output."""
+"""Tests for `skep local stop --prune`: node selection, safety checks and output."""
 
 from __future__ import annotations
 
@@ -31,6 +31,11 @@ class FakeMachine:
         self.error = ""
         monkeypatch.setattr(processes, "states", self._states)
         monkeypatch.setattr(local, "clean_nodes", self._clean)
+        monkeypatch.setattr(local, "stop", self._stop)
+
+    def _stop(self, _: object) -> list[procs.ProcessInfo]:
+        self.running.clear()
+        return []
 
     def _states(self, _: home.Home, cluster: core.LocalCluster) -> list[processes.State]:
         info = procs.ProcessInfo(1, 1, "S", 1)
@@ -40,19 +45,18 @@ class FakeMachine:
         ]
 
     def _clean(
-        self, _: home.Home, __: core.LocalCluster, nodes: Iterable[core.LocalNode], *flags: str
+        self, _: home.Home, __: core.LocalCluster, nodes: Iterable[core.LocalNode]
     ) -> list[tuple[core.LocalNode, CompletedProcess]]:
+        assert not self.running
         results = []
         for node in nodes:
-            if self.error and not flags:
+            if self.error:
                 results.append(
                     (node, CompletedProcess([], 2, "", f"a line\nnetproxy: {self.error}\n"))
                 )
                 continue
-            verb = "would remove" if flags == ("--dry-run",) else "removed"
-            text = "".join(f"{verb}: {item}\n" for item in self.leftovers[node.name])
-            if verb == "removed":
-                self.leftovers[node.name] = []
+            text = "".join(f"removed: {item}\n" for item in self.leftovers[node.name])
+            self.leftovers[node.name] = []
             results.append((node, CompletedProcess([], 0, text, "")))
         return results
 
@@ -64,62 +68,34 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeMachine:
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
     try:
-        code = main(["local", "clean", *words, "--name", "demo"])
+        code = main(["local", "stop", "--prune", *words, "--name", "demo"])
     except SystemExit as error:
         code = int(error.code or 0)
     out, err = capsys.readouterr()
     return code, out, err
 
 
-def test_clean_is_a_dry_run_without_yes(
+def test_netproxy_is_stopped_before_its_state_is_removed(
     machine: FakeMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run(capsys, "w1") == (
-        0,
-        "w1: would remove: interface skep-ing\nnothing was removed; use --yes to remove these "
-        "items\n",
-        "",
-    )
-    assert machine.leftovers["w1"]
-    assert run(capsys, "--all", "--yes") == (
-        0,
-        "w1: removed: interface skep-ing\nw2: nothing to clean up\n",
-        "",
-    )
-    assert run(capsys, "w1", "w1", "--yes") == (0, "w1: nothing to clean up\n", "")
+    machine.running = {"w1.netproxy"}
+    assert run(capsys, "w1") == (0, "w1.netproxy\nw1: removed: interface skep-ing\n", "")
+    assert run(capsys, "w1", "w2") == (0, "", "")
 
 
-def test_clean_fails_while_the_netproxy_is_running(
-    machine: FakeMachine, capsys: pytest.CaptureFixture[str]
-) -> None:
-    machine.running = {"w1.netproxy", "w1.agent"}
-    code, _, err = run(capsys, "w1", "--yes")
-    assert code == Exit.REFUSED
-    assert "w1.netproxy is still running" in err
-    assert "skep local stop w1.netproxy --cluster demo" in err
-    # Other nodes are unaffected.
-    assert run(capsys, "w2", "--yes")[0] == 0
-
-
-def test_clean_fails_while_tasks_are_running(
+def test_prune_fails_while_tasks_are_running(
     machine: FakeMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     machine.error = "tasks are still running on this node: t1 (pid 7)"
-    code, _, err = run(capsys, "w1", "--yes")
+    code, _, err = run(capsys, "w1")
     assert code == Exit.REFUSED
     assert "w1: tasks are still running on this node: t1 (pid 7)" in err
 
 
-@pytest.mark.parametrize(
-    ("args", "message"),
-    [
-        ((), "specify either the nodes"),
-        (("w1", "--all"), "specify either the nodes"),
-        (("m1",), "'m1' has no netproxy in local cluster 'demo'; available nodes: w1, w2"),
-    ],
-)
-def test_invalid_node_selection(
-    machine: FakeMachine, capsys: pytest.CaptureFixture[str], args: tuple[str, ...], message: str
+def test_prune_requires_a_netproxy(
+    machine: FakeMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, _, err = run(capsys, *args)
-    assert (code, message in err) == (Exit.USAGE, True), err
+    machine.running = {"m1"}
+    code, _, err = run(capsys, "m1")
+    assert (code, machine.running) == (Exit.USAGE, {"m1"})
+    assert "--prune requires a worker or its netproxy; workers: w1, w2" in err

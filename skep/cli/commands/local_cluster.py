@@ -1,4 +1,4 @@
-"""`skep up` and `skep down`: start and remove a local cluster."""
+"""`skep local up` and `skep local down`: start and remove a local cluster."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from skep.cli.cluster import service_wait
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
-from skep.cli.parser.cluster import DownOptions, LocalStartOptions, UpOptions
+from skep.cli.parser.cluster import LocalDownOptions, LocalStartOptions, LocalUpOptions
 from skep.cli.parser.stack import StackDeployOptions
-from skep.cli.project_directory import is_in_project
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.discovery import contexts
@@ -49,7 +48,7 @@ class StartHooks:
     """Called once the cluster is ready, with the remaining timeout in seconds."""
 
 
-def up(options: UpOptions) -> None:
+def up(options: LocalUpOptions) -> None:
     """Start any missing processes, deploy the stack, and print the cluster's addresses."""
     hooks = StartHooks()
     home = Home(options.cluster)
@@ -65,7 +64,7 @@ def up(options: UpOptions) -> None:
 
 
 async def _deploy(
-    stack: ParsedStack, options: UpOptions, cluster: client.Cluster, remaining_s: float
+    stack: ParsedStack, options: LocalUpOptions, cluster: client.Cluster, remaining_s: float
 ) -> None:
     from skep.cli.commands.stack import deploy_and_wait
 
@@ -74,13 +73,13 @@ async def _deploy(
 
 
 def bring_up(home: Home, options: LocalStartOptions, hooks: StartHooks) -> None:
-    """Start a local cluster with the options of `skep up`. Raises Failure."""
+    """Start a local cluster with the options of `skep local up`. Raises Failure."""
     try:
         _up(home, options, hooks)
     except KeyboardInterrupt:
         raise Failure(
-            f"interrupted, but cluster '{home.name}' is still running; run 'skep up{home.option}' "
-            f"to resume, or 'skep down{home.option}' to stop it",
+            f"interrupted, but cluster '{home.name}' is still running; run 'skep local up"
+            f"{home.option}' to resume, or 'skep local down{home.option}' to stop it",
             Exit.INTERRUPTED,
         ) from None
 
@@ -142,7 +141,9 @@ def _watch(home: Home, plan: core.LocalCluster) -> None:
                 await top.print_once(cluster, home.name)
 
     asyncio.run(run_dashboard())
-    output.note(f"cluster '{home.name}' is still running; run 'skep down{home.option}' to stop it")
+    output.note(
+        f"cluster '{home.name}' is still running; run 'skep local down{home.option}' to stop it"
+    )
 
 
 def _finish_startup(
@@ -332,7 +333,7 @@ def _print_summary(
         *metrics_lines(plan),
         f"logs      {home.logs}",
         f"status    skep node ls{name}; skep service ls{name}; skep local ls{home.option}",
-        f"stop      skep down{home.option or (' --name default' if is_in_project() else '')}",
+        f"stop      skep local down{home.option}",
     ]
     print("\n".join(lines))
 
@@ -360,7 +361,7 @@ def metrics_lines(plan: core.LocalCluster) -> list[str]:
     return lines
 
 
-def down(options: DownOptions) -> None:
+def down(options: LocalDownOptions) -> None:
     """Stop a local cluster and remove its directory."""
     home = Home(options.cluster)
     if home.load() is None:
@@ -370,7 +371,7 @@ def down(options: DownOptions) -> None:
                 f"cluster '{home.name}' is down; its directory {home.directory} was already removed"
             )
             return
-        hints = "".join(f"; for '{name}': skep down --cluster {name}" for name in names())
+        hints = "".join(f"; for '{name}': skep local down --cluster {name}" for name in names())
         print(f"cluster '{home.name}' not found in {root()}; nothing to stop{hints}")
         return
     with home.locked():

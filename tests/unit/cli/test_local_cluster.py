@@ -1,4 +1,4 @@
-"""Tests for how `skep up` allocates a cluster's addresses and reports published ports."""
+"""Tests for how `skep local up` allocates a cluster's addresses and reports published ports."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import socket
 import msgspec
 import pytest
 
-from skep.cli.commands.up import metrics_lines, published_addresses
+from skep.cli.commands.local_cluster import metrics_lines, published_addresses
 from skep.discovery.local import core
 from skep.discovery.local.core import NODE_LIMIT, Ports
 from skep.discovery.local.home import accepts_connections, is_listening
