@@ -377,8 +377,9 @@ class Stacks(StackLifecycle):
         info = await self._caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
         default_engine = info.cluster.default_engine
         has_containers = default_engine == DOCKER or DOCKER in await Nodes(self._caller).engines()
+        warnings: list[stackfile.StackWarning] = []
         try:
-            files, reading = load(sources, log.warning)
+            files, reading = load(sources, warnings.append)
             options = dataclasses.replace(
                 reading,
                 default_engine=default_engine,
@@ -391,6 +392,9 @@ class Stacks(StackLifecycle):
                 error.additional_errors if isinstance(error, stackfile.StackFileError) else ()
             )
             raise InvalidArgument("; ".join((str(error), *other_errors))) from None
+        finally:
+            for warning in stackfile.summarize(warnings):
+                log.warning("%s", warning)
         return stack
 
     async def _prepare_images(

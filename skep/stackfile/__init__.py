@@ -17,17 +17,20 @@ from skep.stackfile.stack import (
     read,
 )
 from skep.stackfile.variables import NAME_VARIABLE, PROFILES_VARIABLE
+from skep.stackfile.warnings import Impact, StackWarning, summarize
 from skep.stackfile.writer import stack_values
 
 __all__ = [
     "NAME_VARIABLE",
     "PROFILES_VARIABLE",
     "ImageBuild",
+    "Impact",
     "NeedsContainerError",
     "ParsedStack",
     "ReadOptions",
     "StackFileError",
     "StackText",
+    "StackWarning",
     "build_values",
     "decode",
     "name_problem",
@@ -37,5 +40,6 @@ __all__ = [
     "read_preview",
     "read_raw",
     "stack_values",
+    "summarize",
     "with_builds",
 ]

@@ -44,7 +44,7 @@ def deploy_values(fields: Fields, deploy: Fields) -> dict[str, Any]:
     for key, field in _LEGACY_KEYS.items():
         _apply_legacy_key(fields, settings, key, field)
     if "restart" in fields and "restart_policy" in deploy:
-        fields["restart"].warn(
+        fields["restart"].note(
             "'restart' is ignored because deploy.restart_policy is set; remove it"
         )
     else:
@@ -152,7 +152,7 @@ def _rollback_action(cursor: Cursor) -> FailureAction:
     action = cursor.choice({member.value: member for member in FailureAction})
     if action is not FailureAction.ROLLBACK:
         return action
-    cursor.warn("a failed rollback cannot be rolled back; using 'pause' instead")
+    cursor.note("a failed rollback cannot be rolled back; using 'pause' instead")
     return FailureAction.PAUSE
 
 
@@ -201,7 +201,7 @@ def _preference(cursor: Cursor) -> list[str]:
         )
     text = spread.text().strip()
     if text.lower() == "node.id":
-        spread.warn("tasks are spread across nodes by default; remove this preference")
+        spread.note("tasks are spread across nodes by default; remove this preference")
         return []
     if not PREFERENCE.fullmatch(text):
         spread.warn(
@@ -214,7 +214,7 @@ def _preference(cursor: Cursor) -> list[str]:
 def _platforms(cursor: Cursor) -> tuple[Platform, ...]:
     system, arch, variant = cursor.parse_with(values.platform)
     if variant and (arch, variant) not in _ONLY_VARIANTS:
-        cursor.warn(
+        cursor.note(
             f"platform variant '{variant[:40]}' is ignored: tasks can run on any {arch} node"
         )
     return (Platform(os=system, arch=arch),)

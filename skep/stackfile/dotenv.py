@@ -12,7 +12,7 @@ import bisect
 import functools
 import re
 from collections import ChainMap
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.stackfile import keys
@@ -20,6 +20,7 @@ from skep.stackfile.errors import Mark, StackFileError, error_at, format_locatio
 from skep.stackfile.interpolate import Budget, InterpolationError, describe_unset, interpolate
 from skep.stackfile.paths import resolve_path
 from skep.stackfile.reader import Cursor
+from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 _START = re.compile(r"[ \t]*(?:export[ \t]+)?(?P<name>[A-Za-z0-9_.\[\]-]+)[ \t]*")
 _BLANK = re.compile(r"[ \t]*(?:#[^\n]*)?(?:\n|\Z)")
@@ -38,7 +39,7 @@ def read_dotenv(
     *,
     file: str,
     environ: Mapping[str, str],
-    warn: Callable[[str], None],
+    warn: Warn,
     skip_invalid_lines: bool = False,
 ) -> dict[str, str]:
     """Parse an environment file and return its variables.
@@ -66,15 +67,13 @@ def read_dotenv(
         except StackFileError as error:
             if not skip_invalid_lines:
                 raise
-            warn(f"{error}; skipping this line")
+            warn(StackWarning(f"{error}; skipping this line"))
             position = parser.next_line(position)
     return parser.variables
 
 
 class _DotenvParser:
-    def __init__(
-        self, text: str, file: str, environ: Mapping[str, str], warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, text: str, file: str, environ: Mapping[str, str], warn: Warn) -> None:
         self.text = text
         self.variables: dict[str, str] = {}
         self._file = file
@@ -146,7 +145,8 @@ class _DotenvParser:
             if name not in self._warned:
                 self._warned.add(name)
                 where = format_location(self._mark(position))
-                self._warn(f"{where}: {describe_unset(raw, name, dollar, is_confidential=True)}")
+                text = describe_unset(raw, name, dollar, is_confidential=True)
+                self._warn(StackWarning(text, where, Impact.BROKEN))
         return value
 
 

@@ -123,7 +123,7 @@ class Files:
             if file.name in names:
                 files.append(file)
             elif file.origin and key not in other_used_keys:
-                file.cursor.warn(
+                file.cursor.note(
                     f"this {self.kind} is not used by any service and will not be created"
                 )
         return sorted(files, key=lambda file: file.name)

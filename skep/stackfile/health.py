@@ -102,7 +102,7 @@ def _read_test(fields: Fields, options: Sequence[Option]) -> tuple[str, ...]:
 
 def _read_timings(fields: Fields) -> dict[str, Any]:
     if "start_interval" in fields and "start_period" not in fields:
-        fields["start_interval"].warn("start_interval has no effect without start_period")
+        fields["start_interval"].note("start_interval has no effect without start_period")
     return fields.values(option for option in CHECK if option.field != "test")
 
 

@@ -224,6 +224,9 @@ SUBNET = Section(
     ),
 )
 
+# Ignoring these keys does not affect a deployed application, so they cause only a note.
+HARMLESS = _set("attach develop consistency selinux")
+
 # As in Compose, an empty string for these keys, such as from an unset variable, means "not set".
 # Empty numbers, sizes and durations are rejected.
 UNSET_IF_EMPTY = _set(

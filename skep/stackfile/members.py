@@ -91,7 +91,7 @@ def _defaults(spec: ServiceSpec, fields: Fields, stack_name: str) -> dict[str, A
             f"'{'network_mode' if container.network_mode else 'uts'}'"
         )
     elif spec.task.engine != DOCKER:
-        fields[KEY].warn(
+        fields[KEY].note(
             f"processes have no separate hostname; members can reach each other as {spec.name}.N"
         )
     elif "hostname" not in fields:

@@ -119,7 +119,7 @@ def _options(cursor: Cursor, words: list[str], *, is_bind: bool) -> dict[str, An
         elif not is_bind and word == "nocopy":
             settings["is_no_copy"] = True
         elif word in _IGNORED_OPTIONS:
-            cursor.warn(f"mount option '{word}' is ignored")
+            cursor.note(f"mount option '{word}' is ignored")
         else:
             hint = keys.did_you_mean(word, ("ro", "rw", "nocopy", *PROPAGATIONS))
             cursor.warn(f"ignoring unknown mount option '{word[:40]}'{hint}")

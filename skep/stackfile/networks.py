@@ -20,6 +20,7 @@ from skep.domain.spec.service import NetworkSpec, NetworkUse
 from skep.errors import Rejected
 from skep.stackfile import keys, nodes
 from skep.stackfile.reader import Cursor, Fields
+from skep.stackfile.warnings import Impact
 
 DEFAULT = "default"
 ENCRYPTED = "encrypted"
@@ -45,6 +46,12 @@ _OPTION_CONSEQUENCES = {
     "host_ipv4": "outbound traffic uses the node's default source address",
     "mtu": "the MTU is derived from the node's interface",
     "name": "nodes have no interface with this name, so firewall rules for it match nothing",
+}
+# Driver options that specify what Skep does anyway.
+_IN_EFFECT = {
+    ("enable_icc", "true"),
+    ("enable_ip_masquerade", "true"),
+    ("host_binding_ipv4", "0.0.0.0"),
 }
 
 
@@ -125,7 +132,7 @@ class Networks:
             if network.spec.name in used:
                 specs.append(network.spec)
             elif network.cursor is not None:
-                network.cursor.warn(
+                network.cursor.note(
                     "this network is not used by any service and will not be created"
                 )
         return tuple(sorted(specs, key=lambda spec: spec.name))
@@ -227,7 +234,7 @@ def warn_ignored_external_keys(fields: Fields, kind: str) -> None:
     """Warn about keys that have no effect on an external object."""
     for key, cursor in fields.by_key.items():
         if key not in _EXTERNAL_KEYS and not is_null_or_empty(cursor):
-            cursor.warn(
+            cursor.note(
                 f"'{key}' is ignored because the {kind} is external; remove this key or 'external'"
             )
 
@@ -235,7 +242,7 @@ def warn_ignored_external_keys(fields: Fields, kind: str) -> None:
 def _check_driver(cursor: Cursor) -> None:
     word = cursor.text().strip()
     if word == "bridge":
-        cursor.warn(
+        cursor.note(
             f"bridge networks are limited to one host; using '{DRIVER}' instead, which spans all "
             "nodes"
         )
@@ -262,10 +269,19 @@ def _options(cursor: Cursor) -> tuple[Pairs, bool]:
                 raise cursor.error(f"{ENCRYPTED} must be true or false, got '{value[:40]}'")
             is_encrypted = enabled
         elif name.startswith("com.docker.network."):
-            default = "overlay networks do not have this option"
-            consequence = _OPTION_CONSEQUENCES.get(name.rpartition(".")[2], default)
-            cursor.warn(f"'{name[:80]}' is ignored: {consequence}")
+            _warn_about_option(cursor, name, value)
     return tuple(pair for pair in options if pair[0] != ENCRYPTED), is_encrypted
+
+
+def _warn_about_option(cursor: Cursor, name: str, value: str) -> None:
+    """Report that one of Docker's driver options is ignored."""
+    option = name.rpartition(".")[2]
+    consequence = _OPTION_CONSEQUENCES.get(option)
+    is_harmless = consequence is None or option == "mtu" or (option, value.lower()) in _IN_EFFECT
+    cursor.warn(
+        f"'{name[:80]}' is ignored: {consequence or 'overlay networks do not have this option'}",
+        Impact.NONE if is_harmless else Impact.CHANGED,
+    )
 
 
 def _ipam(cursor: Cursor) -> tuple[str, str]:

@@ -65,7 +65,7 @@ def read_dependencies(
             elif not spec.is_required:
                 # Compose's output keeps such a dependency when the service is disabled by its
                 # profiles.
-                cursor.warn(
+                cursor.note(
                     f"optional dependency '{target[:60]}' of service '{name}' is not defined, and "
                     "is ignored"
                 )
@@ -188,7 +188,7 @@ def job_values(fields: Fields, deploy: Fields, settings: Mapping[str, Any]) -> d
         _reject_always_restart(fields, deploy, settings)
         for name in ("update_config", "rollback_config"):
             if name in deploy:
-                deploy[name].warn(
+                deploy[name].note(
                     "this section is ignored: other services wait for this service to complete, "
                     "which makes it a job, and jobs do not have rolling updates"
                 )

@@ -21,6 +21,7 @@ from skep.stackfile import keys, nodes
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import Order, ParsedDependency
 from skep.stackfile.reader import Cursor
+from skep.stackfile.warnings import Impact
 
 _MODE = "task.run.container.network_mode"
 _SCRIPTS = (".sh", ".py", ".js", ".rb", ".php", "healthcheck")
@@ -91,9 +92,15 @@ class _Peers:
             return
         networks = self._networks_of(key)
         if not DNS_NAME.fullmatch(name):
-            cursor.warn(f"'{name[:60]}' is not a valid DNS name and will not resolve; use '{key}'")
+            cursor.warn(
+                f"'{name[:60]}' is not a valid DNS name and will not resolve; use '{key}'",
+                Impact.BROKEN,
+            )
         elif name != key and name in self.specs and networks & self._networks_of(name):
-            cursor.warn(f"'{name}' is also a service, so the name resolves to that service instead")
+            cursor.warn(
+                f"'{name}' is also a service, so the name resolves to that service instead",
+                Impact.BROKEN,
+            )
         else:
             self._add_alias(key, name, networks, cursor)
 
@@ -106,7 +113,8 @@ class _Peers:
         if not shared:
             link.cursor.warn(
                 f"'{link.alias}' will not resolve, because '{link.source}' and '{link.target}' "
-                "share no network; attach both to a network under 'networks'"
+                "share no network; attach both to a network under 'networks'",
+                Impact.BROKEN,
             )
         elif link.alias == link.target:
             return
@@ -159,7 +167,8 @@ def _read_links(key: str, service: Cursor, specs: Mapping[str, ServiceSpec]) -> 
         if target not in specs:
             item.warn(
                 f"'{(alias or target)[:60]}' will not resolve through this link, because service "
-                f"'{target[:60]}' is not part of this deploy{keys.did_you_mean(target, specs)}"
+                f"'{target[:60]}' is not part of this deploy{keys.did_you_mean(target, specs)}",
+                Impact.BROKEN,
             )
         elif alias and not DNS_NAME.fullmatch(alias):
             item.add_deploy_error(f"'{alias[:60]}' is not a valid DNS name; choose another alias")
@@ -197,7 +206,7 @@ def _with_links(order: Order, links: Iterable[_Link], prefix: str) -> Order:
     except graphlib.CycleError as error:
         cycle = error.args[1]
         for edge in set(zip(cycle[1:], cycle, strict=False)) - explicit.keys():
-            combined[edge].cursor.warn("circular link: 'links' will not affect the start order")
+            combined[edge].cursor.note("circular link: 'links' will not affect the start order")
         return order
     return tuple(combined[key] for key in sorted(combined))
 

@@ -12,6 +12,7 @@ import re
 from skep.domain.options.templates import map_strings
 from skep.domain.spec.service import RunSpec
 from skep.stackfile.reader import Cursor
+from skep.stackfile.warnings import Impact
 
 _BRACES = "{{"
 _BRACES_AS_TEMPLATE = '{{"{{"}}'
@@ -34,7 +35,8 @@ def warn_if_task_template(cursor: Cursor, text: str, place: str, setting: str) -
     if match := _TASK_TEMPLATE.search(text):
         cursor.warn(
             f"{{{{{match[1]}}}}} is not expanded in {place}, so all tasks get the same text; "
-            f"set '{setting}' to expand it"
+            f"set '{setting}' to expand it",
+            Impact.BROKEN,
         )
 
 

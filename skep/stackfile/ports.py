@@ -11,6 +11,7 @@ from skep.domain.options.ports import PORT_LIMIT, PORTS, parse_short_ports
 from skep.domain.spec.service import Port, PortMode
 from skep.stackfile import keys
 from skep.stackfile.reader import Cursor
+from skep.stackfile.warnings import Impact
 
 _HEADER = "x-proxy-protocol."
 _HEADER_OPTIONS = tuple(option for option in PORTS.options if option.key.startswith(_HEADER))
@@ -39,7 +40,10 @@ def read_ports(cursor: Cursor) -> list[PlacedPort]:
 def _read(item: Cursor) -> list[Port]:
     if item.is_scalar:
         if item.text().count("/") > 1:
-            item.warn("only the first protocol is used; add a separate entry for each protocol")
+            item.warn(
+                "only the first protocol is used; add a separate entry for each protocol",
+                Impact.BROKEN,
+            )
         return item.parse_with(parse_short_ports)
     error_count = item.source.problems.count
     fields = item.fields(keys.item_section("ports", PORTS))

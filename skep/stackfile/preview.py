@@ -19,6 +19,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, SecretSpec
 from skep.stackfile.build import PREVIEW_VARIABLE, ImageBuild
 from skep.stackfile.stack import ParsedStack, ReadOptions, StackText, name_of, read
+from skep.stackfile.warnings import Impact, StackWarning
 
 VARIABLE = PREVIEW_VARIABLE
 """The variable that holds the preview's name during interpolation."""
@@ -65,10 +66,11 @@ def read_preview(files: Sequence[StackText], options: ReadOptions, name: str) ->
 
     for service in stack.spec.services:
         for address in (use.address for use in service.task.networks if use.address):
-            options.warn(
+            text = (
                 f"{service.name} does not get the address {address} in a preview, so anything that "
                 "uses that address, such as 'dns', will not reach it; use the service's name"
             )
+            options.warn(StackWarning(text, impact=Impact.BROKEN))
     return stack._replace(
         spec=isolate_preview(stack.spec, name, owned),
         locations={

@@ -24,6 +24,7 @@ from skep.stackfile.errors import (
     format_location,
 )
 from skep.stackfile.source import Source
+from skep.stackfile.warnings import Impact, StackWarning
 
 T = TypeVar("T")
 
@@ -60,9 +61,13 @@ class Cursor:
         """Record an error that prevents deployment, and continue parsing."""
         self.source.problems.add(self.deploy_error(text, mark))
 
-    def warn(self, text: str) -> None:
-        """Report a warning."""
-        self.source.warn(f"{self.location()}: {text}")
+    def warn(self, text: str, impact: Impact = Impact.CHANGED, mark: Mark | None = None) -> None:
+        """Report a warning at this node, or at `mark`. Every plan and deploy prints it."""
+        self.source.warn(StackWarning(text, self.location(mark), impact))
+
+    def note(self, text: str, mark: Mark | None = None) -> None:
+        """Report something that needs no action. Only `skep stack config` prints it."""
+        self.warn(text, Impact.NONE, mark)
 
     def attempt(self, read: Callable[[Cursor], T], default: T) -> T:
         """Call `read` on this node. If it fails, record the error and return `default`."""
@@ -174,10 +179,9 @@ class Cursor:
                     by_key[key.text] = value
             elif key.text in section.ignored:
                 if not value.is_null:
-                    reason = section.ignored[key.text]
-                    self.source.warn(
-                        f"{format_location(key.mark)}: '{key.text}' is ignored: {reason}"
-                    )
+                    impact = Impact.NONE if key.text in keys.HARMLESS else Impact.CHANGED
+                    text = f"'{key.text}' is ignored: {section.ignored[key.text]}"
+                    self.warn(text, impact, key.mark)
             elif key.text not in ignored and not self._is_ignored(key, section):
                 self.source.problems.add(value._unsupported_key_error(key, section))
         return Fields(by_key)

@@ -114,7 +114,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     )
     settings |= _network_settings(cursor, fields, settings, name, context)
     if ports and settings.get(_MODE) == "host":
-        fields["ports"].warn(
+        fields["ports"].note(
             "'ports' is ignored: the service uses the host network, so it is reachable on the "
             "ports that it listens on"
         )
@@ -232,7 +232,7 @@ def _network_settings(
     short_name = name.removeprefix(f"{context.stack_name}_")
     mode = settings.get(_MODE)
     if mode == BRIDGE and section is None and "ports" in fields:
-        fields["network_mode"].warn(
+        fields["network_mode"].note(
             "network_mode is ignored: published ports route to tasks on all nodes and require a "
             "cluster network, so the service uses the stack's default network"
         )
@@ -284,7 +284,7 @@ def _without_bridge(
         use for use in used if use.network != BRIDGE or not networks.is_node_local(BRIDGE)
     )
     if remaining != used:
-        cursor.warn(f"network '{BRIDGE}' is a node-local network and is ignored")
+        cursor.note(f"network '{BRIDGE}' is a node-local network and is ignored")
     return remaining
 
 

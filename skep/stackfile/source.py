@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from skep.stackfile.errors import ErrorCollector
+from skep.stackfile.warnings import Warn
 
 
 @dataclass(frozen=True)
@@ -18,7 +19,7 @@ class Source:
 
     directory: str
     environ: Mapping[str, str]
-    warn: Callable[[str], None]
+    warn: Warn
     problems: ErrorCollector
     open: Callable[[str], bytes]
     directories_by_file: dict[str, str] = field(default_factory=dict)

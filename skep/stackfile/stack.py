@@ -57,6 +57,7 @@ from skep.stackfile.variables import (
 )
 from skep.stackfile.volumes import read_volumes
 from skep.stackfile.volumes_from import inherit_mounts
+from skep.stackfile.warnings import StackWarning, Warn
 from skep.stackfile.writer import tree_values
 
 # The number of files is limited because each one can have the maximum size.
@@ -70,7 +71,7 @@ class StackText(NamedTuple):
     text: str
 
 
-def _quiet(text: str) -> None:
+def _quiet(warning: StackWarning) -> None:
     """Ignore warnings."""
 
 
@@ -90,7 +91,7 @@ class ReadOptions:
     fallback_name: str = ""
     directory: str = ""
     """The absolute base directory for relative paths, or "" if there is none."""
-    warn: Callable[[str], None] = _quiet
+    warn: Warn = _quiet
     """Receives warnings."""
     open: Callable[[str], bytes] = _no_file
     """Returns the content of a file, given its absolute path. May raise OSError."""
@@ -439,7 +440,7 @@ def _check_port_conflicts(services: list[ParsedService]) -> None:
 def _inactive_profiles(mark: Mark, cursor: Cursor) -> tuple[str, ...]:
     """Return the profiles of a disabled service, or () if the service is enabled.
 
-    A disabled service causes a warning at `mark`.
+    A disabled service causes a note at `mark`.
     """
     if cursor.is_scalar or cursor.is_list:
         return ()
@@ -450,8 +451,9 @@ def _inactive_profiles(mark: Mark, cursor: Cursor) -> tuple[str, ...]:
     names = profiles.texts()
     if not names or ALL_PROFILES in active or active.intersection(names):
         return ()
-    cursor.source.warn(
-        f"{cursor.location(mark)}: skipping this service because none of its profiles is in "
-        f"{PROFILES_VARIABLE}: {', '.join(names)}"
+    cursor.note(
+        f"skipping this service because none of its profiles is in {PROFILES_VARIABLE}: "
+        f"{', '.join(names)}",
+        mark,
     )
     return names

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from skep.stackfile import keys, nodes
 from skep.stackfile.errors import Mark, error_at, format_location
 from skep.stackfile.interpolate import Budget, InterpolationError, describe_unset, interpolate
+from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 # As in Compose, this holds the stack name and overrides the value from the environment.
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -52,9 +53,7 @@ class Variables:
     With `raw`, trees are returned unchanged.
     """
 
-    def __init__(
-        self, environ: Mapping[str, str], warn: Callable[[str], None], *, raw: bool = False
-    ) -> None:
+    def __init__(self, environ: Mapping[str, str], warn: Warn, *, raw: bool = False) -> None:
         self._is_raw = raw
         self.environ = environ
         self._warn = warn
@@ -114,7 +113,7 @@ class Variables:
                 self._warned.add(name)
                 location = format_location(_dollar(node, position))
                 problem = describe_unset(node.text, name, position, is_confidential=not is_public)
-                self._warn(f"{location}: {problem}")
+                self._warn(StackWarning(problem, location, Impact.BROKEN))
         is_relative = _PWD.match(node.text) is not None
         return replace(
             node, text=result.text, is_plain=False, dollars=(), is_pwd_relative=is_relative

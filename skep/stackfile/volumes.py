@@ -71,7 +71,7 @@ class Volumes:
         names = set(used)
         for volume in self.by_key.values():
             if volume.name not in names:
-                volume.cursor.warn("this volume is not used by any service and will not be created")
+                volume.cursor.note("this volume is not used by any service and will not be created")
 
 
 def read_volumes(cursor: Cursor | None, stack_name: str) -> Volumes:

@@ -99,7 +99,7 @@ def read(
         BadRequest: The stack file is invalid.
     """
     files = _decode_uploads(params)
-    warnings: list[str] = []
+    warnings: list[stackfile.StackWarning] = []
     try:
         variables = stackfile.read_dotenv(
             stackfile.decode(files.get(ENV_FILE, b""), file=ENV_FILE),
@@ -131,7 +131,7 @@ def read(
         messages = (str(error), *error.additional_errors)
         raise BadRequest("invalid stack file", tuple(map(parse_problem, messages))) from None
     _validate(stack)
-    return stack, tuple(map(parse_problem, warnings))
+    return stack, tuple(parse_problem(str(item)) for item in stackfile.summarize(warnings))
 
 
 def _decode_uploads(params: Params) -> Mapping[str, bytes]:

@@ -115,7 +115,7 @@ def read_files(
         directory="/srv",
         open=lambda path: files[path.removeprefix("/srv/")].encode(),
         default_engine=DOCKER,
-        warn=warn,
+        warn=lambda warning: warn(str(warning)),
     )
     return read([StackText(name, files[name]) for name in names or ("compose.yaml",)], options)
 

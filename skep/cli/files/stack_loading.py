@@ -11,7 +11,6 @@ from typing import Any
 
 from skep import stackfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.warning_cache import warn, warn_of_new
 from skep.cli.terminal.output import note
 from skep.client.adapters.project import GIT, Project
 from skep.client.adapters.stackfiles import (
@@ -26,7 +25,16 @@ from skep.client.adapters.stackfiles import Sources as Sources
 from skep.client.adapters.stackfiles import read as read_loaded
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected
-from skep.stackfile import NeedsContainerError, ParsedStack, ReadOptions, StackFileError, StackText
+from skep.stackfile import (
+    Impact,
+    NeedsContainerError,
+    ParsedStack,
+    ReadOptions,
+    StackFileError,
+    StackText,
+    StackWarning,
+    summarize,
+)
 
 OVERRIDES = (
     *("compose.override.yml", "compose.override.yaml"),
@@ -104,7 +112,7 @@ def stack_reader(sources: Sources) -> Callable[[str, bool], ParsedStack]:
     The returned function takes the cluster's default engine and whether any node runs containers.
     Both functions raise Failure.
     """
-    warnings: list[str] = []
+    warnings: list[StackWarning] = []
     try:
         files, reading = load(sources, warnings.append)
     except Rejected as error:
@@ -116,7 +124,7 @@ def stack_reader(sources: Sources) -> Callable[[str, bool], ParsedStack]:
             stack = read_loaded(files, replace(settings, can_build=True), sources)
         except Rejected as error:
             raise _failure(error, warnings) from None
-        warn_of_new(reading.directory, stack.spec.name, warnings)
+        _print_warnings(warnings)
         return stack
 
     return read
@@ -128,12 +136,13 @@ def read_for_display(sources: Sources, engine: str, *, strict: bool) -> ParsedSt
     Errors that would prevent a deploy are reported as warnings unless `strict` is set. Without
     `engine`, services default to processes, or to containers if the files are only valid that way.
     """
+    loading: list[StackWarning] = []
     try:
-        files, reading = load(sources, warn)
+        files, reading = load(sources, loading.append)
     except Rejected as error:
-        raise _failure(error) from None
+        raise _failure(error, loading) from None
     reading = replace(reading, for_deploy=strict, can_build=True)
-    results: list[tuple[ParsedStack, list[str]]] = []
+    results: list[tuple[ParsedStack, list[StackWarning]]] = []
     errors: list[StackFileError] = []
     for candidate in (engine,) if engine else (PROCESS, DOCKER):
         try:
@@ -145,20 +154,22 @@ def read_for_display(sources: Sources, engine: str, *, strict: bool) -> ParsedSt
                 break
     if not results:
         # Report the errors for whichever engine produces fewer of them.
-        raise _failure(min(errors, key=_error_rank))
+        raise _failure(min(errors, key=_error_rank), loading)
     # On a tie, prefer containers, which preserve more of the files' settings.
     stack, warnings = min(reversed(results), key=lambda candidate: len(candidate[0].deploy_errors))
-    for line in (
-        *warnings,
-        *(f"{error} ('skep stack deploy' rejects this)" for error in stack.deploy_errors),
-    ):
-        warn(line)
+    rejected = (
+        StackWarning(f"{error} ('skep stack deploy' rejects this)", impact=Impact.BROKEN)
+        for error in stack.deploy_errors
+    )
+    _print_warnings((*rejected, *loading, *warnings), notes=not strict)
     return stack
 
 
-def _read(files: Sequence[StackText], reading: ReadOptions) -> tuple[ParsedStack, list[str]]:
+def _read(
+    files: Sequence[StackText], reading: ReadOptions
+) -> tuple[ParsedStack, list[StackWarning]]:
     """Return the stack in the files and its warnings. Raises StackFileError."""
-    warnings: list[str] = []
+    warnings: list[StackWarning] = []
     return stackfile.read(files, replace(reading, warn=warnings.append)), warnings
 
 
@@ -169,18 +180,24 @@ def _error_rank(error: StackFileError) -> tuple[int, bool]:
 
 def raw_stack(sources: Sources) -> dict[str, Any]:
     """Return the merged files without interpolating variables. Raises Failure."""
+    warnings: list[StackWarning] = []
     try:
-        files, reading = load(sources, warn)
+        files, reading = load(sources, warnings.append)
         values = stackfile.raw_values(files, replace(reading, environ={}))
     except Rejected as error:
-        raise _failure(error) from None
+        raise _failure(error, warnings) from None
+    _print_warnings(warnings)
     return values
 
 
-def _failure(error: Rejected, warnings: Sequence[str] = ()) -> Failure:
+def _print_warnings(warnings: Sequence[StackWarning], *, notes: bool = False) -> None:
+    for warning in summarize(warnings, notes=notes):
+        note(f"skep: {'note' if warning.impact is Impact.NONE else 'warning'}: {warning}")
+
+
+def _failure(error: Rejected, warnings: Sequence[StackWarning] = ()) -> Failure:
     # Print warnings first, because an unset variable may be the cause of an error.
-    for line in warnings:
-        warn(line)
+    _print_warnings(warnings)
     others = error.additional_errors if isinstance(error, StackFileError) else ()
     return Failure(str(error), Exit.USAGE, others=others)
 

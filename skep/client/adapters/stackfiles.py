@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.errors import Rejected
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
+from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 STDIN = "-"
 # In Compose's order of preference.
@@ -45,7 +46,7 @@ class Sources(NamedTuple):
     """
 
 
-def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText], ReadOptions]:
+def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
     """Load the stack files and return their contents with the options for parsing them.
 
     Raises:
@@ -96,11 +97,12 @@ def _check_links(project: Project, directory: str, sources: Sources) -> None:
 
 
 def _warn_about_withheld_variables(
-    files: Sequence[StackText], variables: Mapping[str, str], warn: Callable[[str], None]
+    files: Sequence[StackText], variables: Mapping[str, str], warn: Warn
 ) -> None:
     used = {name for file in files for name in re.findall(r"(?<!\$)\$\{?(\w+)", file.text)}
     for name in sorted((used & os.environ.keys()) - variables.keys() - {"SKEP_PREVIEW"}):
-        warn(f"previews do not inherit {name} from the environment; pass it with --env {name}")
+        text = f"previews do not inherit {name} from the environment; pass it with --env {name}"
+        warn(StackWarning(text, impact=Impact.BROKEN))
 
 
 def read(files: Sequence[StackText], reading: ReadOptions, sources: Sources) -> ParsedStack:
@@ -154,7 +156,7 @@ def _load_variables(
     directory: Path,
     env_files: Sequence[str],
     environ: Mapping[str, str],
-    warn: Callable[[str], None],
+    warn: Warn,
 ) -> Mapping[str, str]:
     """Return the variables for interpolation.
 
@@ -171,9 +173,7 @@ def _load_variables(
     return {**variables, **environ}
 
 
-def read_default_env_file(
-    path: Path, environ: Mapping[str, str], warn: Callable[[str], None]
-) -> dict[str, str]:
+def read_default_env_file(path: Path, environ: Mapping[str, str], warn: Warn) -> dict[str, str]:
     """Return the variables in a `.env` file, if it exists.
 
     Invalid lines are skipped, because the file may be intended for another tool.
@@ -184,7 +184,7 @@ def read_default_env_file(
     try:
         text = stackfile.decode(read_file(display_name), file=display_name)
     except StackFileError as error:
-        warn(f"{error}; ignoring this file")
+        warn(StackWarning(f"{error}; ignoring this file", impact=Impact.BROKEN))
         return {}
     return dict(
         stackfile.read_dotenv(

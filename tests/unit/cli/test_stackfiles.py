@@ -353,22 +353,21 @@ def test_default_files_are_discovered_like_compose(
     assert (merged["name"], merged["services"]["web"]["command"]) == ("named", ["serve"])
 
 
-def test_warning_is_not_repeated_on_the_next_deploy(shell: Shell) -> None:
-    text = "services:\n  a: {command: x, develop: {}}\n  b: {command: x, develop: {}}\n"
-    line = f"stack deploy -d -c {shell.file(text)}"
-    assert shell.skep(line) == 0, shell.err
-    assert shell.err.count("'develop' is ignored") == 1
-    assert "shop.yml:2:19: 'develop'" in shell.err
-    assert "(and 1 other location)" in shell.err
-    shell.file(f"# moved\n{text}  c: {{command: x, attach: true}}\n")
-    assert shell.skep(line) == 0
-    assert "'develop' is ignored" not in shell.err
-    assert "'attach' is ignored" in shell.err
-    assert "1 warning is unchanged since the last deploy; run 'skep stack config'" in shell.err
-    # All warnings are shown for a file that cannot be deployed.
-    shell.file(f"{text}  d: {{portz: 1}}\n")
-    assert shell.skep(line) == 2
-    assert shell.err.count("'develop' is ignored") == 2
+def test_every_plan_and_deploy_prints_its_warnings_once_and_no_notes(shell: Shell) -> None:
+    path = shell.file(
+        "services:\n"
+        "  a: {command: x, labels: [a=b], develop: {}}\n"
+        "  b: {command: x, labels: [a=b], environment: ['PASSWORD=${UNSET_PASSWORD}']}\n"
+        "  c: {command: x, profiles: [debug]}\n"
+    )
+    for command, code in (("stack plan", 8), ("stack deploy -d", 0), ("stack deploy -d", 0)):
+        assert shell.skep(f"{command} -c {path}") == code, shell.err
+        broken, changed = (line for line in shell.err.splitlines() if "shop.yml:" in line)
+        assert "variable 'UNSET_PASSWORD' is not set" in broken
+        assert "shop.yml:2:27: 'labels' applies to containers" in changed
+        assert changed.endswith("(and 1 other location)")
+    assert shell.skep(f"stack config -c {path}") == 0
+    assert shell.err.count("skep: note: ") == 2
 
 
 def test_stack_history_diff_and_rollback(shell: Shell) -> None:

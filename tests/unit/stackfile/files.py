@@ -11,6 +11,7 @@ from hypothesis import settings
 
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, read
+from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 # Use fewer examples than elsewhere: each is a complete file that is written or read several times.
 whole_files = settings(max_examples=settings().max_examples // 3)
@@ -46,12 +47,18 @@ class LoadedStack:
     spec: StackSpec
     warnings: tuple[str, ...]
     read: ParsedStack
+    notes: tuple[str, ...] = ()
 
     @property
     def only(self) -> ServiceSpec:
         """The stack's only service."""
         (service,) = self.spec.services
         return service
+
+
+def append_text(lines: list[str]) -> Warn:
+    """Return a function that appends the text of each warning or note to `lines`."""
+    return lambda warning: lines.append(str(warning))
 
 
 def texts(*files: str) -> list[StackText]:
@@ -64,7 +71,7 @@ def texts(*files: str) -> list[StackText]:
 
 def load(*files: str, **environ: str) -> LoadedStack:
     """Merge the files and return the resulting stack."""
-    warnings: list[str] = []
+    warnings: list[StackWarning] = []
     options = ReadOptions(
         environ,
         name="shop",
@@ -73,7 +80,9 @@ def load(*files: str, **environ: str) -> LoadedStack:
         open=REFERENCED_FILES.__getitem__,
     )
     parsed = read(texts(*files), options)
-    return LoadedStack(parsed.spec, tuple(warnings), parsed)
+    notes = tuple(str(item) for item in warnings if item.impact is Impact.NONE)
+    lines = tuple(str(item) for item in warnings if item.impact is not Impact.NONE)
+    return LoadedStack(parsed.spec, lines, parsed, notes)
 
 
 def load_errors(*files: str, **environ: str) -> list[str]:

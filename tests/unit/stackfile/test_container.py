@@ -364,7 +364,7 @@ def test_legacy_restart_key(word: str, expected: RestartPolicy) -> None:
 def test_restart_is_ignored_when_restart_policy_is_set() -> None:
     stack = load(container("restart: always", "deploy: {restart_policy: {condition: none}}"))
     assert stack.only.task.restart.condition is RestartCondition.NONE
-    assert "is ignored because deploy.restart_policy is set" in stack.warnings[0]
+    assert "is ignored because deploy.restart_policy is set" in stack.notes[0]
     assert "restart must be" in load_errors(container("restart: sometimes"))[0]
 
 
@@ -438,11 +438,11 @@ def test_mac_address_applies_in_bridge_mode() -> None:
 
 
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.ignored))
-def test_ignored_key_produces_warning(key: str) -> None:
+def test_ignored_key_produces_note(key: str) -> None:
     for text in (container(f"{key}: x"), service(f"{key}: {{a: {{condition: b}}}}")):
-        (line,) = load(text).warnings
+        (line,) = load(text).notes
         assert f"'{key}' is ignored: " in line
-    assert load(container(f"{key}: ")).warnings == ()
+    assert load(container(f"{key}: ")).notes == ()
 
 
 def test_build_is_ignored_when_building_is_unavailable() -> None:
@@ -461,7 +461,7 @@ def test_profiles() -> None:
     """
     stack = load(text)
     assert [spec.name for spec in stack.spec.services] == ["shop_a"]
-    assert stack.warnings == (
+    assert stack.notes == (
         "a.yml:3:3: skipping this service because none of its profiles is in COMPOSE_PROFILES: "
         "debug, test",
     )

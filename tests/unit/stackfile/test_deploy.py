@@ -136,10 +136,10 @@ def test_platforms(text: str, expected: Platform) -> None:
     assert (stack.only.task.placement.platforms, stack.warnings) == ((expected,), ())
 
 
-def test_ignored_platform_variant_produces_warning() -> None:
+def test_ignored_platform_variant_produces_note() -> None:
     stack = load(service("platform: linux/arm/v7"))
     assert stack.only.task.placement.platforms == (Platform(os="linux", arch="arm"),)
-    assert stack.warnings == (
+    assert stack.notes == (
         "a.yml:4:15: platform variant 'v7' is ignored: tasks can run on any arm node",
     )
 
@@ -263,11 +263,11 @@ def test_start_first_with_host_port_warns() -> None:
     assert load(service(HEALTHCHECK, START_FIRST, "ports: ['80:80']")).warnings == ()
 
 
-def test_start_interval_without_start_period_warns() -> None:
+def test_start_interval_without_start_period_produces_note() -> None:
     settings = "test: probe, start_interval: 200ms"
-    (line,) = load(service(f"healthcheck: {{{settings}}}")).warnings
+    (line,) = load(service(f"healthcheck: {{{settings}}}")).notes
     assert line.startswith("a.yml:4:48: start_interval has no effect without start_period")
-    assert load(service(f"healthcheck: {{{settings}, start_period: 1s}}")).warnings == ()
+    assert load(service(f"healthcheck: {{{settings}, start_period: 1s}}")).notes == ()
 
 
 def test_image_with_command_does_not_warn() -> None:

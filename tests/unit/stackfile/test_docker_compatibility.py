@@ -105,7 +105,7 @@ def test_overriding_with_external_keeps_only_the_name(kind: str) -> None:
 
 def test_keys_next_to_external_are_reported() -> None:
     text = container("networks: [n]", top="networks: {n: {external: true, driver: overlay}}")
-    assert load(text).warnings == (
+    assert load(text).notes == (
         "a.yml:6:40: 'driver' is ignored because the network is external; remove this "
         "key or 'external'",
     )
@@ -119,7 +119,7 @@ def test_keys_next_to_external_are_reported() -> None:
 def test_rollback_failure_action_rollback_becomes_pause() -> None:
     stack = load(container("deploy: {rollback_config: {failure_action: rollback}}"))
     assert stack.only.rollback.failure_action is FailureAction.PAUSE
-    assert stack.warnings == (
+    assert stack.notes == (
         "a.yml:5:48: a failed rollback cannot be rolled back; using 'pause' instead",
     )
 
@@ -175,14 +175,14 @@ def test_setting_that_swarm_ignores_produces_warning(line: str, warning: str) ->
 def test_bridge_network_becomes_overlay() -> None:
     stack = load(container("networks: [n]", top="networks: {n: {driver: bridge}}"))
     assert stack.spec.networks[0].driver == "overlay"
-    assert "bridge networks are limited to one host" in stack.warnings[0]
+    assert "bridge networks are limited to one host" in stack.notes[0]
 
 
 def test_default_bridge_is_dropped_if_combined_with_ports_or_networks() -> None:
     top = "networks: {bridge: {external: true}, n: }"
     published = load(container("networks: [bridge]", "ports: ['80:80']", top=top))
     assert [use.network for use in published.only.task.networks] == ["shop_default"]
-    assert "network 'bridge' is a node-local network" in published.warnings[0]
+    assert "network 'bridge' is a node-local network" in published.notes[0]
     combined = load(container("networks: [bridge, n]", top=top))
     assert [use.network for use in combined.only.task.networks] == ["shop_n"]
     alone = load(container("networks: [bridge]", top=top)).only.task
@@ -194,7 +194,7 @@ def test_network_mode_bridge_is_ignored_with_ports() -> None:
     assert stack.only.task.run.container.network_mode == ""
     assert [use.network for use in stack.only.task.networks] == ["shop_default"]
     assert [port.target for port in stack.only.ports] == [80]
-    (warning,) = stack.warnings
+    (warning,) = stack.notes
     assert warning.startswith("a.yml:5:19: network_mode is ignored: published ports route to tasks")
 
 
@@ -215,7 +215,7 @@ def test_restart_condition_aliases(word: str, condition: RestartCondition) -> No
 def test_ports_are_ignored_with_host_networking() -> None:
     stack = load(container("network_mode: host", "ports: ['80:80']"))
     assert (stack.only.ports, stack.only.task.run.container.network_mode) == ((), "host")
-    assert "a.yml:6:12: 'ports' is ignored" in stack.warnings[0]
+    assert "a.yml:6:12: 'ports' is ignored" in stack.notes[0]
 
 
 def test_constraints_accept_engine_labels() -> None:

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from skep.stackfile import StackFileError, read_dotenv
 from skep.stackfile.interpolate import EXPANSION_LIMIT
+from tests.unit.stackfile.files import append_text
 
 
 def variables(text: str, **environ: str) -> dict[str, str]:
@@ -55,7 +56,9 @@ def test_bare_name_takes_value_from_environment() -> None:
 def test_invalid_lines_can_be_skipped() -> None:
     lines: list[str] = []
     text = "A=1\nit is odd\nB=${\nC='open\nD=4\n"
-    parsed = read_dotenv(text, file=".env", environ={}, warn=lines.append, skip_invalid_lines=True)
+    parsed = read_dotenv(
+        text, file=".env", environ={}, warn=append_text(lines), skip_invalid_lines=True
+    )
     assert parsed == {"A": "1", "D": "4"}
     assert [line.partition(" ")[0] for line in lines] == [".env:2:4:", ".env:3:3:", ".env:4:3:"]
     assert all(line.endswith("; skipping this line") for line in lines)
@@ -63,7 +66,7 @@ def test_invalid_lines_can_be_skipped() -> None:
 
 def test_unset_variable_warns_once_with_location() -> None:
     lines: list[str] = []
-    read_dotenv("A=1\nB=${NO}\nC=$NO", file=".env", environ={}, warn=lines.append)
+    read_dotenv("A=1\nB=${NO}\nC=$NO", file=".env", environ={}, warn=append_text(lines))
     assert lines == [".env:2:3: variable 'NO' is not set; defaulting to an empty string"]
 
 

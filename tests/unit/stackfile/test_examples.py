@@ -12,6 +12,7 @@ from skep.domain.options.items import CONFIGS, MOUNTS
 from skep.domain.options.ports import PORTS
 from skep.domain.spec.service import DOCKER, ENGINES, PROCESS
 from skep.stackfile import ReadOptions, StackText, keys, read
+from tests.unit.stackfile.files import append_text
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = [
@@ -25,7 +26,7 @@ EXAMPLES = [
 def test_example_loads_without_warnings(names: tuple[str, ...]) -> None:
     warnings: list[str] = []
     files = [StackText(name, (ROOT / "examples" / name).read_text("utf-8")) for name in names]
-    read(files, ReadOptions({}, directory="/examples", warn=warnings.append))
+    read(files, ReadOptions({}, directory="/examples", warn=append_text(warnings)))
     assert warnings == []
 
 

@@ -22,7 +22,7 @@ from skep.stackfile import (
     stack_values,
 )
 from skep.stackfile.interpolate import InterpolationError, interpolate
-from tests.unit.stackfile.files import load_errors, whole_files
+from tests.unit.stackfile.files import append_text, load_errors, whole_files
 
 SECTIONS = [value for value in vars(keys).values() if isinstance(value, keys.Section)]
 KNOWN_KEYS = sorted({key for section in SECTIONS for key in section.known_keys()})
@@ -84,7 +84,7 @@ def outcome(attempt: Callable[[], T]) -> T | StackFileError:
 def check(*files: str) -> None:
     texts = [StackText(f"f{number}", text) for number, text in enumerate(files)]
     warnings: list[str] = []
-    options = ReadOptions({"A": "1"}, name="s", warn=warnings.append)
+    options = ReadOptions({"A": "1"}, name="s", warn=append_text(warnings))
     for result in (
         outcome(lambda: read(texts, options)),
         outcome(lambda: raw_values(texts, options)),

@@ -135,7 +135,6 @@ def test_rejects_invalid_values(value: str) -> None:
 @pytest.mark.parametrize(
     ("text", "warning"),
     [
-        (service(MEMBERS), "members can reach each other as shop_a.N"),
         (container(MEMBERS, "network_mode: host"), "do not get the hostnames a-N"),
         (container(MEMBERS, "hostname: db"), "all members have this hostname"),
     ],
@@ -143,6 +142,11 @@ def test_rejects_invalid_values(value: str) -> None:
 def test_warns_if_members_have_no_separate_hostnames(text: str, warning: str) -> None:
     (message,) = load(text).warnings
     assert warning in message
+
+
+def test_process_members_only_get_a_note_about_hostnames() -> None:
+    (note,) = load(service(MEMBERS)).notes
+    assert "members can reach each other as shop_a.N" in note
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def test_unused_networks_are_not_created() -> None:
         """
     stack = load(text)
     assert [network.name for network in stack.spec.networks] == ["shop_front"]
-    assert stack.warnings == (
+    assert stack.notes == (
         "a.yml:1:21: this network is not used by any service and will not be created",
     )
 

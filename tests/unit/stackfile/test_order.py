@@ -121,7 +121,7 @@ def test_dependency_on_service_disabled_by_profile() -> None:
     assert printed.spec.dependencies == ()
     assert (
         "optional dependency 'other' of service 'app' is not defined, and is ignored"
-        in printed.warnings[0]
+        in printed.notes[0]
     )
     # The dependencies of a disabled service are not validated.
     assert load(file("profiles: [x], depends_on: [y]")).spec.dependencies == ()
@@ -225,7 +225,7 @@ def test_waiting_for_completion_of_scheduled_job_is_rejected() -> None:
 def test_update_config_of_implicit_job_is_ignored() -> None:
     stack = load(file(COMPLETED, job="deploy: {update_config: {order: start-first, delay: 5s}}"))
     assert job_of(stack).update == UpdatePolicy()
-    [warning] = stack.warnings
+    [warning] = stack.notes
     assert "this section is ignored" in warning
     assert "jobs do not have rolling updates" in warning
 

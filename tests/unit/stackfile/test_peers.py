@@ -10,7 +10,7 @@ from skep.domain.spec.routing import routing_of
 from skep.errors import Rejected
 from skep.stackfile.preview import read_preview
 from skep.stackfile.stack import ReadOptions, StackText
-from tests.unit.stackfile.files import load, load_errors
+from tests.unit.stackfile.files import append_text, load, load_errors
 from tests.unit.stackfile.test_networks import aliases_by_service
 
 DNSRR = "a: {image: x, deploy: {endpoint_mode: dnsrr, replicas: 2}, healthcheck: {test: %s}}"
@@ -70,7 +70,6 @@ def test_names_that_cannot_work_are_rejected(services: str, expected: str) -> No
 @pytest.mark.parametrize(
     ("services", "expected"),
     [
-        ("a: {image: x, links: [b]}, b: {image: x, links: [a]}", "start order"),
         ("a: {image: x, links: [b]}", "not part of this deploy"),
         ("a: {image: x, links: [b]}, b: {image: x, network_mode: none}", "share no network"),
         ("a: {image: x, external_links: [redis]}", "resolves only if a Skep service"),
@@ -87,6 +86,12 @@ def test_service_warning_names_the_consequence(services: str, expected: str) -> 
     warnings = load(f"services: {{{services}}}").warnings
     assert warnings
     assert all(expected in warning for warning in warnings)
+
+
+def test_circular_links_need_no_action() -> None:
+    stack = load("services: {a: {image: x, links: [b]}, b: {image: x, links: [a]}}")
+    assert not stack.warnings
+    assert "start order" in stack.notes[0]
 
 
 @pytest.mark.parametrize(
@@ -158,6 +163,6 @@ def test_dnsrr_name_keeps_leading_to_peers_unless_it_is_checked(
 def test_preview_warns_that_it_has_no_fixed_address() -> None:
     text = "services: {a: {image: x, networks: {default: {ipv4_address: 10.1.2.3}}}}"
     warnings: list[str] = []
-    options = ReadOptions(environ={}, name="shop", warn=warnings.append)
+    options = ReadOptions(environ={}, name="shop", warn=append_text(warnings))
     read_preview([StackText("compose.yaml", text)], options, "pr")
     assert "does not get the address 10.1.2.3" in warnings[-1]

@@ -21,6 +21,7 @@ from skep.domain.spec.storage import ConfigSpec, Mount, MountKind
 from skep.errors import Rejected
 from skep.stackfile import ReadOptions, StackFileError, StackText
 from tests.support.canaries import list_confidential_paths, plant
+from tests.unit.stackfile.files import append_text
 
 CANARY = "zq7xk"
 # Each is invalid, or causes a warning, in at least one place.
@@ -48,7 +49,9 @@ def describe_spec(spec: ServiceSpec) -> Iterator[str]:
 
 def describe_file(text: str, engine: str = DOCKER) -> list[str]:
     messages: list[str] = []
-    options = ReadOptions(name="shop", environ={}, warn=messages.append, default_engine=engine)
+    options = ReadOptions(
+        name="shop", environ={}, warn=append_text(messages), default_engine=engine
+    )
     try:
         stackfile.read([StackText("a.yml", text)], options)
     except StackFileError as error:
@@ -113,7 +116,11 @@ def test_messages_about_probes_options_and_files_do_not_quote_them() -> None:
         )
         with contextlib.suppress(StackFileError):
             stackfile.read_dotenv(
-                f"A={value}", file=".env", environ={}, warn=messages.append, skip_invalid_lines=True
+                f"A={value}",
+                file=".env",
+                environ={},
+                warn=append_text(messages),
+                skip_invalid_lines=True,
             )
         try:
             check_config(ConfigSpec(name="a", data=value.encode(), is_template=True))

@@ -27,6 +27,7 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.stackfile import ReadOptions, StackFileError, StackText, decode
+from tests.unit.stackfile.files import append_text
 
 S = 1_000_000_000
 
@@ -259,7 +260,7 @@ def test_health_checks(health: str, expected: HealthCheck) -> None:
 def test_unset_variable_warns() -> None:
     warnings: list[str] = []
     files = [StackText("f", "services: {a: {command: 'x ${NO}'}}")]
-    stackfile.read(files, ReadOptions({}, name="s", warn=warnings.append))
+    stackfile.read(files, ReadOptions({}, name="s", warn=append_text(warnings)))
     assert warnings == ["f:1:28: variable 'NO' is not set; defaulting to an empty string"]
 
 

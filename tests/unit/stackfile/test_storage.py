@@ -123,7 +123,7 @@ def test_volume_names_support_templates_and_unused_volumes_warn() -> None:
         container("volumes: ['d:/c']", top="volumes: {d: {name: 'd-{{.Task.Slot}}'}, e: }")
     )
     assert stack.only.task.run.mounts == (volume("d-{{.Task.Slot}}", "/c"),)
-    assert stack.warnings == (
+    assert stack.notes == (
         "a.yml:6:42: this volume is not used by any service and will not be created",
     )
 
@@ -272,7 +272,7 @@ def test_configs_and_secrets_are_parsed() -> None:
 def test_unused_configs_and_secrets_are_not_created() -> None:
     stack = load(container(top=FILES), WHO="you", KEY="k")
     assert (stack.read.configs, stack.read.secrets) == ((), ())
-    assert stack.warnings == (
+    assert stack.notes == (
         "a.yml:6:3: this config is not used by any service and will not be created",
         "a.yml:7:3: this config is not used by any service and will not be created",
         "a.yml:11:3: this secret is not used by any service and will not be created",
