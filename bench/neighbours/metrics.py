@@ -56,7 +56,7 @@ def write_site(home: Path, name: str) -> Path:
     """Write a stack file with a web server for the hostname NAME.example.org."""
     web = {
         "command": ["python3", "-S", "-c", SERVER, "{{.Task.Address}}", str(PORT)],
-        "healthcheck": {"x-tcp": PORT, "start_period": "60s", "start_interval": "200ms"},
+        "healthcheck": {"x-probe": {"tcp": PORT}, "start_period": "60s", "start_interval": "200ms"},
         "x-http": {"host": f"{name}.example.org", "port": PORT},
     }
     return write_stack(home, name, web=web)

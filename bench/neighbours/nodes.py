@@ -80,7 +80,7 @@ async def run_probes(attacker: Attacker) -> None:
         timing = {"interval": interval, "retries": 1_000_000}
         checks: dict[str, dict[str, object]] = {
             "command": {"test": ["CMD", "/bin/true"]},
-            "tcp": {"x-tcp": 9},
+            "tcp": {"x-probe": {"tcp": 9}},
         }
         services = {
             name: {

@@ -50,9 +50,9 @@ def deploy_values(fields: Fields, deploy: Fields) -> dict[str, Any]:
     else:
         settings |= fields.read_settings("restart", _restart)
     settings["task.placement.platforms"] = fields.read("platform", _platforms, None)
-    settings["task.stop_after_disconnect_ns"] = _stop_after_disconnect_ns(fields, deploy)
-    is_set = any("x-on-disconnect" in section for section in (fields, deploy))
-    if is_set and settings["task.stop_after_disconnect_ns"] is None:
+    timeout_ns = fields.read("x-on-disconnect", _stop_after_disconnect_ns, None)
+    settings["task.stop_after_disconnect_ns"] = timeout_ns
+    if "x-on-disconnect" in fields and timeout_ns is None:
         settings["fencing"] = Fencing.KEEP
     return settings
 
@@ -104,23 +104,8 @@ def check_replicas(fields: Fields, deploy: Fields, mode: ServiceMode) -> bool:
     return bool(explicit) or not mode.is_counted
 
 
-def _stop_after_disconnect_ns(fields: Fields, deploy: Fields) -> int | None:
-    """Read `x-on-disconnect`, which can be set on the service or under `deploy`."""
-
-    def read(cursor: Cursor) -> int | None:
-        return cursor.parse_with(values.on_disconnect)
-
-    key = "x-on-disconnect"
-    if key not in deploy:
-        return fields.read(key, read, None)
-    timeout_ns = deploy.read(key, read, None)
-    if key in fields and fields.read(key, read, None) != timeout_ns:
-        fields[key].source.problems.add(
-            fields[key].error(
-                f"conflicts with deploy.{key}, which has a different value; remove one of them"
-            )
-        )
-    return timeout_ns
+def _stop_after_disconnect_ns(cursor: Cursor) -> int | None:
+    return cursor.parse_with(values.on_disconnect)
 
 
 def _restart(cursor: Cursor) -> dict[str, Any]:

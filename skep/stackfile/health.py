@@ -21,8 +21,9 @@ def read_health(cursor: Cursor) -> HealthCheck:
     fields = cursor.fields(keys.HEALTHCHECK)
     if _is_disabled(fields):
         return HealthCheck(test=NO_TEST)
-    test = _read_test(fields, HEALTH)
-    if not test and cursor.engine != DOCKER:
+    probes = fields.read_settings("x-probe", _read_probes)
+    test = _read_test(Fields({**fields.by_key, **probes}), HEALTH)
+    if not test and cursor.engine != DOCKER and "x-probe" not in fields:
         raise cursor.needs_container(
             "healthcheck without test",
             f"there is no image to inherit a test from: add 'test', or {USE_DOCKER_HINT}",
@@ -30,6 +31,15 @@ def read_health(cursor: Cursor) -> HealthCheck:
     timings = _read_timings(fields)
     unset = () if test else tuple(name for name in INHERITED_TIMINGS if name not in timings)
     return HealthCheck(test=test, unset=unset, **timings)
+
+
+def _read_probes(cursor: Cursor) -> dict[str, Cursor]:
+    """Return the entries of `x-probe`, keyed by their paths in `healthcheck`."""
+    error_count = cursor.source.problems.count
+    probes = cursor.fields(keys.PROBE).by_key
+    if not probes and cursor.source.problems.count == error_count:
+        raise cursor.error("nothing to check; add 'http' or 'tcp'")
+    return {f"x-probe.{kind}": address for kind, address in probes.items()}
 
 
 def read_ready(cursor: Cursor) -> HealthCheck | None:

@@ -88,9 +88,6 @@ def item_section(name: str, value_type: Type, path: str = "") -> Section:
     )
 
 
-# Ignoring these keys would release a canary to all users.
-_MISPLACED_STRATEGY = dict.fromkeys(("x-strategy", "x-canary"), "move it to deploy.update_config")
-
 TOP = Section(
     "the file",
     supported=_set("version name services networks volumes configs secrets x-engine x-previews")
@@ -108,14 +105,12 @@ SERVICE = _options(
     "container_name external_links links x-engine x-template",
     "build cgroupns_mode gpus label_file tmpfs volumes_from",
     unsupported=_unsupported("models provider")
-    | _MISPLACED_STRATEGY
     | {
         "credential_spec": "it is specific to Windows, and nodes run Linux",
         "cpu_count": "use deploy.resources.limits.cpus",
         "cpu_percent": "use deploy.resources.limits.cpus",
         "pull_refresh_after": "use pull_policy: always",
         "use_api_socket": "mount /var/run/docker.sock under 'volumes'",
-        "x-readiness": "use 'x-ready'",
     },
     ignored={
         "attach": "use 'skep service logs' to view logs",
@@ -142,11 +137,7 @@ AUTOSCALE = _options("x-autoscale")
 QUEUE = _options("x-autoscale.queue")
 BACKUP = _options("x-backup", "before after")
 RETENTION = _options("x-backup.keep")
-DEPLOY = _options(
-    "deploy",
-    "x-on-disconnect",
-    unsupported={"x-autoscale": "move it up one level, next to 'deploy'"} | _MISPLACED_STRATEGY,
-)
+DEPLOY = _options("deploy")
 # The sections of a service that are read generically from their option types, by path.
 SECTIONS = {
     path: _options(path)
@@ -160,9 +151,6 @@ SECTIONS = {
         "deploy.resources.limits",
     )
 }
-SECTIONS["deploy.update_config"] = _options(
-    "deploy.update_config", unsupported={"x-blue-green": "use 'x-strategy: blue-green'"}
-)
 SECTIONS["deploy.resources.reservations"] = Section(
     "reservations",
     supported=_set("cpus memory"),
@@ -174,14 +162,26 @@ SECTIONS["deploy.resources.reservations"] = Section(
         )
     },
 )
-HEALTHCHECK = _options("healthcheck", "disable")
+HEALTHCHECK = _options(
+    "healthcheck",
+    "disable",
+    unsupported={
+        prefix + kind: f"use 'x-probe: {{{kind}: {address}}}'"
+        for prefix in ("", "x-")
+        for kind, address in (("http", "PORT/PATH"), ("tcp", "PORT"))
+    },
+)
+PROBE = _options("healthcheck.x-probe")
 CHECK = replace(
     _options("x-ready", "disable"),
     name="a check",
     unsupported={"x-http": "use 'http'", "x-tcp": "use 'tcp'"},
 )
 SAFE_TO_STOP = replace(_options("x-safe-to-stop", "disable"), unsupported=CHECK.unsupported)
-MEMBERS = _options("x-members", "max_unavailable")
+MEMBERS = _options(
+    "x-members",
+    unsupported={"max_unavailable": "use 'x-disruption-budget: {max_unavailable: N}'"},
+)
 SCHEDULE = _options("x-schedule")
 BUDGET = _options("x-disruption-budget")
 LOGGING = Section("logging", supported=_set("driver options"))
@@ -244,7 +244,13 @@ EXTENSIONS = (
 )
 
 
+def closest(word: str, candidates: Collection[str]) -> str:
+    """Return the candidate that is most similar to `word`, or "" if none is similar."""
+    matches = difflib.get_close_matches(word.lower(), sorted(candidates), n=1, cutoff=0.7)
+    return matches[0] if matches else ""
+
+
 def did_you_mean(word: str, candidates: Collection[str]) -> str:
     """Return a hint such as "; did you mean 'x'?", or "" if no candidate is similar."""
-    matches = difflib.get_close_matches(word.lower(), sorted(candidates), n=1, cutoff=0.7)
-    return f"; did you mean '{matches[0]}'?" if matches else ""
+    match = closest(word, candidates)
+    return f"; did you mean '{match}'?" if match else ""

@@ -11,13 +11,11 @@ from typing import Any
 
 from skep.domain.base import lookup, replace
 from skep.domain.members import SLOT, has_slot
-from skep.domain.options import values
 from skep.domain.options.members import LEADER_DEFAULTS
 from skep.domain.options.option import with_value
 from skep.domain.spec.modes import REPLICAS_LIMIT
 from skep.domain.spec.service import (
     DOCKER,
-    DisruptionBudget,
     ServiceMode,
     ServiceSpec,
     UpdateOrder,
@@ -36,7 +34,7 @@ _STEM_LIMIT = 63 - len(f"-{REPLICAS_LIMIT}")
 
 def with_members(spec: ServiceSpec, fields: Fields, stack_name: str) -> ServiceSpec:
     """Return the spec with the settings and defaults of `x-members`, except for its volumes."""
-    settings = fields.read_settings(KEY, lambda cursor: _read(cursor, spec, fields))
+    settings = fields.read_settings(KEY, _read)
     if settings and spec.mode is ServiceMode.REPLICATED:
         settings |= _defaults(spec, fields, stack_name)
     for field, value in settings.items():
@@ -44,27 +42,12 @@ def with_members(spec: ServiceSpec, fields: Fields, stack_name: str) -> ServiceS
     return spec
 
 
-def _read(cursor: Cursor, spec: ServiceSpec, service: Fields) -> dict[str, Any]:
+def _read(cursor: Cursor) -> dict[str, Any]:
     if cursor.is_scalar:
         return {"has_members": True} if cursor.boolean() else {}
     fields = cursor.fields(keys.MEMBERS)
     leader = fields.read("leader", lambda child: read_check(child, LEADER_DEFAULTS), None)
-    settings: dict[str, Any] = {"has_members": True, "task.run.leader": leader}
-    if (limit := fields.read("max_unavailable", _read_limit, None)) is not None:
-        budget = spec.disruption_budget or DisruptionBudget()
-        if _is_set(service, "x-disruption-budget", "max_unavailable") and (
-            budget.max_unavailable != limit
-        ):
-            raise fields["max_unavailable"].error(
-                "conflicts with x-disruption-budget.max_unavailable, which has a different value; "
-                "remove one of them"
-            )
-        settings["disruption_budget"] = replace(budget, max_unavailable=limit)
-    return settings
-
-
-def _read_limit(cursor: Cursor) -> int:
-    return cursor.parse_with(lambda text: values.integer(text, 1, REPLICAS_LIMIT))
+    return {"has_members": True, "task.run.leader": leader}
 
 
 def _is_set(fields: Fields, key: str, *path: str) -> bool:

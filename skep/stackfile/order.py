@@ -196,7 +196,7 @@ def job_values(fields: Fields, deploy: Fields, settings: Mapping[str, Any]) -> d
         overrides |= dict.fromkeys(policies)
     if not any(field.startswith("task.restart.") for field in settings):
         overrides["task.restart.condition"] = RestartCondition.NONE
-    if "x-on-disconnect" not in fields and "x-on-disconnect" not in deploy:
+    if "x-on-disconnect" not in fields:
         overrides["task.stop_after_disconnect_ns"] = STOP_AFTER_DISCONNECT_NS
     return overrides
 

@@ -15,7 +15,7 @@ from skep.domain.options import values
 from skep.domain.options.option import Option, Shape, Type, build_struct
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
-from skep.stackfile import keys, nodes
+from skep.stackfile import extensions, keys, nodes
 from skep.stackfile.errors import (
     Mark,
     NeedsContainerError,
@@ -182,7 +182,7 @@ class Cursor:
                     impact = Impact.NONE if key.text in keys.HARMLESS else Impact.CHANGED
                     text = f"'{key.text}' is ignored: {section.ignored[key.text]}"
                     self.warn(text, impact, key.mark)
-            elif key.text not in ignored and not self._is_ignored(key, section):
+            elif key.text not in ignored and not value._is_ignored(key, section):
                 self.source.problems.add(value._unsupported_key_error(key, section))
         return Fields(by_key)
 
@@ -194,12 +194,9 @@ class Cursor:
         )
 
     def _is_ignored(self, key: nodes.Scalar, section: keys.Section) -> bool:
-        # Other tools use extension fields too, but a misspelled Skep extension is an error.
         if not key.text.startswith("x-") or key.text in section.unsupported:
             return False
-        # The shared prefix would make short names, such as x-caddy and x-ready, look similar.
-        names = [name.removeprefix("x-") for name in section.extensions]
-        return not keys.did_you_mean(key.text.removeprefix("x-"), names)
+        return not extensions.find_problem(key.text, self.node, section)
 
     def _unsupported_key_error(self, key: nodes.Scalar, section: keys.Section) -> StackFileError:
         word = key.text
@@ -208,6 +205,8 @@ class Cursor:
         if word in section.unsupported:
             advice = section.unsupported[word] or "remove the key"
             return self.error(f"'{word}' is not supported; {advice}", key.mark)
+        if word.startswith("x-"):
+            return self.error(extensions.find_problem(word, self.node, section), key.mark)
         hint = keys.did_you_mean(word, section.known_keys()) or "; remove it"
         return self.error(f"unknown key '{word[:60]}' in {section.name}{hint}", key.mark)
 

@@ -16,7 +16,7 @@ services:
     command: httpd -f -p 127.0.0.1:8008 -h /www
     volumes: ["{directory}:/www"]
     stop_signal: SIGKILL
-    healthcheck: {{x-http: localhost:8008/alive, interval: 1s, retries: 2}}
+    healthcheck: {{x-probe: {{http: localhost:8008/alive}}, interval: 1s, retries: 2}}
     x-ready: {{tcp: 8008}}
     deploy: {{replicas: 3, restart_policy: {{condition: none}}}}
 """

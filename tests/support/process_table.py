@@ -28,7 +28,7 @@ HOST = "site.example.org"
 # A service that needs each kind of helper process.
 _APP = {
     "command": SERVER_COMMAND,
-    "healthcheck": {"x-http": "8000", "interval": "1s"},
+    "healthcheck": {"x-probe": {"http": "8000"}, "interval": "1s"},
     "x-http": {"host": HOST, "port": 8000},
     "ports": [{"target": 8000, "published": 8000, "x-proxy-protocol": "v2"}],
     "x-on-disconnect": "stop-after 10m",

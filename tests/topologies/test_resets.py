@@ -47,7 +47,7 @@ class Clients:
             path = worker.disk / "etc/skep/netproxy.json"
             path.write_text(json.dumps(json.loads(path.read_text()) | {"vip": mode, "ports": mode}))
             worker.shell("systemctl restart skep-netproxy")
-        check = {"x-tcp": TARGET, "interval": "1s", "retries": 60}
+        check = {"x-probe": {"tcp": TARGET}, "interval": "1s", "retries": 60}
         services = {
             name: peer_service(
                 ports=[f"{port}:{TARGET}"],

@@ -53,7 +53,11 @@ class Shop:
         web = {
             "command": [sys.executable, script, "{{.Task.Address}}", str(TARGET)],
             "environment": {"VERSION": version, "FAULT": fault, **environment},
-            "healthcheck": {"x-tcp": TARGET + 1, "start_period": "60s", "start_interval": "200ms"},
+            "healthcheck": {
+                "x-probe": {"tcp": TARGET + 1},
+                "start_period": "60s",
+                "start_interval": "200ms",
+            },
             "deploy": {"labels": labels, "update_config": {"monitor": "1s", **update}},
         }
         result = self.site.deploy(self.stack, *flags, web=web)

@@ -56,7 +56,11 @@ def app(version: str, **environment: str) -> dict[str, Any]:
         "command": ["python3", "-S", script, "{{.Task.Address}}", str(TARGET)],
         "environment": {"VERSION": version, **environment},
         "expose": [TARGET],
-        "healthcheck": {"x-tcp": TARGET, "start_period": "60s", "start_interval": "200ms"},
+        "healthcheck": {
+            "x-probe": {"tcp": TARGET},
+            "start_period": "60s",
+            "start_interval": "200ms",
+        },
     }
 
 

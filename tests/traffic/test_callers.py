@@ -68,7 +68,11 @@ def node(site: Site, role: str, **environment: str) -> dict[str, Any]:
         "command": [find_node(), "-e", script, role, "{{.Task.Address}}", str(TARGET)],
         "environment": environment,
         "expose": [TARGET],
-        "healthcheck": {"x-tcp": TARGET, "start_period": "60s", "start_interval": "200ms"},
+        "healthcheck": {
+            "x-probe": {"tcp": TARGET},
+            "start_period": "60s",
+            "start_interval": "200ms",
+        },
         "deploy": {"update_config": {"monitor": "1s"}},
         **(
             {}

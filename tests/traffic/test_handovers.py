@@ -123,7 +123,7 @@ def test_an_update_moves_to_another_target_port(site: Site) -> None:
 
     def deploy(version: str, target: int) -> None:
         web = app(version, START_S="2")
-        web["command"][-1], web["healthcheck"]["x-tcp"] = str(target), target
+        web["command"][-1], web["healthcheck"]["x-probe"]["tcp"] = str(target), target
         web |= {"expose": [target], "ports": [f"{port}:{target}"], "x-http": "moved.test"}
         web["deploy"] = {"replicas": 2, "update_config": {"monitor": "0s"}}
         result = site.deploy("moved", web=web)

@@ -85,7 +85,11 @@ class Shop:
             "command": [self._node, str(script)],
             "environment": {"HOST": "{{.Task.Address}}", "PORT": str(TARGET), **environment},
             "expose": [TARGET],
-            "healthcheck": {"x-tcp": TARGET, "start_period": "60s", "start_interval": "200ms"},
+            "healthcheck": {
+                "x-probe": {"tcp": TARGET},
+                "start_period": "60s",
+                "start_interval": "200ms",
+            },
         }
 
     def run(self, *arguments: str) -> None:

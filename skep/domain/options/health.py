@@ -120,7 +120,7 @@ def _check_options(flag: str, noun: str, state: str, extension: str = "") -> tup
     return tuple(option.allow_deployers() for option in options)
 
 
-HEALTH = _check_options("health", "health check", "healthy", "x-")
+HEALTH = _check_options("health", "health check", "healthy", "x-probe.")
 READY = tuple(
     option._replace(docker="") for option in _check_options("ready", "readiness check", "ready")
 )

@@ -52,7 +52,7 @@ class Mesh:
         # Without a health check, a new task gets requests before it listens.
         keys = {
             "x-engine": "process",
-            "healthcheck": {"x-tcp": TARGET, "interval": "1s", "retries": 60},
+            "healthcheck": {"x-probe": {"tcp": TARGET}, "interval": "1s", "retries": 60},
         }
         self.manager.deploy("app", {"services": {"web": peer_service(**keys)}})
 

@@ -88,12 +88,8 @@ def test_placement() -> None:
 
 
 def test_on_disconnect() -> None:
-    for lines in (
-        ["x-on-disconnect: stop-after 30s"],
-        ["deploy: {x-on-disconnect: stop-after 30s}"],
-        ["x-on-disconnect: stop-after 30s", "deploy: {x-on-disconnect: stop-after 30s}"],
-    ):
-        assert load(service(*lines)).only.task.stop_after_disconnect_ns == 30 * S
+    spec = load(service("x-on-disconnect: stop-after 30s")).only
+    assert spec.task.stop_after_disconnect_ns == 30 * S
     assert load(service("x-on-disconnect: keep")).only.task.stop_after_disconnect_ns is None
 
 
@@ -107,11 +103,6 @@ def test_on_disconnect() -> None:
         ),
         (["x-on-disconnect: stop-after 3s"], "must be at least 5s"),
         (["x-on-disconect: keep"], "did you mean 'x-on-disconnect'?"),
-        (
-            ["x-on-disconnect: keep", "deploy: {x-on-disconnect: stop-after 30s}"],
-            "conflicts with deploy.x-on-disconnect, which has a different "
-            "value; remove one of them",
-        ),
     ],
 )
 def test_invalid_on_disconnect_is_rejected(lines: list[str], expected: str) -> None:

@@ -17,7 +17,7 @@ from skep.stackfile import stack_values
 from tests.unit.stackfile.files import load, load_errors, service
 
 S = 1_000_000_000
-BOTH = ("healthcheck: {x-tcp: 5432}", "x-ready: {http: 8008/readiness, interval: 1s}")
+BOTH = ("healthcheck: {x-probe: {tcp: 5432}}", "x-ready: {http: 8008/readiness, interval: 1s}")
 
 
 def load_spec(*lines: str) -> ServiceSpec:
@@ -65,8 +65,12 @@ def test_forms_of_a_readiness_check(text: str, test: tuple[str, ...]) -> None:
         ("x-ready: {test: a, x-http: 80}", "use 'http'"),
         ("x-ready: {tcp: 1, http: 2}", "'tcp' cannot be combined with 'http'"),
         ("x-readiness: a", "use 'x-ready'"),
-        ("healthcheck: {test: a, x-http: 80}", "'x-http' cannot be combined with 'test'"),
-        ("healthcheck: {http: 80}", "did you mean 'x-http'?"),
+        (
+            "healthcheck: {test: a, x-probe: {http: 80}}",
+            "'x-probe.http' cannot be combined with 'test'",
+        ),
+        ("healthcheck: {http: 80}", "use 'x-probe: {http: PORT/PATH}'"),
+        ("healthcheck: {x-probe: {}}", "nothing to check"),
         ("healthcheck: {test: [TCP, '80']}", "test must be a shell command"),
     ],
 )
@@ -91,14 +95,14 @@ def test_manager_rejects_invalid_probes(check: str, test: tuple[str, ...]) -> No
 
 def test_checks_are_written_under_their_keys() -> None:
     (written,) = stack_values(load(service(*BOTH)).spec)["services"].values()
-    assert written["healthcheck"] == {"x-tcp": "5432"}
+    assert written["healthcheck"] == {"x-probe": {"tcp": "5432"}}
     assert written["x-ready"] == {"http": "http://localhost:8008/readiness", "interval": "1s"}
 
 
 def test_diff_names_the_changed_keys() -> None:
     new = load_spec("healthcheck: {test: a}", "x-ready: {tcp: 8008, interval: 1s}")
     assert set(diff.lines(diff.changes(load_spec(*BOTH), new))) == {
-        "- healthcheck.x-tcp: 5432",
+        "- healthcheck.x-probe.tcp: 5432",
         "+ healthcheck.test: a",
         "- x-ready.http: http://localhost:8008/readiness",
         "+ x-ready.tcp: 8008",

@@ -50,7 +50,8 @@ def test_file_overrides_defaults() -> None:
 
 
 def test_map_sets_leader_check_and_budget() -> None:
-    spec = load(container("x-members: {leader: is-primary, max_unavailable: 2}")).only
+    lines = "x-members: {leader: is-primary}", "x-disruption-budget: {max_unavailable: 2}"
+    spec = load(container(*lines)).only
     assert spec.task.run.leader is not None
     assert spec.task.run.leader.test == ("CMD-SHELL", "is-primary")
     assert (spec.task.run.leader.interval_ns, spec.task.run.leader.retries) == (SECOND_NS, 1)
@@ -126,7 +127,7 @@ def test_rejects_settings_that_do_not_suit_members(
     assert error in message
 
 
-@pytest.mark.parametrize("value", ["3", "[a]", "{leeder: a}", "{max_unavailable: 0}"])
+@pytest.mark.parametrize("value", ["3", "[a]", "{leeder: a}"])
 def test_rejects_invalid_values(value: str) -> None:
     (message,) = load_errors(container(f"x-members: {value}"))
     assert message.startswith("a.yml:5:")

@@ -37,7 +37,6 @@ SCALARS = {
     "x-scratch-volumes": "true",
     "x-may-complete": "true",
     "x-template": "true",
-    "deploy.x-on-disconnect": "stop-after 30s",
     "deploy.mode": "replicated",
     "deploy.replicas": "1",
     "deploy.endpoint_mode": "vip",
@@ -140,7 +139,7 @@ def test_every_key_is_covered() -> None:
     covered |= {"x-disruption-budget", "x-autoscale"}
     covered |= {"steps", "test_host", "keep_old", "latency"}
     covered |= {"pre_start", "post_start", "pre_stop"}
-    covered |= {"x-members", "x-ready", "x-safe-to-stop", "x-tcp"}
+    covered |= {"x-members", "x-ready", "x-safe-to-stop", "x-probe"}
     covered |= {"container_name", "links", "external_links"}
     for section in (keys.SERVICE, keys.DEPLOY, keys.HEALTHCHECK, *keys.SECTIONS.values()):
         assert section.supported <= covered, section.name
