@@ -5,6 +5,8 @@ Each command's options class is defined next to its flags, in `skep.cli.parser`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import dataclass_transform
@@ -28,6 +30,19 @@ class ClusterOptions(Options):
     cluster: str | None = None
     context: str | None = None
     managers_address: str | None = None
+
+
+class ProjectOptions(Options):
+    """Options that select a project and its services. See `skep.cli.files.project`."""
+
+    name: str = ""
+    files: Sequence[str] = ()
+    profiles: Sequence[str] = ()
+    env_files: Sequence[str] = ()
+    project_directory: str = ""
+    services: Sequence[str] = ()
+    is_docker_command: bool = False
+    """Whether this is a `skep stack` command, which names a stack after a file given with -c."""
 
 
 class ServiceRefOptions(ClusterOptions):

@@ -150,6 +150,28 @@ def raw_values(files: Sequence[StackText], options: ReadOptions) -> dict[str, An
     return {"name": name, **sections} if name else sections
 
 
+def list_profiles(files: Sequence[StackText], options: ReadOptions) -> dict[str, tuple[str, ...]]:
+    """Return the profiles of each service and job, without validating their other keys.
+
+    Raises:
+        StackFileError: The files cannot be parsed or merged.
+    """
+    problems = ErrorCollector()
+    environ = {**options.environ, NAME_VARIABLE: name_of(files, options)}
+    source = Source(options.directory, environ, options.warn, problems, options.open)
+    values = tree_values(
+        _merge_files(files, _trees(files), source, Variables(environ, options.warn))
+    )
+    problems.check([file.file for file in files])
+    result = {}
+    for key in ("services", "jobs"):
+        section = values.get(key) if isinstance(values, dict) else None
+        for name, service in section.items() if isinstance(section, dict) else ():
+            profiles = service.get("profiles") if isinstance(service, dict) else None
+            result[name] = tuple(map(str, profiles)) if isinstance(profiles, list) else ()
+    return result
+
+
 def _trees(files: Sequence[StackText]) -> list[nodes.Node]:
     assert files, "at least one stack file is required"
     if len(files) > FILE_LIMIT:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.options import ServiceRefOptions
+from skep.cli.options import ProjectOptions, ServiceRefOptions
 from skep.cli.project_directory import is_in_project
 from skep.client import ClientError, Cluster
 
@@ -22,13 +22,14 @@ async def resolve(cluster: Cluster, ref: str) -> str:
     """
     if not is_in_project():
         return ref
-    from skep.cli.files.project import read_outline
-    from skep.cli.files.stack_loading import Sources, stack_paths
+    from skep.cli.files.project import find_project
 
     try:
-        outline = read_outline(Sources(stack_paths((), quiet=True)))
+        outline = find_project(ProjectOptions())
     except Failure:
         # A broken file must not prevent the use of full names.
+        return ref
+    if outline is None:
         return ref
     key = ref if ref in outline.services else re.sub(r"\.[^.]+$", "", ref)
     if not outline.name or key not in outline.services:
@@ -42,7 +43,7 @@ async def resolve(cluster: Cluster, ref: str) -> str:
     except ClientError:
         return ref
     owner = stacks.get(name.removesuffix(f"_{key}")) if name != key else None
-    if owner is not None and key not in stacks and not outline.describes(owner.spec):
+    if owner is not None and key not in stacks:
         raise Failure(
             f"this project's stack {outline.name} is not deployed; for the service in the stack "
             f"{owner.name}, use its full name, {name}",

@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from skep.cli.cluster import service_wait, session
 from skep.cli.errors import Exit, Failure
+from skep.cli.files.project import find_project
+from skep.cli.options import ProjectOptions
 from skep.cli.parser.lifecycle import LifecycleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
@@ -63,11 +65,8 @@ def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skip
 
 
 def _project_name(files: Sequence[str]) -> str:
-    from skep.cli.files.project import read_outline
-    from skep.cli.files.stack_loading import Sources, stack_paths
-    from skep.cli.project_directory import is_in_project
-
-    name = read_outline(Sources(stack_paths(files))).name if files or is_in_project() else ""
+    project = find_project(ProjectOptions(files=files))
+    name = project.name if project else ""
     if not name:
         raise Failure(
             "cannot determine the stack: run this command in a project directory, or add -p STACK; "

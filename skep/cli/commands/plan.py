@@ -59,7 +59,7 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
         engine = (await cluster.info()).cluster.default_engine
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
         if not sources.preview:
-            check_name(stack, sources.paths)
+            check_name(stack, sources)
         if stack.builds and not options.keep_images:
             from skep.cli.cluster.image_progress import plan_images, prepare_images
 

@@ -10,20 +10,20 @@ from skep.cli.cluster import deletion, selection, service_wait, session, stack_w
 from skep.cli.commands import preview
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure, failure_with_message
+from skep.cli.files.project import find_sources, load_project
 from skep.cli.files.stack_loading import (
     Sources,
     check_name,
     raw_stack,
     read_for_display,
-    stack_paths,
     stack_reader,
 )
+from skep.cli.options import ProjectOptions
 from skep.cli.parser.service_options import ServiceUpdateOptions
 from skep.cli.parser.stack import (
     StackChangeOptions,
     StackConfigOptions,
     StackDeployOptions,
-    StackFileOptions,
     StackRemoveOptions,
     StackRollbackOptions,
     StackServicesOptions,
@@ -34,7 +34,6 @@ from skep.cli.views import shown
 from skep.cli.views.deploy import Changes, list_failing_routes, url_lines
 from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
-from skep.client.adapters.stackfiles import STDIN
 from skep.domain.base import replace
 from skep.domain.messages.control import (
     DeployStackResponse,
@@ -62,19 +61,21 @@ def deploy(options: StackDeployOptions) -> None:
         raise Failure("--build-only and --no-build are mutually exclusive", Exit.USAGE)
     if options.keep_images and (options.build_only or options.no_build):
         raise Failure("--keep-images cannot be used with --build-only or --no-build", Exit.USAGE)
-    sources = stack_sources(options)
-    has_arguments = bool(options.name or options.project_name)
-    early_read = None if has_arguments and STDIN in sources.paths else stack_reader(sources)
+    if options.is_docker_command and not options.services:
+        sources = stack_sources(options)
+    else:
+        _, sources = load_project(
+            options, preview=options.preview, environ=preview.read_variables(options)
+        )
+    read = stack_reader(sources)
 
     async def script(cluster: Cluster) -> None:
-        selected = await selection.interpret(cluster, options, sources)
-        read = early_read if early_read and selected == sources else stack_reader(selected)
         # Parsing the stack files may depend on the cluster's default engine.
         engine = (await cluster.info()).cluster.default_engine
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
         stack = selection.select(stack, options)
         if not options.preview:
-            check_name(stack, sources.paths)
+            check_name(stack, sources)
         elif stack.builds:
             await preview.check_name(cluster, stack.spec.name, options)
         if options.build_only:
@@ -103,13 +104,12 @@ def config(options: StackConfigOptions) -> None:
         output.write(values, shape=options.format)
 
 
-def stack_sources(options: StackFileOptions) -> Sources:
+def stack_sources(options: ProjectOptions) -> Sources:
     """Return the stack files and variables selected by the options."""
     name, variables = "", {}
     if isinstance(options, StackChangeOptions):
         name, variables = options.preview, preview.read_variables(options)
-    paths = stack_paths(options.files, is_preview=bool(name))
-    return Sources(paths, options.name, options.env_files, options.profiles, variables, name)
+    return find_sources(options, preview=name, environ=variables)
 
 
 async def deploy_and_wait(

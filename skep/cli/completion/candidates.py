@@ -76,21 +76,14 @@ class _Line:
                 self.pending = None if separator else option
                 if separator:
                     self._set(option, value)
-        elif word in self.commands():
-            self.parser = self.commands()[word].complete()
+        elif word in self.parser.commands():
+            self.parser = self.parser.commands()[word].complete()
         else:
             self.arguments.append(word)
 
     def _set(self, option: argparse.Action, value: str) -> None:
         if option.dest in ClusterOptions.__annotations__:
             setattr(self.options, option.dest, value)
-
-    def commands(self) -> dict[str, Parser]:
-        """Return the subcommands that may follow, including aliases."""
-        for action in self.parser._actions:
-            if isinstance(action, argparse._SubParsersAction):
-                return dict(action.choices)
-        return {}
 
     def values(self, action: argparse.Action, names: Names) -> list[str]:
         """Return the possible values of an option or argument."""
@@ -138,7 +131,7 @@ def candidates(top: Parser, words: Sequence[str], names: Names) -> list[str]:
     if word.startswith("-"):
         options = line.parser._option_string_actions.items()
         return [_with_help(name, option) for name, option in options]
-    if line.commands():
+    if line.parser.commands():
         (commands,) = (a for a in line.parser._actions if isinstance(a, argparse._SubParsersAction))
         return [_with_help(item.dest, item) for item in commands._choices_actions]
     arguments = line.parser._get_positional_actions()

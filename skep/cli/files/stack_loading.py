@@ -12,13 +12,10 @@ from typing import Any
 from skep import stackfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal.output import note
-from skep.client.adapters.project import GIT, Project
 from skep.client.adapters.stackfiles import (
-    NAMES,
     STDIN,
     is_named_after_directory,
     load,
-    read_default_env_file,
     read_file,
 )
 from skep.client.adapters.stackfiles import Sources as Sources
@@ -35,66 +32,6 @@ from skep.stackfile import (
     StackWarning,
     summarize,
 )
-
-OVERRIDES = (
-    *("compose.override.yml", "compose.override.yaml"),
-    *("docker-compose.override.yml", "docker-compose.override.yaml"),
-)
-
-
-def stack_paths(
-    explicit: Sequence[str], *, is_preview: bool = False, quiet: bool = False
-) -> Sequence[str]:
-    """Return the stack files to read. Raises Failure.
-
-    Without explicit paths, follow Compose: use COMPOSE_FILE, or else `compose.yaml` and its
-    override file in the current directory or a parent. For a preview, files in the project cannot
-    redirect the search outside of it.
-    """
-    if explicit:
-        return explicit
-    cwd = Path.cwd()
-    try:
-        if paths := _read_compose_file_variable(cwd, is_preview=is_preview):
-            return paths
-    except Rejected as error:
-        raise _failure(error) from None
-    for directory in (cwd, *cwd.parents):
-        candidates = [
-            next((directory / name for name in names if (directory / name).is_file()), None)
-            for names in (NAMES, OVERRIDES)
-        ]
-        if candidates[0] is not None:
-            paths = [os.path.relpath(path) for path in candidates if path is not None]
-            if not quiet:
-                note(f"reading {' and '.join(paths)}")
-            return paths
-        if is_preview and (directory / GIT).exists():
-            break
-    raise Failure(
-        f"no {NAMES[0]} found in this directory or any parent; specify a stack file with -c FILE",
-        Exit.USAGE,
-    )
-
-
-def _read_compose_file_variable(directory: Path, *, is_preview: bool) -> list[str]:
-    """Return the paths in COMPOSE_FILE, from the environment or `.env`. Raises Rejected."""
-    project, dotenv = Project(directory), directory / ".env"
-    if is_preview:
-        project.check(dotenv)
-    # Malformed lines are reported later, when the file is read for interpolation.
-    variables = {
-        **read_default_env_file(dotenv, {} if is_preview else os.environ, lambda _: None),
-        **os.environ,
-    }
-    value = variables.get("COMPOSE_FILE")
-    paths = value.split(variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep) if value else []
-    if is_preview and "COMPOSE_FILE" not in os.environ:
-        for path in paths:
-            project.check(path)
-            # The first file's directory becomes the project directory.
-            project.check(os.path.dirname(os.path.abspath(path)))
-    return paths
 
 
 def read_stack(sources: Sources, engine: str = PROCESS) -> ParsedStack:
@@ -202,12 +139,14 @@ def _failure(error: Rejected, warnings: Sequence[StackWarning] = ()) -> Failure:
     return Failure(str(error), Exit.USAGE, others=others)
 
 
-def check_name(stack: ParsedStack, paths: Sequence[str]) -> None:
+def check_name(stack: ParsedStack, sources: Sources) -> None:
     """Raise Failure if the stack has no name and no valid name can be derived from its first
     file.
     """
+    paths = sources.paths
     if (
         stack.is_named
+        or sources.directory
         or is_named_after_directory(paths[0])
         or stack.spec.name == Path(paths[0]).stem
     ):

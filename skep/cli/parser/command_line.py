@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 from skep.cli.options import Options
 from skep.cli.parser.options import Parser, add_parser, loader
+from skep.cli.parser.removed import find_removed
 from skep.cli.project_directory import is_in_project
 
 # Each entry has the command's name, its handler ("" for a command group), the function in this
@@ -195,6 +196,19 @@ def _reject_compose_command(words: Sequence[str]) -> None:
         root_parser().error(f"unlike in Compose, 'skep {name}' {_COMPOSE_COMMANDS[name]}")
 
 
+def _normalize(words: list[str]) -> list[str]:
+    """Move project flags behind the command, and reject spellings that Skep does not have."""
+    flags: list[str] = []
+    if words and words[0].startswith("-"):
+        from skep.cli.parser import project
+
+        flags, words = project.split_leading_flags(root_parser(), words)
+    if message := find_removed(words):
+        root_parser().error(message)
+    _reject_compose_command(words)
+    return project.move_leading_flags(root_parser(), flags, words) if flags else words
+
+
 def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]:
     """Parse a command line into its handler and options. Exits with 2 on a usage error.
 
@@ -207,7 +221,7 @@ def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]
         return loader("completion.complete"), CompleteOptions(words=words[1:])
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
-    _reject_compose_command(words)
+    words = _normalize(words)
     cut = words.index("--") if "--" in words else len(words)
     parser = root_parser()
     values = vars(parser.parse_args(words[:cut]))

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 
 from skep.cli.errors import Exit
 from skep.cli.options import Options
+from skep.cli.parser.removed import find_removed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ class Parser(argparse.ArgumentParser):
         self._settings = settings
         self._delayed: list[Callable[[Parser], object]] = []
         self._is_complete = False
+        self._rejected: dict[str, str] = {}
 
     def delay(self, add: Callable[[Parser], object]) -> None:
         """Register a callback to run when the parser is first used."""
@@ -74,6 +76,13 @@ class Parser(argparse.ArgumentParser):
             metavar="COMMAND", required=True, prog=self.prog, parser_class=kind or type(self)
         )
 
+    def commands(self) -> dict[str, Parser]:
+        """Return the subcommands by name, including aliases."""
+        for action in self.complete()._actions:
+            if isinstance(action, argparse._SubParsersAction):
+                return dict(action.choices)
+        return {}
+
     def format_help(self) -> str:
         """Return argparse's help text, followed by examples."""
         from skep.cli.parser.examples import examples
@@ -97,6 +106,10 @@ class Parser(argparse.ArgumentParser):
     def choice(self, names: str, choices: str, text: str | None = None, **settings: Any) -> None:
         """Add an option with a fixed set of values, such as "on|off"."""
         self.add_argument(*names.split(), choices=choices.split("|"), help=text, **settings)
+
+    def reject(self, names: str, reason: str) -> None:
+        """Reject flags of Compose or Docker that cannot be honored, and say what to do instead."""
+        self._rejected |= dict.fromkeys(names.split(), reason)
 
     def argument(self, name: str, metavar: str, text: str | None = None, **settings: Any) -> None:
         """Add a positional argument."""
@@ -130,7 +143,7 @@ class Parser(argparse.ArgumentParser):
         args, command = args[:end], args[end:]
         for word in args:
             name = word.partition("=")[0]
-            if re.fullmatch("--[a-z0-9-]+|-[A-Za-z]", name) and name not in option_names:
+            if re.fullmatch("--[A-Za-z0-9-]+|-[A-Za-z]", name) and name not in option_names:
                 self._unknown(name, option_names)
         self._check_order(args, command)
         words, switches = self._split_switches(args)
@@ -140,6 +153,9 @@ class Parser(argparse.ArgumentParser):
             parsed.rest = command
         for name, is_on in switches.items():
             setattr(parsed, name, is_on)
+        if rest and "services" in parsed and not any(word.startswith("-") for word in rest):
+            # argparse stops collecting arguments at the first flag between them.
+            parsed.services, rest = [*parsed.services, *rest], []
         if rest:
             self.error(f"unrecognized arguments: {' '.join(rest)}")
         return parsed, rest
@@ -211,6 +227,10 @@ class Parser(argparse.ArgumentParser):
         from skep.explain import typos
 
         command = self.prog.partition(" ")[2]
+        if name in self._rejected:
+            self.error(f"{name} is not supported: {self._rejected[name]}")
+        if message := find_removed([*command.split(), name]):
+            self.error(message)
         runs = self.get_default("needs_command") is not None
         self.error(typos.unknown_option_message(command, name, option_names, takes_command=runs))
 

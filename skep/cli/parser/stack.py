@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Sequence
 
 from skep.cli.options import (
@@ -11,6 +10,7 @@ from skep.cli.options import (
     ListOptions,
     LogOptions,
     Options,
+    ProjectOptions,
     RolloutOptions,
     StaleOptions,
     TimedWaitOptions,
@@ -33,20 +33,10 @@ from skep.cli.parser.options import (
     wait_only_flags,
     waiting,
 )
+from skep.cli.parser.project import file_context_flags, project_flags
 
 
-class StackFileOptions(Options):
-    """Options for selecting stack files."""
-
-    files: Sequence[str] = ()
-    has_compose_flag: bool = False
-    """Whether a file was given with Compose's `-f`, rather than with `docker stack`'s `-c`."""
-    profiles: Sequence[str] = ()
-    env_files: Sequence[str] = ()
-    name: str = ""
-
-
-class StackChangeOptions(ClusterOptions, StackFileOptions):
+class StackChangeOptions(ClusterOptions, ProjectOptions):
     """Options shared by the commands that plan or apply stack files."""
 
     prune: bool = False
@@ -62,7 +52,7 @@ class StackPlanOptions(ListOptions, StackChangeOptions):
     """Options for `skep stack plan`."""
 
 
-class StackConfigOptions(StackFileOptions):
+class StackConfigOptions(ProjectOptions):
     """Options for `skep stack config`."""
 
     format: str
@@ -124,7 +114,7 @@ def stack(stack: Subparsers) -> None:
         "stack.deploy",
         StackDeployOptions,
         text,
-        _add_deploy_flags,
+        _add_stack_deploy_flags,
         aliases=("up",),
     )
     text = "preview the changes that a deploy would make; exits with 8 if there are any"
@@ -263,11 +253,7 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
     """Options for `skep deploy` and `skep stack deploy`."""
 
     keep: bool = False
-    services: Sequence[str] = ()
-    project_name: str = ""
     no_deps: bool = False
-    takes_services: bool = False
-    """Whether the first argument, `name`, may also be a service."""
     message: str = ""
     expires: float | None = None
     build_only: bool = False
@@ -275,18 +261,19 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
 
 def deploy(deploy: Parser) -> None:
     """Add the options of `skep deploy`."""
+    project_flags(deploy, file_flags="-f --file -c")
     _add_deploy_flags(deploy)
-    deploy.set_defaults(takes_services=True)
-    deploy.epilog = "In a project directory, STACK can be omitted: skep deploy SERVICE..."
+
+
+def _add_stack_deploy_flags(deploy: Parser) -> None:
+    _add_file_flags(target(deploy))
+    _add_deploy_flags(deploy)
 
 
 def _add_deploy_flags(deploy: Parser) -> None:
     deploy.options_type = StackDeployOptions
-    waiting(target(deploy), for_updates=True)
-    _add_file_flags(deploy)
+    waiting(deploy, for_updates=True)
     deploy.argument("services", "SERVICE", "only deploy these services", nargs="*")
-    text = "stack name; all arguments are then services"
-    deploy.value("-p --project-name", "STACK", text, default="")
     deploy.switch("--no-deps", "do not also deploy the dependencies of the named services")
     deploy.switch("-q --quiet", "suppress progress output")
     text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
@@ -361,31 +348,14 @@ def _add_apply_flags(command: Parser) -> None:
     command.choice("--resolve-image", "always|changed|never", text, default="always")
 
 
-class _File(argparse.Action):
-    """Action that collects stack files, and records whether the flag was spelled as in Compose."""
-
-    def __call__(
-        self,
-        parser: argparse.ArgumentParser,
-        namespace: argparse.Namespace,
-        path: object,
-        flag: str | None = None,
-    ) -> None:
-        namespace.files = [*namespace.files, path]
-        if flag in ("-f", "--file"):
-            namespace.has_compose_flag = True
-
-
 def _add_file_flags(command: Parser) -> None:
     text = (
         "stack file, or '-' for stdin; multiple files are merged in order (default: compose.yaml "
         "and its override file, in the current directory or a parent)"
     )
-    names = "-c -f --compose-file --file"
-    command.value(names, "FILE", text, action=_File, default=[], dest="files")
-    command.values("--profile", "NAME", "also deploy the services in this profile", dest="profiles")
-    text = "read variables from a file (default: .env next to the first stack file)"
-    command.values("--env-file", "FILE", text, dest="env_files")
+    command.values("-c -f --compose-file --file", "FILE", text, dest="files")
+    file_context_flags(command)
+    command.set_defaults(is_docker_command=True)
     command.argument(
         "name", "STACK", "stack name (default: the file's 'name')", nargs="?", default=""
     )

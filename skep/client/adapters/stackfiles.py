@@ -44,6 +44,14 @@ class Sources(NamedTuple):
     """Preview name, if any. A preview's files can read only the first file's directory, and see
     `environ` instead of the process environment.
     """
+    directory: str = ""
+    """Project directory, which then provides the default name instead of the first file."""
+    reads_default_env_file: bool = True
+    """Whether `.env` in the project directory is read if there are no `env_files`."""
+    local_env_file: str = ""
+    """Another `.env`, which takes precedence: that of the directory where the command runs."""
+    stdin: bytes | None = None
+    """The content of the file "-", if it has been read already."""
 
 
 def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
@@ -59,26 +67,29 @@ def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
         raise Rejected("cannot read stdin ('-') more than once; specify a file instead")
     first = paths[0]
     directory = os.getcwd() if first == STDIN else os.path.dirname(os.path.abspath(first))
+    directory = sources.directory or directory
     project = Project(directory) if sources.preview else None
     if project is not None:
         _check_links(project, directory, sources)
     files = []
     for path in paths:
         display_name = "stdin" if path == STDIN else path
-        files.append(StackText(display_name, stackfile.decode(read_file(path), file=display_name)))
+        data = sources.stdin if path == STDIN and sources.stdin is not None else read_file(path)
+        files.append(StackText(display_name, stackfile.decode(data, file=display_name)))
     inherited = {
         name: value for name, value in os.environ.items() if project is None or name in _SETTINGS
     }
-    variables = _load_variables(
-        Path(directory), sources.env_files, {**inherited, **sources.environ}, warn
-    )
+    defaults = [Path(directory, ".env")] if sources.reads_default_env_file else []
+    if sources.local_env_file and Path(sources.local_env_file) not in defaults:
+        defaults.insert(0, Path(sources.local_env_file))
+    variables = load_variables(defaults, sources.env_files, {**inherited, **sources.environ}, warn)
     if project is not None:
         _warn_about_withheld_variables(files, variables, warn)
     profiles = (variables.get(stackfile.PROFILES_VARIABLE, ""), *sources.profiles)
     reading = ReadOptions(
         environ={**variables, stackfile.PROFILES_VARIABLE: ",".join(filter(None, profiles))},
         name=sources.name or variables.get(stackfile.NAME_VARIABLE, ""),
-        fallback_name=_default_stack_name(first),
+        fallback_name=_name_after(directory) if sources.directory else _default_stack_name(first),
         directory=directory,
         warn=warn,
         open=_read_referenced_file if project is None else project.read,
@@ -121,11 +132,13 @@ def _default_stack_name(path: str) -> str:
     is the directory name, normalized as in Compose.
     """
     if is_named_after_directory(path):
-        return re.sub("[^a-z0-9_-]+", "", Path(os.path.abspath(path)).parent.name.lower()).lstrip(
-            "-_"
-        )
+        return _name_after(os.path.dirname(os.path.abspath(path)))
     stem = "" if path == STDIN else Path(path).stem
     return re.sub("[^A-Za-z0-9_-]+", "-", stem).strip("-_") or "stack"
+
+
+def _name_after(directory: str) -> str:
+    return re.sub("[^a-z0-9_-]+", "", os.path.basename(directory).lower()).lstrip("-_")
 
 
 def is_named_after_directory(path: str) -> bool:
@@ -152,8 +165,8 @@ def _read_referenced_file(path: str) -> bytes:
         return file.read(CONFIG_LIMIT_BYTES + 1)
 
 
-def _load_variables(
-    directory: Path,
+def load_variables(
+    defaults: Sequence[Path],
     env_files: Sequence[str],
     environ: Mapping[str, str],
     warn: Warn,
@@ -161,10 +174,12 @@ def _load_variables(
     """Return the variables for interpolation.
 
     `environ` overrides `env_files`, and later files override earlier files. Without `env_files`,
-    the `.env` file in the stack file's directory is used.
+    the `.env` files in `defaults` are used, of which the first takes precedence.
     """
     if not env_files:
-        return {**read_default_env_file(directory / ".env", environ, warn), **environ}
+        for default in defaults:
+            environ = {**read_default_env_file(default, environ, warn), **environ}
+        return environ
     variables: dict[str, str] = {}
     for path in env_files:
         text = stackfile.decode(read_file(path), file=path)

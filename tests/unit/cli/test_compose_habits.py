@@ -25,7 +25,7 @@ REJECTED = (
     *("ps --status running", "ps --filter status=running", "logs --no-log-prefix web"),
     *("exec -d web true", "exec --index 2 web true", "scale --no-deps web=2"),
     *("pull", "push", "build", "kill", "rm", "create", "pause", "unpause", "port web 80", "ls"),
-    *("-f compose.yaml ps", "-p shop ps", "--profile tools deploy", "--env-file .env deploy"),
+    *("deploy wbe", "deploy staging", "deploy -c compose.yaml webb", "-p shop node ls"),
     *("deploy --force-recreate", "deploy --remove-orphans", "deploy --pru", "deploy -t 5"),
     *("deploy webb", "deploy shop_web", "deploy web typo", "deploy web --prune"),
 )
@@ -58,10 +58,8 @@ def test_rejected(project: Shell, line: str) -> None:
         ("deploy --no-deps web", "shop_web"),
         ("deploy debug", "shop_debug"),
         ("deploy -f compose.yaml -p blog db", "blog_db"),
-        ("deploy staging", "staging_db staging_web"),
+        ("--profile tools -p blog deploy", "blog_db blog_debug blog_web"),
         ("stack deploy web db", "web_db"),
-        ("deploy -c compose.yaml web", "web_db web_web"),
-        ("deploy -c compose.yaml webb", "webb_db webb_web"),
     ],
 )
 def test_deploy_selects(project: Shell, line: str, names: str) -> None:
@@ -96,28 +94,6 @@ def test_stop_start_and_restart(project: Shell) -> None:
     assert [name for name, row in services(project).items() if row.is_stopped] == ["shop_web"]
     assert project.skep("restart web") == 0, project.err
     assert not services(project)["shop_web"].is_stopped
-
-
-def test_another_stack_is_never_mistaken_for_the_project(project: Shell) -> None:
-    other = project.file("services: {db: {command: x}, api: {command: y}}", "other.yml")
-    assert project.skep(f"stack deploy -c {other} web") == 0
-    before = services(project)
-    assert project.skep("deploy web") == 2
-    assert project.skep("scale db=0") == project.skep("service rm db") == Exit.REFUSED
-    assert services(project) == before
-
-
-def test_a_project_that_was_deployed_under_another_name(project: Shell) -> None:
-    assert project.skep("stack deploy web") == project.skep("deploy web") == 0
-    assert project.skep("scale db=2") == 0, project.err
-    assert sorted(services(project)) == ["web_db", "web_web"]
-
-
-def test_a_service_of_an_unnamed_file_is_not_a_stack_name(project: Shell) -> None:
-    project.file(FILE.replace("name: shop", ""), "prod.yml")
-    assert project.skep("deploy -f prod.yml web") == project.skep("deploy -f prod.yml web db") == 2
-    assert not project.cluster.all(Stack)
-    assert project.skep("deploy -c prod.yml web") == 0, project.err
 
 
 def test_a_project_name_is_not_an_id_prefix(
