@@ -44,7 +44,7 @@ class Trial:
         file = directory / "stack.yml"
         file.write_text(json.dumps({"services": {"app": service}, "volumes": {"data": {}}}))
         cluster.environ.update(s3.manager.environ)
-        self._skep("backup", "destination", "add", "s3", s3.url("skep"), "--shared-credentials")
+        self._skep("backup", "destination", "set", "s3", s3.url("skep"), "--shared-credentials")
         self._skep("stack", "deploy", "-c", str(file), "bench")
         [self._volume] = cluster.home.glob("**/volumes/bench_data")
 

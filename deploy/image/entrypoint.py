@@ -198,7 +198,7 @@ def prepare() -> None:
     ETC.mkdir(parents=True, exist_ok=True, mode=0o755)
     Path(CONTAINERD_FILE).write_text(CONTAINERD_CONFIG)
     Path(DOCKERD_FILE).write_text(json.dumps(engine_config(), indent=2) + "\n")
-    setup = ("skep", "node", "setup-docker", "--no-reload", "--daemon-file", DOCKERD_FILE)
+    setup = ("skep", "node", "setup", "--no-reload", "--config", DOCKERD_FILE)
     subprocess.run(setup, check=True, stdout=subprocess.DEVNULL)
 
 

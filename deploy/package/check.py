@@ -335,7 +335,7 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
         "/bin/sh", "-c", "mkdir -p /etc/docker; echo '{\"debug\": true}' >/etc/docker/daemon.json"
     )
     machine("dpkg", "--install", f"/root/skep_{first}.deb")
-    machine("skep", "node", "setup-docker")
+    machine("skep", "node", "setup")
     assert "skep" in machine("cat", "/etc/docker/daemon.json")
     machine("apt-get", "-y", "purge", "skep")
     assert json.loads(machine("cat", "/etc/docker/daemon.json")) == {"debug": True}

@@ -27,7 +27,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate expires soon or has expired ({{ $labels.kind }} {{ $labels.name }})"
-          action: "Depending on its kind: skep node ls, skep user ls, skep ingress ls or skep ca rotate"
+          action: "Depending on its kind: skep node ls, skep user ls, skep ingress ls, or skep ca --rotate"
 
       # A manager that is cut off from the others reports outdated backups, so only the leader counts.
       - alert: SkepBackupFailed

@@ -365,7 +365,7 @@ class Cluster:
         """Stream a backup of the entire cluster database, including secrets.
 
         The backup is a consistent snapshot that contains every write acknowledged before the call.
-        Use it with `skep cluster verify` and `skep cluster restore`.
+        Use it with `skep cluster restore`.
 
         Args:
             passphrase: If set, encrypt the backup with this passphrase.

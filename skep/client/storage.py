@@ -459,8 +459,12 @@ class Volumes(ResourceClient):
         )
         return await self._caller.call("EnableStorage", request, StorageView)
 
-    async def shared(self) -> StorageView:
+    async def shared(self, *, allow_stale: bool = False) -> StorageView:
         """Get the state of the cluster's shared storage.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
 
         Returns:
             The storage nodes and their state.
@@ -468,7 +472,9 @@ class Volumes(ResourceClient):
         Raises:
             NotFound: Shared storage is not enabled.
         """
-        return await self._caller.call("GetStorage", GetStorageRequest(), StorageView)
+        return await self._caller.call(
+            "GetStorage", GetStorageRequest(allow_stale=allow_stale), StorageView
+        )
 
     async def remove_retained(self, ref: str, copy: str) -> RemoveResponse:
         """Schedule the deletion of one of a volume's retained copies.

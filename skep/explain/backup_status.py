@@ -55,6 +55,6 @@ def list_warnings(catalog: ListBackupsResponse) -> list[str]:
     if any(row.policy and row.policy.destination == NODES_DESTINATION for row in catalog.series):
         warnings.append(
             "backups on other nodes do not survive losing the cluster; see 'skep backup "
-            "destination add'"
+            "destination set'"
         )
     return warnings

@@ -42,7 +42,7 @@ def describe_unknown(nodes: Sequence[UnknownNode]) -> str:
         f"unknown nodes with a certificate of this cluster are trying to connect from "
         f"{join_names(sorted(node.address for node in nodes))}. If they joined after a snapshot "
         "to which the managers were reverted, run 'skep leave --force' and 'skep join' on them, "
-        "which keeps their volumes. Otherwise, run 'skep ca rotate'"
+        "which keeps their volumes. Otherwise, run 'skep ca --rotate'"
     )
 
 

@@ -1,4 +1,4 @@
-"""Explains how a name resolves for a task, for `skep network why`."""
+"""Explains how a name resolves for a task, for `skep network doctor`."""
 
 from __future__ import annotations
 

@@ -29,8 +29,8 @@ def duplicate_warning(node: Node) -> str:
     labels = ", ".join(duplicate.label for duplicate in node.duplicates)
     return (
         f"skep: warning: {node.name}: duplicate locked out: {labels}. Shut the duplicate down and "
-        f"run 'skep node dismiss-duplicate {node.name}', or make it the node with "
-        f"'skep node accept-duplicate {node.name}'"
+        f"run 'skep node resolve-duplicate --keep original {node.name}', or make it the node with "
+        f"'skep node resolve-duplicate --keep duplicate {node.name}'"
     )
 
 

@@ -73,12 +73,12 @@ def check_engine(host: str, warn: Callable[[str], None], *, is_kernel: bool) -> 
         if info.get("CgroupDriver") == "systemd":
             warn(
                 "Podman uses the systemd cgroup driver, which does not support containers with "
-                "virtual IPs; run: skep node setup-podman"
+                "virtual IPs; run: skep node setup --engine podman"
             )
     elif RUNTIME not in info.get("Runtimes", {}):
         warn(
             f"the Docker engine at {host} is missing the Skep runtime, which containers need to "
-            "attach to Skep networks; run: skep node setup-docker"
+            "attach to Skep networks; run: skep node setup"
         )
 
 

@@ -29,7 +29,7 @@ GAP_LIMIT = 3
 _HINTS = {
     Failure.WRONG_PASSWORD: "; check the recovery key",
     Failure.DENIED: "; check the storage credentials",
-    Failure.MISSING: "; use the URL that was given to 'skep backup destination add'",
+    Failure.MISSING: "; use the URL that was given to 'skep backup destination set'",
 }
 
 

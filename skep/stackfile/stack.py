@@ -279,7 +279,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
         # Every image has the same problem, so report it only once.
         images[0].add_deploy_error(
             "this image requires a container engine, but no node has one; install Docker on a "
-            "node and run 'skep node setup-docker' there (for a local cluster, use 'skep local up "
+            "node and run 'skep node setup' there (for a local cluster, use 'skep local up "
             "--engine docker'), or set 'x-engine: process' to ignore the image and run the "
             "command directly on the node"
         )

@@ -99,7 +99,8 @@ async def role(cluster: Cluster, params: Params) -> Plan:
     is_manager = require_str(params, "role") == NodeRole.MANAGER.value
     if _is_local(node):
         raise BadRequest(
-            "cannot change the role of a node in a local cluster; use 'skep manager add' instead"
+            "cannot change the role of a node in a local cluster; use 'skep node add --role "
+            "manager' instead"
         )
     effects = ["its tasks will keep running"]
     if is_manager:

@@ -47,8 +47,8 @@ def test_several_dumps(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -
         stack.shell("web", "echo photo > /srv/data/upload")
         for name in DATABASES:
             stack.shell(name, f"echo {name} > {FILE}; touch /srv/data/not-in-the-dump")
-        stack.skep("backup", "destination", "add", "offsite", s3.url(), "--shared-credentials")
-        stack.skep("backup", "policy", "set", "--schedule=0 0 29 2 *", "--destination=offsite")
+        stack.skep("backup", "destination", "set", "offsite", s3.url(), "--shared-credentials")
+        stack.skep("backup", "policy", "--schedule=0 0 29 2 *", "--destination=offsite")
         key.write_text(old.skep("backup", "key"))
         stack.skep("backup", "run")
         assert [row["kind"] for row in old.rows("backup", "ls", volume)] == ["mixed"]
@@ -73,7 +73,7 @@ def test_several_dumps(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -
     stack = Stack(new, "mix")
     with dockerd() as engine:
         try:
-            flags = (f"--recovery-key-file={key}", *prepare(engine))
+            flags = (f"--key-file={key}", *prepare(engine))
             output = stack.skep("cluster", "restore", s3.url(), *flags)
             assert read_files(engine, volume) == FILES
             stack.follow(output, "cluster resume")

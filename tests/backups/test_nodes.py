@@ -46,13 +46,13 @@ def find_repositories(cluster: LocalCluster, stack: str) -> dict[str, Path]:
 
 
 def read_usage(cluster: LocalCluster, stack: str) -> int:
-    rows = cluster.rows("backup", "destination", "usage")
+    rows = cluster.rows("backup", "destination", "ls", "--size")
     return sum(row["used_bytes"] for row in rows if row["stack"] == stack)
 
 
 def test_full_store(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster()
-    cluster.skep("backup", "destination", "update", "nodes", "--limit=50M")
+    cluster.skep("backup", "destination", "set", "nodes", "--limit=50M")
     file = deploy(cluster, "shop")
     content = file.read_bytes()
     back_up(cluster, "shop")
@@ -78,7 +78,7 @@ def test_full_store(make_cluster: MakeCluster, tmp_path: Path) -> None:
 
     file.write_bytes(os.urandom(MIB))
     back_up(cluster, "shop")
-    cluster.skep("backup", "destination", "update", "nodes", "--limit=1M")
+    cluster.skep("backup", "destination", "set", "nodes", "--limit=1M")
     cluster.skep("backup", "rm", "-f", good["id"])
     eventually(lambda: read_usage(cluster, "shop") < 2 * MIB, WAIT_S, "pruning above the limit")
     [last] = cluster.rows("backup", "ls", "shop")
@@ -145,7 +145,7 @@ def test_move_to_the_store_and_cluster_backup(make_cluster: MakeCluster) -> None
     cluster = make_cluster()
     deploy(cluster, "shop")
     cluster.skep("service", "update", "shop_db", "--constraint-rm=node.hostname == w1")
-    cluster.skep("backup", "policy", "set", "--schedule=0 0 29 2 *")
+    cluster.skep("backup", "policy", "--schedule=0 0 29 2 *")
     back_up(cluster, "shop")
     assert cluster.rows("backup", "ls", "cluster")
     assert find_repositories(cluster, "shop").keys() == {"w2"}

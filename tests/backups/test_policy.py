@@ -46,36 +46,36 @@ def test_settings_are_validated_and_replace_no_task(cluster: LocalCluster, tmp_p
     assert "adjust   x-backup" in cluster.run("stack", "plan", "-c", str(path)).stdout
     assert deploy(changed)[0] == deploy("false")[0] == 0
     assert [task.id for task in cluster.sdk.tasks.list(all=True)] == tasks
-    assert "sets 'x-backup: false'" in cluster.skep("backup", "policy", "show")
+    assert "sets 'x-backup: false'" in cluster.skep("backup", "policy")
 
 
 def test_key_is_printed_audited_and_not_leaked(cluster: LocalCluster) -> None:
     for flag in ("--keep=0", "--keep=often=1", "--schedule=x", "--destination=x", "--schedule="):
-        assert cluster.run("backup", "policy", "set", flag).returncode != 0
+        assert cluster.run("backup", "policy", flag).returncode != 0
     assert cluster.sdk.backup_policy.get().policy is None
 
-    printed = cluster.skep("backup", "policy", "set", "--keep=daily=9")
+    printed = cluster.skep("backup", "policy", "--keep=daily=9")
     key = cluster.skep("backup", "key").strip()
     assert f"Recovery key: {key}\n" in printed
     eventually(lambda: "GetRecoveryKey" in str(cluster.sdk.users.audit()), 60)
 
-    shown = cluster.skep("backup", "policy", "show", "--format=json")
+    shown = cluster.skep("backup", "policy", "--format=json")
     assert json.loads(shown)["policy"]["keep"] == {"daily": 9}
     texts = (
         shown,
-        cluster.skep("backup", "policy", "set", "--no-key"),
+        cluster.skep("backup", "policy", "--keep=daily=9", "--quiet"),
         str((cluster.sdk.users.audit(), cluster.sdk.info(), cluster.sdk.backups.list())),
         *(log.read_text() for log in cluster.home.glob("*/logs/*.log")),
     )
     assert not any(key in text for text in texts)
 
-    cluster.skep("backup", "policy", "rm")
+    cluster.skep("backup", "policy", "--schedule", "off")
     assert cluster.sdk.backup_policy.get().policy is None
     assert cluster.sdk.backup_policy.recovery_key() == key
 
 
 def test_manager_exports_backup_age_and_certificate_expiry(cluster: LocalCluster) -> None:
-    cluster.skep("backup", "policy", "set")
+    cluster.skep("backup", "policy", "--schedule=0 3 * * *")
     cluster.skep("backup", "run", "cluster", within_s=180)
     address = next(row["metrics"] for row in cluster.processes() if row["name"] == "m1")
     host, port = address.split(":")

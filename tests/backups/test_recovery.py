@@ -65,7 +65,7 @@ class LostCluster:
     task_ids: set[str]
 
     def restore(self, new: LocalCluster, *flags: str) -> subprocess.CompletedProcess[str]:
-        key = f"--recovery-key-file={self.directory / 'key'}"
+        key = f"--key-file={self.directory / 'key'}"
         words = ("cluster", "restore", self.s3.url(), key, "--workers=2", "--timeout=5m", *flags)
         return new.run(*words, within_s=WITHIN_S)
 
@@ -85,14 +85,14 @@ def lost(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LostCluster]:
                 f"user create anna --role deployer --file {directory}/anna.skep",
                 "user limit anna --objects 7",
                 f"stack deploy -c {directory}/stack.yml shop",
-                f"backup destination add offsite {s3.url()} --shared-credentials",
+                f"backup destination set offsite {s3.url()} --shared-credentials",
             ):
                 old.skep(*line.split(), within_s=WITHIN_S)
             contents = {f"shop_{name}": name for name in WRITERS}
             contents |= {task["id"]: task["node"] for task in old.running("shop_agent")}
             for task, text in contents.items():
                 old.skep("exec", task, "--", "sh", "-c", f"echo {text} > {DATA}")
-            old.skep("backup", "policy", "set", "--schedule=0 0 1 1 *", "--destination=offsite")
+            old.skep("backup", "policy", "--schedule=0 0 1 1 *", "--destination=offsite")
             (directory / "key").write_text(old.skep("backup", "key"))
             old.skep("backup", "run", within_s=WITHIN_S)
             task_ids = {str(task.id) for task in old.sdk.tasks.list()}
@@ -115,7 +115,7 @@ def new(lost: LostCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 def test_invalid_input_writes_nothing(lost: LostCluster, new: LocalCluster) -> None:
-    wrong_key = f"--recovery-key-file={lost.directory}/password"
+    wrong_key = f"--key-file={lost.directory}/password"
     assert "check the recovery key" in lost.restore(new, wrong_key).stderr
     assert "no complete cluster backup" in lost.restore(new, "--at=24h").stderr
     new.environ["AWS_SECRET_ACCESS_KEY"] = "incorrect"
@@ -154,14 +154,14 @@ def test_recovery_survives_the_client_and_the_leader(lost: LostCluster, new: Loc
     new.start("m1")
     eventually(new.has_leader, WITHIN_S)
 
-    incomplete = new.run("cluster", "continue-restore", within_s=WITHIN_S)
+    incomplete = new.run("cluster", "restore", within_s=WITHIN_S)
     assert incomplete.returncode == 1, incomplete.stderr
     assert incomplete.stderr.count("was not restored") == 1, incomplete.stderr
     assert "skep volume recover shop_scratch --empty" in incomplete.stderr
     eventually(lambda: new.running("shop_web"), WITHIN_S)
     assert not new.running("shop_scratch") + new.running("shop_reports")
     new.skep("volume", "recover", "shop_scratch", "--empty")
-    assert "has been restored" in new.skep("cluster", "continue-restore", within_s=WITHIN_S)
+    assert "has been restored" in new.skep("cluster", "restore", within_s=WITHIN_S)
 
     check_data(lost, new)
     check_users(lost, new)

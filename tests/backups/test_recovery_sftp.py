@@ -49,16 +49,16 @@ def test_older_backup_then_damaged_repository(
         access = [url, f"--credentials={tmp_path}/user", f"--host-key={tmp_path}/host.pub"]
         with local_cluster(tmp_path_factory.mktemp("old"), *SIZE, stack=None) as old:
             old.skep("stack", "deploy", "-c", f"{tmp_path}/stack.yml", "shop")
-            add = ("backup", "destination", "add", "box", *access, "--shared-credentials")
+            add = ("backup", "destination", "set", "box", *access, "--shared-credentials")
             old.skep(*add, within_s=WITHIN_S)
             policy = ("--schedule=0 0 1 1 *", "--destination=box", "--keep=last=2")
-            old.skep("backup", "policy", "set", *policy)
+            old.skep("backup", "policy", *policy)
             (tmp_path / "key").write_text(old.skep("backup", "key"))
             eventually(lambda: old.sdk.backups.list().backups, WITHIN_S)
             back_up(old, "first")
             at = datetime.now(UTC).isoformat()
             back_up(old, "second")
-        access.append(f"--recovery-key-file={tmp_path}/key")
+        access.append(f"--key-file={tmp_path}/key")
 
         with recover(tmp_path_factory.mktemp("new"), "first", *access, f"--at={at}") as new:
             # The catalog lists a backup that the old cluster has since deleted.

@@ -93,7 +93,7 @@ def test_volumes_of_a_restored_cluster(make_cluster: MakeCluster, tmp_path: Path
     for name in names:
         stack.shell(name, f"echo saved > {FILE}")
     stack.skep("volume", "export", "shop_local", archive := str(tmp_path / "archive"))
-    stack.skep("cluster", "backup", backup := str(tmp_path / "backup"), "--unencrypted")
+    stack.skep("cluster", "export", backup := str(tmp_path / "backup"), "--unencrypted")
     stack = Stack(new, "shop")
     try:
         output = stack.skep("cluster", "restore", backup, "--workers=1")
@@ -123,8 +123,8 @@ def test_a_cluster_is_restored_on_fewer_nodes(s3: S3Server, tmp_path: Path) -> N
         deploy(old, tmp_path, "db", db=writer("db"))
         run_in(old, "db", f"echo saved > {FILE}")
         join(old, worker, "worker")
-        old.skep("backup", "destination", "add", "offsite", s3.url(), "--shared-credentials")
-        old.skep("backup", "policy", "set", "--schedule=0 0 29 2 *", "--destination=offsite")
+        old.skep("backup", "destination", "set", "offsite", s3.url(), "--shared-credentials")
+        old.skep("backup", "policy", "--schedule=0 0 29 2 *", "--destination=offsite")
         (key := tmp_path / "key").write_text(old.skep("backup", "key"))
         old.skep("backup", "run", within_s=WITHIN_S)
         for machine in (old, worker):
@@ -132,7 +132,7 @@ def test_a_cluster_is_restored_on_fewer_nodes(s3: S3Server, tmp_path: Path) -> N
             machine.skep("leave", "--force")
 
         flags = ("--name", new.name, "--advertise-addr", new.address, "--restore", s3.url())
-        new.skep("init", *flags, f"--recovery-key-file={key}", within_s=WITHIN_S)
+        new.skep("init", *flags, f"--key-file={key}", within_s=WITHIN_S)
         new.start()
         listing = ("operation", "ls", "--format=json")
         eventually(lambda: "to use fewer" in new.run(*listing).stdout, WITHIN_S, "the wait")

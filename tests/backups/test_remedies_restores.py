@@ -128,9 +128,10 @@ def test_backups_are_set_up_and_get_more_space(make_cluster: MakeCluster, s3: S3
     stack = Stack(cluster, "shop")
     stack.deploy({"db": writer("db", "w1")})
     (file := stack.directory("db", "w1") / "file").write_bytes(content := os.urandom(3 << 20))
-    stack.skep("backup", "destination", "update", "nodes", "--limit=1M")
-    hints = stack.follow(stack.fail("backup", "key"), "policy set", "--schedule=0 0 29 2 *")
-    stack.follow(stack.fail(*find_command(hints, "backup run")), "destination update", SIZE="1G")
+    stack.skep("backup", "destination", "set", "nodes", "--limit=1M")
+    hints = stack.follow(stack.fail("backup", "key"), "backup policy")
+    stack.skep("backup", "policy", "--schedule=0 0 29 2 *")
+    stack.follow(stack.fail(*find_command(hints, "backup run")), "destination set", SIZE="1G")
     stack.follow(hints, "backup run")
 
     def check_backup() -> None:
@@ -140,9 +141,9 @@ def test_backups_are_set_up_and_get_more_space(make_cluster: MakeCluster, s3: S3
 
     check_backup()
     flags = ("--shared-credentials", "--stack=other")
-    stack.follow(hints, "destination add", "offsite", s3.url(), *flags)
+    stack.follow(hints, "destination set", "offsite", s3.url(), *flags)
     stack.declare({"db": writer("db", "w1", x_backup={"destination": "offsite"})})
-    stack.follow(stack.fail(*stack.deploy_command), "destination update", PATTERN="shop")
+    stack.follow(stack.fail(*stack.deploy_command), "destination set", PATTERN="shop")
     stack.skep(*stack.deploy_command)
     stack.skep("backup", "run", "shop")
     cluster.kill("w2")

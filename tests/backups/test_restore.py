@@ -30,7 +30,7 @@ class Shop:
         self.cluster, self.name, self.volume = cluster, name, f"{name}_data"
         self._file = directory / "stack.yml"
         cluster.environ.update(s3.manager.environ)
-        self.skep("backup", "destination", "add", name, s3.url(name), "--shared-credentials")
+        self.skep("backup", "destination", "set", name, s3.url(name), "--shared-credentials")
 
     def skep(self, *words: str) -> str:
         return self.cluster.skep(*words, within_s=WITHIN_S)

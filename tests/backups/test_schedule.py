@@ -38,7 +38,7 @@ class Shop:
         self.volume, self.service = f"{self.name}_data", f"{self.name}_db"
         cluster.environ.update(s3.manager.environ)
         self.skep(
-            "backup", "destination", "add", self.name, s3.url(self.name), "--shared-credentials"
+            "backup", "destination", "set", self.name, s3.url(self.name), "--shared-credentials"
         )
 
     def skep(self, *words: str) -> str:
@@ -199,7 +199,7 @@ def test_retention_frees_a_full_destination(
     make_cluster: MakeCluster, small_s3: S3Server, kind: str
 ) -> None:
     shop = Shop(make_cluster(), small_s3)
-    shop.skep("backup", "destination", "update", "nodes", "--limit=12M", "--stack-limit=12M")
+    shop.skep("backup", "destination", "set", "nodes", "--limit=12M", "--stack-limit=12M")
     destination = shop.name if kind == "s3" else kind
     shop.deploy(keep={"last": 5}, destination=destination)
     rewrite = f"head -c {4 * MIB} /dev/urandom > orders"
@@ -255,9 +255,7 @@ def test_scheduled_backup_is_readable_without_the_cluster(
 ) -> None:
     shop = Shop(make_cluster(workers=1), s3)
     shop.deploy(keep={"last": 5})
-    output = shop.skep(
-        "backup", "policy", "set", "--schedule=* * * * *", "--destination", shop.name
-    )
+    output = shop.skep("backup", "policy", "--schedule=* * * * *", "--destination", shop.name)
     (key,) = re.findall(r"SKEP-RECOVERY-\S+", output)
     backup = eventually(lambda: shop.backups, WITHIN_S)[0]
 

@@ -41,7 +41,7 @@ def test_data_is_backed_up_restored_and_moved(cluster: LocalCluster) -> None:
     # The schedule must not be due again during the restore or the move, which need the volume.
     is_waiting = bool(os.environ.get("SKEP_TEST_BACKUPS"))
     due = datetime.now(UTC) + timedelta(seconds=80 if is_waiting else 43_200)
-    cluster.skep("backup", "policy", "set", f"--schedule={due.minute} {due.hour} * * *")
+    cluster.skep("backup", "policy", f"--schedule={due.minute} {due.hour} * * *")
     if not is_waiting:
         # CI cannot spare a minute. The same actor serves a request and a due schedule.
         cluster.sdk.backups.start(db.volume)

@@ -60,8 +60,8 @@ def test_surviving_copies_win_over_their_backups(tmp_path: Path) -> None:
         deploy(old, tmp_path, "app", app=writer("app", deploy=on_second))
         for name in NAMES:
             run_in(old, name, f"echo saved > {DATA}")
-        old.skep("backup", "destination", "add", "offsite", s3.url(), "--shared-credentials")
-        old.skep("backup", "policy", "set", "--schedule=0 0 1 1 *", "--destination=offsite")
+        old.skep("backup", "destination", "set", "offsite", s3.url(), "--shared-credentials")
+        old.skep("backup", "policy", "--schedule=0 0 1 1 *", "--destination=offsite")
         (tmp_path / "key").write_text(old.skep("backup", "key"))
         old.skep("backup", "run", within_s=WITHIN_S)
         deploy(old, tmp_path, "app", app=writer("app", "v2", deploy=on_second))
@@ -73,7 +73,7 @@ def test_surviving_copies_win_over_their_backups(tmp_path: Path) -> None:
         old.stop()
 
         flags = ("--name", old.name, "--advertise-addr", new.address, "--restore", s3.url())
-        new.skep("init", *flags, f"--recovery-key-file={tmp_path / 'key'}", within_s=WITHIN_S)
+        new.skep("init", *flags, f"--key-file={tmp_path / 'key'}", within_s=WITHIN_S)
         new.start()
         eventually(lambda: nodes(new) == {old.name: "ready"}, WITHIN_S, "the new manager")
         first.name = "renamed"
@@ -84,13 +84,13 @@ def test_surviving_copies_win_over_their_backups(tmp_path: Path) -> None:
         eventually(lambda: "to rejoin" in new.skep("operation", "ls"), WITHIN_S, "the wait")
         rejoin(new, second)
 
-        asking = new.run("cluster", "continue-restore", within_s=WITHIN_S)
+        asking = new.run("cluster", "restore", within_s=WITHIN_S)
         assert asking.returncode == 1, asking.stderr
         assert "last written by a release of app_app" in asking.stderr
         (command,) = re.findall(r"'skep (volume recover [^']*)'", asking.stderr)
         deploy(new, tmp_path, "app", app=writer("app", "v2", deploy=on_second))
         new.skep(*shlex.split(command))
-        assert "has been restored" in new.skep("cluster", "continue-restore", within_s=WITHIN_S)
+        assert "has been restored" in new.skep("cluster", "restore", within_s=WITHIN_S)
         for name in NAMES:
             assert run_in(new, name, f"cat {DATA}") == "newer"
         assert run_in(new, "app", "cat /srv/data/starts").split() == ["v1", "v2", "v2"]

@@ -72,7 +72,7 @@ def skep(directory: Path, plane: str) -> Iterator[Server]:
         if plane == "containers":
             flags = (*flags, "--docker-host", stack.enter_context(dockerd()).url)
         cluster = stack.enter_context(local_cluster(directory, *flags, stack=None))
-        host = cluster.skep("context", "docker-host").strip()
+        host = cluster.skep("context", "show", "--format", "docker-host").strip()
         yield Server(plane, host, skep=cluster.skep, viewer=_add_viewer(cluster, plane))
 
 
@@ -84,7 +84,7 @@ def _add_viewer(cluster: LocalCluster, plane: str) -> Server:
     viewer = Commands({**cluster.environ, "SKEP_CONFIG": str(directory / "config.json")})
     viewer.skep("context", "import", file)
     environ = {"DOCKER_TLS_VERIFY": "1", "DOCKER_CERT_PATH": str(directory / "identities/viewer")}
-    return Server(plane, viewer.skep("context", "docker-host").strip(), environ)
+    return Server(plane, viewer.skep("context", "show", "--format", "docker-host").strip(), environ)
 
 
 @contextlib.contextmanager
@@ -97,7 +97,7 @@ def one_node(directory: Path) -> Iterator[Server]:
             engine.start()
             engine.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
             host.bootstrap()
-            yield Server("skep", host.skep("context", "docker-host").strip())
+            yield Server("skep", host.skep("context", "show", "--format", "docker-host").strip())
         finally:
             host.clean()
             engine.remove()

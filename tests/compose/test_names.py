@@ -215,7 +215,7 @@ def test_members_find_each_other_and_their_leader(cluster: Cluster) -> None:
         own = run(f"db.{slot}", "hostname -i").strip()
         assert run(f"db.{slot}", "cat /w/first").count(f"Address: {own}\n") == 2
         assert f"name = db-{slot}\n" in run("client.1", f"busybox nslookup {own}")
-    why = ("network", "why", "leader.db", "--from", "ring_client.1")
+    why = ("network", "doctor", "leader.db", "--from", "ring_client.1")
     assert "the service has no leader" in project.skep(*why)
     run("db.2", "touch /w/unready /w/leader")
     wait_for('test "$(wget -qO- http://leader.db/id)" = db-2')

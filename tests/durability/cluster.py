@@ -87,8 +87,8 @@ class Cluster:
             "".join(f"{name}={value}\n" for name, value in self.bucket.manager.environ.items())
         )
         credentials = ("--credentials", str(self.credentials), "--shared-credentials")
-        self.skep("backup", "destination", "add", "bucket", self.bucket.url(), *credentials)
-        self.skep("backup", "policy", "set", "--schedule", "0 3 29 2 *", "--destination", "bucket")
+        self.skep("backup", "destination", "set", "bucket", self.bucket.url(), *credentials)
+        self.skep("backup", "policy", "--schedule", "0 3 29 2 *", "--destination", "bucket")
         self._take_over(self.workers[-1])
         self.verify()
 

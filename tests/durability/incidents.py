@@ -151,17 +151,17 @@ def lose_manager(cluster: Cluster, _: Random) -> None:
     cluster.skep("backup", "run")
     cluster.check()
     cluster.manager.install(cluster.images)
-    secrets = ("--credentials", str(cluster.credentials), "--recovery-key-file", str(key))
+    secrets = ("--credentials", str(cluster.credentials), "--key-file", str(key))
     cluster.init("--restore", cluster.bucket.url(), *secrets, "--availability", "drain")
     for worker in cluster.workers:
         worker.stop_skep()
         cluster.skep("leave", "--force", on=worker)
     cluster.join(*cluster.workers)
     # The new cluster cannot know whether an old machine is still writing to the shared volumes.
-    output = cluster.skep("cluster", "continue-restore", codes=[FAILED])
+    output = cluster.skep("cluster", "restore", codes=[FAILED])
     for command in re.findall(r"'skep (volume recover \S+ --existing)'", output):
         cluster.skep(*command.split())
-    cluster.skep("cluster", "continue-restore")
+    cluster.skep("cluster", "restore")
     cluster.skep("cluster", "resume")
 
 

@@ -177,7 +177,7 @@ def restore_cluster(cluster: Cluster, random: Random) -> None:
     lost = [database for database in DATABASES if machines[database] is destroyed]
     backup = _back_up(cluster, lost)
     file = str(cluster.directory / "cluster.backup")
-    cluster.skep("cluster", "backup", "--unencrypted", "--overwrite", file)
+    cluster.skep("cluster", "export", "--unencrypted", "--overwrite", file)
     for machine in (destroyed, cluster.manager):
         machine.install(cluster.images)
     survivor.stop_skep()

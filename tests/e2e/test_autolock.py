@@ -44,7 +44,7 @@ def data_directory(cluster: LocalCluster, manager: str) -> Path:
 def unlock(cluster: LocalCluster, key: str) -> subprocess.CompletedProcess[str]:
     """Run `skep unlock` with the key on standard input."""
     return subprocess.run(
-        [sys.executable, "-m", "skep.cli.main", "unlock", "--unlock-key-file", "-"],
+        [sys.executable, "-m", "skep.cli.main", "unlock", "--key-file", "-"],
         env=cluster.environ,
         input=f"{key}\n",
         capture_output=True,
@@ -165,7 +165,7 @@ def test_manager_down_during_rotation_requires_previous_key(
     )
     restart(locked, "m1")
     assert unlock(locked, after).returncode == 0
-    locked.skep("cluster", "autolock", "off")
+    locked.skep("cluster", "update", "--autolock=false")
     keys = data_directory(locked, "m1") / "raft/keys"
     eventually(lambda: b"identity_secret" in keys.read_bytes(), STARTED_S, "m1 is no longer locked")
     locked.kill("m1")
@@ -209,13 +209,13 @@ def test_root_can_run_commands_on_unlocked_manager(tmp_path: Path) -> None:
         plain = (machine.root / IDENTITY / "key.pem").read_bytes().splitlines()[1]
         machine.start()
         eventually(lambda: can_use(machine), STARTED_S, "the cluster is ready")
-        machine.skep("cluster", "autolock", "on")
+        machine.skep("cluster", "update", "--autolock")
         eventually(lambda: is_encrypted(machine), STARTED_S, "the private key is encrypted")
         key = machine.skep("cluster", "unlock-key", "--quiet")
         files = contents(machine.root)
         assert [path for path, data in files.items() if plain in data] == []
         backup = str(tmp_path / "old.skep")
-        machine.skep("cluster", "backup", "--unencrypted", backup)
+        machine.skep("cluster", "export", "--unencrypted", backup)
 
         machine.stop()
         machine.start()
@@ -232,7 +232,7 @@ def test_root_can_run_commands_on_unlocked_manager(tmp_path: Path) -> None:
         eventually(lambda: is_encrypted(new), STARTED_S, "the restored cluster is locked")
         eventually(lambda: can_use(new), STARTED_S, "the restored cluster is ready")
         assert new.skep("cluster", "unlock-key", "--quiet") == key
-        new.skep("cluster", "autolock", "off")
+        new.skep("cluster", "update", "--autolock=false")
         eventually(lambda: not is_encrypted(new), STARTED_S, "the private key is decrypted")
         assert can_use(new)
 
@@ -242,7 +242,7 @@ def test_manager_with_autolock_can_leave(tmp_path: Path) -> None:
         first.skep("init", "--name", "a", "--advertise-addr", first.address)
         first.start()
         eventually(lambda: can_use(first), STARTED_S, "the cluster is ready")
-        first.skep("cluster", "autolock", "on")
+        first.skep("cluster", "update", "--autolock")
         token = first.skep("join-token", "manager", "--quiet").strip()
         flags = ("--name", "b", "--advertise-addr", second.address)
         second.skep("join", *flags, token, first.address)

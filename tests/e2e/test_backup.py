@@ -52,13 +52,13 @@ def test_restored_cluster_has_all_writes_acknowledged_before_backup(
 ) -> None:
     passphrase = tmp_path / "passphrase"
     passphrase.write_text(f"{PASSPHRASE}\n")
-    passphrase_flags = ("--passphrase-file", str(passphrase))
+    passphrase_flags = ("--key-file", str(passphrase))
     file, copy = tmp_path / "skep.backup", LocalCluster(tmp_path / "copy")
     cluster.skep("node", "update", "--label-add", "disk=ssd", "w2")
     with continuous_writes(cluster) as acknowledged:
         eventually(lambda: len(acknowledged) >= BEFORE, STARTED_S, "enough writes are acknowledged")
         before = set(acknowledged)
-        cluster.skep("cluster", "backup", str(file), *passphrase_flags)
+        cluster.skep("cluster", "export", str(file), *passphrase_flags)
     assert b"kept-0" not in file.read_bytes()
     try:
         copy.skep(
@@ -84,7 +84,7 @@ def test_restore_with_config_bootstraps_first_manager(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     file, config = tmp_path / "skep.backup", write_config(tmp_path)
-    cluster.skep("cluster", "backup", "--unencrypted", str(file))
+    cluster.skep("cluster", "export", "--unencrypted", str(file))
     output = cluster.skep("cluster", "restore", str(file), "--config", str(config))
     assert "start this manager" in output
     with lone_manager(config) as sdk:
@@ -99,13 +99,13 @@ def test_corrupt_backup_is_rejected_and_creates_no_cluster(
 ) -> None:
     file, copy = tmp_path / "skep.backup", LocalCluster(tmp_path / "copy")
     file.write_text("precious")
-    rejected = cluster.run("cluster", "backup", str(file))
-    assert "use --passphrase-file or --unencrypted" in rejected.stderr
-    rejected = cluster.run("cluster", "backup", "--unencrypted", str(file))
+    rejected = cluster.run("cluster", "export", str(file))
+    assert "use --key-file or --unencrypted" in rejected.stderr
+    rejected = cluster.run("cluster", "export", "--unencrypted", str(file))
     assert "already exists; choose another file or use --overwrite" in rejected.stderr
     assert file.read_text() == "precious"
-    cluster.skep("cluster", "backup", "--unencrypted", "--overwrite", str(file))
-    assert "backup is valid" in cluster.skep("cluster", "verify", str(file))
+    cluster.skep("cluster", "export", "--unencrypted", "--overwrite", str(file))
+    assert "backup is valid" in cluster.skep("cluster", "restore", "--dry-run", str(file))
     content = file.read_bytes()
     middle = len(content) // 2
     flipped = content[:middle] + bytes([content[middle] ^ 1]) + content[middle + 1 :]

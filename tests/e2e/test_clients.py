@@ -21,8 +21,8 @@ SETTLED_S = 60.0
 
 
 def server_of(cluster: LocalCluster) -> Server:
-    """Return the Docker API endpoint that `skep context docker-host` reports."""
-    return Server("processes", cluster.skep("context", "docker-host").strip())
+    """Return the Docker API endpoint that `skep context show --format docker-host` reports."""
+    return Server("processes", cluster.skep("context", "show", "--format", "docker-host").strip())
 
 
 @pytest.mark.skipif(

@@ -67,7 +67,9 @@ class Shop:
 
     def docker_command(self) -> Docker:
         """Return a Docker CLI that connects to a manager instead of an engine."""
-        server = Server("skep", self.cluster.skep("context", "docker-host").strip())
+        server = Server(
+            "skep", self.cluster.skep("context", "show", "--format", "docker-host").strip()
+        )
         return Docker((SYSTEM_DOCKER,), server, self.file.parent)
 
     def containers(self, service: str) -> list[dict[str, Any]]:

@@ -69,9 +69,12 @@ def test_duplicate_is_rejected_until_admin_accepts_it(tmp_path: Path) -> None:
         listed = cluster.run("node", "ls")
         assert "DUPLICATES" in listed.stdout
         assert address in listed.stdout
-        assert "skep node accept-duplicate w1" in listed.stderr
+        assert "skep node resolve-duplicate --keep duplicate w1" in listed.stderr
         assert address in cluster.run("node", "inspect", "--pretty", "w1").stdout
-        assert "shut that machine down" in cluster.run("node", "accept-duplicate", "w1").stderr
+        assert (
+            "shut that machine down"
+            in cluster.run("node", "resolve-duplicate", "--keep", "duplicate", "w1").stderr
+        )
 
         # `skep leave` on the copy must not remove the original.
         leaving = LeaveRequest(force=True, machine=read_claim(copy / "agent", address))
@@ -94,12 +97,12 @@ def test_duplicate_is_rejected_until_admin_accepts_it(tmp_path: Path) -> None:
             cluster.kill("w1.agent")
             eventually(lambda: is_w1(NodeState.DOWN), WITHIN_S, "w1 is down again")
             kill_pid(pid)
-            cluster.skep("node", "accept-duplicate", "w1", address)
+            cluster.skep("node", "resolve-duplicate", "--keep", "duplicate", "w1", address)
             eventually(lambda: is_w1(NodeState.READY), WITHIN_S, "the copy is w1")
             assert cluster.sdk.nodes.get("w1").description.address == address
             eventually(lambda: set(running_pids(cluster)) - {pid}, WITHIN_S, "db runs on the copy")
             cluster.skep("service", "scale", "db=0")
             eventually(lambda: not running_pids(cluster), WITHIN_S, "db has stopped")
         assert "AcceptDuplicate" in cluster.run("audit").stdout
-        cluster.skep("node", "dismiss-duplicate", "w1")
+        cluster.skep("node", "resolve-duplicate", "--keep", "original", "w1")
         assert "DUPLICATES" not in cluster.run("node", "ls").stdout

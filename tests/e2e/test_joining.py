@@ -80,10 +80,10 @@ def check_certificate_renewal(worker: Machine) -> None:
 
 def rotate_root_ca(manager: Machine) -> None:
     """Rotate the root CA, and check that all nodes use the new one."""
-    before = manager.skep("ca", "ls")
-    manager.skep("ca", "rotate")
-    assert manager.skep("ca", "ls").splitlines()[0] != before.splitlines()[0]
-    assert "in use by all nodes" in manager.skep("ca", "ls")
+    before = manager.skep("ca")
+    manager.skep("ca", "--rotate")
+    assert manager.skep("ca").splitlines()[0] != before.splitlines()[0]
+    assert "in use by all nodes" in manager.skep("ca")
 
 
 def sleep_past_expiry(everybody: tuple[Machine, ...]) -> None:
@@ -217,7 +217,7 @@ def test_init_restores_cluster_from_backup(tmp_path: Path) -> None:
         old.skep("node", "update", "--label-add", "disk=ssd", "a")
         old.skep("service", "create", "--detach", "--name", "nap", "--", "sleep", "infinity")
         file = str(tmp_path / "old.skep")
-        old.skep("cluster", "backup", "--unencrypted", file)
+        old.skep("cluster", "export", "--unencrypted", file)
         assert "is already a manager" in old.run("init", "--restore", file).stderr
 
         init_command = ("init", "--name", "a", "--advertise-addr", new.address, "--restore")

@@ -38,12 +38,15 @@ def pids(cluster: LocalCluster) -> dict[str, int]:
 
 def grow_and_remove_leader(cluster: LocalCluster) -> None:
     """Grow to five managers, then remove the leader."""
-    assert "4 managers tolerate no more failures than 3" in cluster.run("manager", "add").stderr
-    cluster.skep("manager", "add", "m5")
+    assert (
+        "4 managers tolerate no more failures than 3"
+        in cluster.run("node", "add", "--role", "manager").stderr
+    )
+    cluster.skep("node", "add", "--role", "manager", "--name", "m5")
     assert set(managers(cluster)) == {"m1", "m2", "m3", "m4", "m5"}
     assert "learner" not in managers(cluster).values()
     old = leader(cluster)
-    cluster.skep("manager", "rm", old)
+    cluster.skep("node", "demote", old)
     assert old not in managers(cluster)
     assert leader(cluster) != old
     assert old not in {row["name"] for row in cluster.processes()}
@@ -63,8 +66,8 @@ def replace_manager_with_empty_disk(cluster: LocalCluster) -> None:
     eventually(has_exited, SOON_S, f"{lost} is rejected")
     log = (cluster.home / "default" / "logs" / f"{lost}.log").read_text()
     assert "Remove this manager from the cluster and join it again" in log
-    cluster.skep("manager", "rm", lost)
-    cluster.skep("manager", "add", lost)
+    cluster.skep("node", "demote", lost)
+    cluster.skep("node", "add", "--role", "manager", "--name", lost)
     assert managers(cluster)[lost] == "voter"
 
 
@@ -117,7 +120,7 @@ def test_removal_that_would_lose_quorum_is_rejected(alone: LocalCluster) -> None
     first = leader(alone)
     dead, healthy = (name for name in managers(alone) if name != first)
     alone.kill(dead)
-    rejected = alone.run("manager", "rm", healthy)
+    rejected = alone.run("node", "demote", healthy)
     assert rejected.returncode == 5
     assert f"unreachable: {dead}" in rejected.stderr
     assert healthy in managers(alone)
@@ -130,7 +133,7 @@ def test_removal_that_would_lose_quorum_is_rejected(alone: LocalCluster) -> None
     alone.start(healthy)
     assert "no leader" in alone.skep("cluster", "status")
     alone.start(first)
-    eventually(lambda: alone.run("manager", "rm", dead).returncode == 0, SOON_S, "removed")
+    eventually(lambda: alone.run("node", "demote", dead).returncode == 0, SOON_S, "removed")
     assert set(managers(alone)) == {first, healthy}
 
 

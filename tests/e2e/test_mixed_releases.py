@@ -84,7 +84,7 @@ def test_added_field_is_compatible_in_both_directions(
     # Check that the next release writes the new field. Use a backup, because the managers' files
     # are encrypted.
     backup = cluster.home / "backup"
-    cluster.skep("cluster", "backup", "--unencrypted", str(backup))
+    cluster.skep("cluster", "export", "--unencrypted", str(backup))
     assert RACK.encode() in backup.read_bytes()
 
     # After a downgrade, a manager can read and serve what the newer managers wrote.

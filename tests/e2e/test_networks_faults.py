@@ -132,7 +132,7 @@ def wait_for_workers(net: Net) -> None:
 def test_traffic_continues_without_managers_and_agents(net: Net) -> None:
     agents = [f"{node}.agent" for node in net.workers]
     with expect_no_failures(net, "without managers and agents") as check_progress:
-        net.cluster.skep("local", "kill", "m1", "m2", "m3", *agents)
+        net.cluster.skep("local", "stop", "--force", "m1", "m2", "m3", *agents)
         check_progress()
         net.cluster.start("m1", "m2", "m3", *agents)
         wait_for_workers(net)

@@ -20,22 +20,22 @@ def test_recovery_from_one_manager_does_not_interrupt_services(tmp_path: Path) -
         pids = {task["pid"] for name in (WEB, CLOCK) for task in cluster.running(name)}
         assert len(pids) == 5
 
-        rejected = cluster.run("cluster", "recover", "m1", "--yes")
+        rejected = cluster.run("cluster", "force-new", "m1", "--yes")
         assert rejected.returncode == Exit.REFUSED
         assert "m2 and m3 are still running" in rejected.stderr
 
         cluster.kill("m2")
         cluster.kill("m3")
-        unconfirmed = cluster.run("cluster", "recover", "m1")
+        unconfirmed = cluster.run("cluster", "force-new", "m1")
         assert unconfirmed.returncode == Exit.REFUSED
         assert "nothing was changed" in unconfirmed.stderr
         assert cluster.run("node", "ls").returncode != 0
-        output = cluster.skep("cluster", "recover", "m1", "--yes")
+        output = cluster.skep("cluster", "force-new", "m1", "--yes")
         assert "2 services" in output
         assert "writes that reached only m2, m3 will be lost" in output
 
         for name in ("m2", "m3"):
-            assert cluster.skep("manager", "add").split() == [name]
+            assert cluster.skep("node", "add", "--role", "manager").split() == [name]
         assert {row["role"] for row in cluster.rows("cluster", "status")} == {"leader", "voter"}
         assert '"kept": "yes"' in cluster.skep("node", "inspect", "w1")
         assert {task["pid"] for name in (WEB, CLOCK) for task in cluster.running(name)} == pids

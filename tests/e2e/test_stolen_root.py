@@ -1,6 +1,6 @@
 """A root CA key that is stolen from a backup grants no access.
 
-`skep ca rotate` closes connections that the old root authenticated, while nodes keep their
+`skep ca --rotate` closes connections that the old root authenticated, while nodes keep their
 sessions.
 """
 
@@ -40,7 +40,7 @@ GET, WATCH = "skep.v1.Control/GetCluster", "skep.v1.Control/Watch"
 def steal_root_ca(manager: Machine, folder: Path) -> Authority:
     """Return the CA and its key, extracted from a backup."""
     file = folder / "stolen.skep"
-    manager.skep("cluster", "backup", "--unencrypted", str(file))
+    manager.skep("cluster", "export", "--unencrypted", str(file))
     _, database = cluster_backup.load(str(file), None)
     (authority,) = database.tables.all(Authority)
     return authority
@@ -130,11 +130,11 @@ def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path:
         expired_watch, renewed_watch = await open_watch(late), await open_watch(renewed)
         sessions = second.log("agent").count(" session=")
 
-        await skep("ca", "rotate", "--detach")
+        await skep("ca", "--rotate", "--detach")
         message = f"waiting for {third.name}\n"
         await asyncio.to_thread(
             eventually,
-            lambda: message in first.skep("ca", "ls"),
+            lambda: message in first.skep("ca"),
             SOON_S,
             "only the stopped node is pending",
         )
@@ -142,7 +142,7 @@ def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path:
             request_id="renew", public_key=certificates.public_key(bert.tls_material.key)
         )
         await renewed.call("skep.v1.Users/RenewUser", codec.encode(renew), deadline_s=CALL_S)
-        await skep("ca", "rotate", "--force")
+        await skep("ca", "--rotate", "--force")
 
         async with asyncio.timeout(SOON_S):
             with pytest.raises(CallError, match="a root CA that is no longer trusted"):

@@ -125,7 +125,7 @@ def test_an_unconfined_copy_is_sandboxed_when_its_machine_restarts(tmp_path: Pat
         default = config.read_text()
         config.write_text(json.dumps({**json.loads(default), "confine_storage": False}))
         machine.start("manager", "agent")
-        eventually(lambda: machine.run("storage", "enable").returncode == 0, READY_S)
+        eventually(lambda: machine.run("cluster", "update", "--storage").returncode == 0, READY_S)
         eventually(lambda: machine.has_file("/run/skep-shared/*/volumes"), READY_S)
         machine.execute("sh", "-c", "cd /run/skep-shared/*/volumes && echo kept >file")
         copy = machine.find_pid("glusterfsd")
@@ -134,7 +134,7 @@ def test_an_unconfined_copy_is_sandboxed_when_its_machine_restarts(tmp_path: Pat
         eventually(lambda: machine.programs["agent"].pid not in machine.pids(), READY_S)
         config.write_text(default)
         machine.start("agent")
-        eventually(lambda: NEEDS_RESTART in machine.skep("storage", "status"), READY_S)
+        eventually(lambda: NEEDS_RESTART in machine.skep("cluster", "status"), READY_S)
         assert machine.find_pid("glusterfsd") == copy
 
         machine.kill()
@@ -164,7 +164,7 @@ def test_shared_volumes_on_built_in_storage(tmp_path: Path) -> None:
         create(first, "synced", notes, "--constraint", "node.hostname!=n1")
         second.power_off()
         # The next copy is created while nodes have certificates from both root CAs.
-        first.skep("ca", "rotate", "--detach")
+        first.skep("ca", "--rotate", "--detach")
         wait_stored(first, "n1", "n4", "n3", is_whole=False)
         # GlusterFS is slow to heal a file that is being written continuously.
         first.skep("service", "scale", "synced=0", within_s=READY_S)

@@ -33,7 +33,7 @@ USER = Scene(
     names={"registry.example.com:5000": f"{HOST_ADDRESS}:{PRIVATE_PORT}", "-u me": "-u ci"},
     before={
         "skep deploy": f"""
-            skep node setup-docker
+            skep node setup
             {UP}
             skep deploy -c demo.yaml
             mv blog.yaml compose.yaml
@@ -65,7 +65,7 @@ USER = Scene(
             skep service wait web
             skep network rm front back more
         """,
-        "skep network why *": "skep service create --name hello nginx:1.27",
+        "skep network doctor *": "skep service create --name hello nginx:1.27",
         "skep image push *": "docker tag nginx:1.27 shop-web:latest",
         "skep volume export *": """
             skep service create --name files --mount source=media,target=/media nginx:1.27
@@ -86,17 +86,16 @@ OPERATOR = Scene(
             skep local up
         """,
         "skep node rm w2": """
-            skep local kill w2
+            skep local stop --force w2
             until skep node ls | grep -q Down; do sleep 1; done
         """,
         "skep context export anna": "rm anna.skep",
         "skep context rm lab": "skep context use default",
-        "skep cluster restore *": "skep local down",
-        "skep cluster recover *": "skep local kill m1 m2 m3",
+        "skep cluster restore skep.backup*": "skep local down",
+        "skep cluster force-new *": "skep local stop --force m1 m2 m3",
     },
     inputs={
-        "skep cluster verify *": (PASSPHRASE,),
         "skep cluster restore *": (PASSPHRASE,),
-        "skep cluster recover *": (KeyInput("?", "y\n"),),
+        "skep cluster force-new *": (KeyInput("?", "y\n"),),
     },
 )

@@ -20,7 +20,7 @@ DEFAULT_INPUTS = (
     (r"^skep (events$|audit .*--follow)", (KeyInput("\n", CTRL_C),)),
     (r"^skep exec -it \S+ sh$", (KeyInput("#", "exit\n"),)),
     (
-        r"^skep cluster backup (?!.*--passphrase-file)",
+        r"^skep cluster export (?!.*--key-file)",
         (KeyInput("assphrase", "correct horse\n"), KeyInput("Confirm", "correct horse\n")),
     ),
     (r"^skep (volume rm|stack rm --volumes) (?!.*--force)", (KeyInput("?", "y\n"),)),

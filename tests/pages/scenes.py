@@ -13,7 +13,7 @@ from tests.support.testmachines import ADDRESSES, HOST_ADDRESS, LOGIN, PRIVATE_P
 
 PROCESSES = "skep local up --managers 1"
 CONTAINERS = """
-    skep node setup-docker
+    skep node setup
     skep local up --plane kernel --engine docker --managers 1
 """
 # Files that the pages assume to exist.
@@ -90,7 +90,7 @@ ONE_MACHINE = {
         first=f"apt-get install -y wireguard-go\n{CONTAINERS}",
         before={
             "skep network doctor": """
-                skep local kill w3
+                skep local stop --force w3
                 until skep node ls | grep -q Down; do sleep 1; done
             """
         },
@@ -154,7 +154,7 @@ ONE_MACHINE = {
             skep local up --managers 5 --workers 1
             skep cluster transfer-leader m1
             skep cluster transfer-leader m3
-            skep local kill m2
+            skep local stop --force m2
             skep node update w1 --label-add one=1
             skep node update w1 --label-add two=2
             mkdir -p /etc/skep /backup
@@ -190,7 +190,7 @@ ONE_MACHINE = {
                 skep exec -i shop_db.1 -- psql -U postgres -c 'CREATE TABLE sold (what text)'
                 skep volume export shop_data shop_data.dump
                 LOST=$(skep service ps shop_db --format '{{.Node}}' | head -n 1)
-                skep local kill $LOST
+                skep local stop --force $LOST
             """,
             "skep service ps shop_db": """
                 skep exec shop_db.1 -- psql -U postgres -c 'SELECT * FROM sold'

@@ -234,7 +234,7 @@ def wait_for_scheduled_backups() -> None:
 
     earlier = {row["id"] for row in list_backups()}
     schedule = time.strftime("%M %H * * *", time.gmtime(time.time() + 80))
-    inside("m1", "skep", "backup", "policy", "set", "--schedule", schedule, "--destination=offsite")
+    inside("m1", "skep", "backup", "policy", "--schedule", schedule, "--destination=offsite")
     eventually(is_saved, BACKUP_S, "the scheduled backups")
 
 

@@ -134,5 +134,5 @@ def test_upgrade_loses_no_request(next_package: Path) -> None:
         assert inside(name, "skep", "version") == f"skep {version}\n"
     # The upgraded cluster is fully functional.
     eventually(lambda: "web" in inside("m2", "skep", "service", "stats"), HISTORY_S)
-    assert "Recovery key" in inside("m2", "skep", "backup", "policy", "set", "--schedule", "@daily")
+    assert "Recovery key" in inside("m2", "skep", "backup", "policy", "--schedule", "@daily")
     inside("m2", "skep", "backup", "run", within_s=HISTORY_S)

@@ -46,7 +46,7 @@ def test_move_and_restore_preserve_the_tree() -> None:
     assert moved is not None
     assert describe_tree(moved / "files") == expected
 
-    inside("m1", "skep", "backup", "policy", "set", "--schedule", "@yearly")
+    inside("m1", "skep", "backup", "policy", "--schedule", "@yearly")
     inside("m1", "skep", "backup", "run", "data")
     shutil.rmtree(moved / "files")
     inside("m1", "skep", "backup", "restore", "data", "--yes")

@@ -251,7 +251,7 @@ def storage_cluster(directory: Path, count: int) -> Iterator[tuple[StorageMachin
         first.start("manager", "agent")
 
         def enable_storage() -> bool:
-            return first.run("storage", "enable").returncode == 0
+            return first.run("cluster", "update", "--storage").returncode == 0
 
         eventually(enable_storage, READY_S, "storage is enabled on the first node")
         token = first.skep("join-token", "worker", "-q").strip()
@@ -269,5 +269,5 @@ def storage_cluster(directory: Path, count: int) -> Iterator[tuple[StorageMachin
         # A single replica is always reported as a problem.
         wait_stored(first, *(machine.name for machine in machines[:3]), is_whole=count > 1)
         # Set this last, because on a busy host a joining node can briefly appear to be lost.
-        first.skep("storage", "enable", "--replace-after", "1s")
+        first.skep("cluster", "update", "--storage", "--replace-after", "1s")
         yield machines

@@ -162,10 +162,10 @@ def test_init_and_restore_stay_out_of_the_machines_networks(topology: Topology) 
     for name in ("skep-ing", "skep-gw"):
         assert not re.match(r"172\.(1[7-9]|[23])|192\.168\.", interface_of(m1, name)[0])
 
-    passphrase = ("--passphrase-file", "/var/lib/root/passphrase")
+    passphrase = ("--key-file", "/var/lib/root/passphrase")
     for machine in (m1, m2):
         machine.shell("echo 'a long enough passphrase' >/var/lib/root/passphrase")
-    m1.skep("cluster", "backup", "/var/lib/root/backup", *passphrase)
+    m1.skep("cluster", "export", "/var/lib/root/backup", *passphrase)
     (m2.disk / "var/lib/root/backup").write_bytes((m1.disk / "var/lib/root/backup").read_bytes())
     m1.power_off()
     m2.configure("ip route add 10.72.0.0/24 dev eth0")

@@ -147,7 +147,7 @@ def test_managers_reboot_in_turn_and_wait_to_be_unlocked(topology: Topology) -> 
         eventually(partial(is_awaiting_unlock, observer), WITHIN_S, "the reboot waits")
         assert not any(other.finish_reboot() for other in managers)
         (machine.disk / "var/lib/root/key").write_text(key)
-        machine.skep("unlock", "--unlock-key-file", "/var/lib/root/key")
+        machine.skep("unlock", "--key-file", "/var/lib/root/key")
     m2.skep("operation", "wait", reboot, within_s=WITHIN_S)
     assert set(describe(m2).values()) == {"ready active"}
 

@@ -302,7 +302,7 @@ def test_clone_does_not_attract_the_traffic_of_its_original(topology: Topology) 
 def test_restored_mesh_remains_a_mesh(topology: Topology) -> None:
     old, m1 = topology.add_server("old"), topology.add_server("m1")
     Mesh(topology, old, "--mesh-mtu", "1280", *PATIENT, has_docker=False).deploy()
-    old.skep("cluster", "backup", "--unencrypted", "/var/lib/root/backup")
+    old.skep("cluster", "export", "--unencrypted", "/var/lib/root/backup")
     old.power_off()
     shutil.copy(old.disk / "var/lib/root/backup", m1.disk / "var/lib/root/backup")
     m1.skep("init", "--restore", "/var/lib/root/backup")

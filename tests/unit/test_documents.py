@@ -13,11 +13,14 @@ from skep import stackfile
 from skep.cli.parser import command_line
 from skep.domain.checks.service import check_stack
 from skep.domain.spec.service import DOCKER, PROCESS
+from tests.support.command_lines import find_problem, list_mentions
 
 ROOT = Path(__file__).parents[2]
 TOP_PAGES = ("README.md", "CONTRIBUTING.md", "SECURITY.md")
 DOCUMENTS = sorted([*(ROOT / name for name in TOP_PAGES), *(ROOT / "docs").glob("*.md")])
 TOP = "bench|deploy|docs|examples|findings|manager|netproxy|proto|skep|tests|worker"
+# Other texts that follow the word "skep".
+NOT_COMMANDS = re.compile("manager( file)?|web page|(is a|command is|for|to) .*")
 
 
 def anchors(document: Path) -> set[str]:
@@ -59,6 +62,20 @@ def test_example_commands_are_valid(document: Path) -> None:
             command_line.parse(shlex.split(command)[1:])
         except SystemExit:
             pytest.fail(f"invalid command: {command}")
+
+
+def test_commands_in_messages_and_prose_exist() -> None:
+    """Covers the commands, flags and choices that the product and its documentation mention."""
+    packages = (ROOT / name for name in ("skep", "manager", "worker", "netproxy"))
+    sources = [path for package in packages for path in package.rglob("*.py")]
+    problems = set()
+    for path in (*DOCUMENTS, *sources, *(ROOT / "skep/ui/static").glob("*.js")):
+        # Join implicitly concatenated string literals.
+        text = re.sub(r"""["']\n +f?["']""", "", path.read_text())
+        for words in list_mentions(text) if "skep " in text else ():
+            if not NOT_COMMANDS.fullmatch(" ".join(words)) and (problem := find_problem(words)):
+                problems.add(f"{path.relative_to(ROOT)}: {problem}")
+    assert sorted(problems) == []
 
 
 def stack_files(document: Path) -> list[tuple[int, str]]:

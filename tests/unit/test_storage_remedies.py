@@ -26,7 +26,7 @@ REMEDIES = {
     "backups/test_mixed_dumps.py::test_several_dumps": ("cluster resume",),
     "backups/test_nodes.py::test_full_store": ("backup rm",),
     "backups/test_recovery.py::test_recovery_survives_the_client_and_the_leader": (
-        "cluster continue-restore",
+        "cluster restore",
     ),
     "backups/test_remedies_containers.py::test_data_is_carried_to_another_engine": (
         "service scale",
@@ -41,7 +41,7 @@ REMEDIES = {
         "volume rm --retained",
     ),
     "backups/test_remedies_nodes.py::test_a_cluster_is_restored_on_fewer_nodes": (
-        "cluster continue-restore --nodes",
+        "cluster restore --nodes",
     ),
     "backups/test_remedies_nodes.py::test_nodes_with_data_are_removed": (
         "node update --availability --move-volumes",
@@ -57,10 +57,9 @@ REMEDIES = {
         "operation cancel",
     ),
     "backups/test_remedies_restores.py::test_backups_are_set_up_and_get_more_space": (
-        "backup destination add",
-        "backup destination update",
-        "backup destination update --stack",
-        "backup policy set",
+        "backup destination set",
+        "backup destination set --stack",
+        "backup policy --schedule",
         "backup run",
     ),
     "backups/test_remedies_restores.py::test_members_keep_or_discard_a_shared_volume": (
@@ -77,7 +76,7 @@ REMEDIES = {
         "volume create",
         "volume move",
     ),
-    "e2e/test_storage.py::test_shared_volumes_on_built_in_storage": ("storage enable",),
+    "e2e/test_storage.py::test_shared_volumes_on_built_in_storage": ("cluster update --storage",),
     "unit/manager/workloads/authorization/test_ownership.py"
     "::test_later_stack_with_a_nested_name_does_not_use_a_volume_silently": ("stack deploy",),
 }
@@ -85,10 +84,12 @@ REMEDIES = {
 
 _STORAGE = re.compile(r"volume|backup|storage|\bcop(y|ies)\b|recover|restor|skep cp")
 _COMMAND = re.compile(r"\bskep ([a-z][^'\n;)]*)")
-_NAME = re.compile(r"cp|deploy|down|init|join|leave|(?:backup (?:destination|policy)|\S+) [\w-]+")
+_NAME = re.compile(r"ca|cp|deploy|down|init|join|leave|(?:backup destination|\S+) [\w-]+")
 _READ_ONLY = re.compile(r".* (?:ls|status|usage|history|wait|why)")
 # These commands set up machines and credentials.
-_SETUP = re.compile(r"(?:ca|user|down|init|join).*|leave|node (?:update|accept-duplicate)")
+_SETUP = re.compile(
+    r"(?:ca|user|local down|init|join).*|leave|node (?:update|resolve-duplicate --keep)"
+)
 
 
 def _list_texts(node: ast.AST) -> Iterator[str]:

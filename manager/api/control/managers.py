@@ -211,7 +211,7 @@ class Managers:
     def _is_former_manager(self, node: Node) -> bool:
         """Return whether the row is left over from a manager that is no longer a Raft member.
 
-        This happens after `cluster recover`, until the leader removes the row.
+        This happens after `cluster force-new`, until the leader removes the row.
         """
         members = {member.node_id for member in self._raft.members.members}
         return bool(node.control_address) and not node.runs_tasks and node.id not in members

@@ -1,4 +1,4 @@
-"""Read-only network diagnostics for `network doctor` and `network why`.
+"""Read-only network diagnostics for `network doctor`.
 
 The manager that receives the call queries every manager, and each manager queries the netproxies
 connected to it. Netproxies that do not respond in time are reported as silent.

@@ -24,7 +24,8 @@ def duplicate_error(node: Node, duplicate: Duplicate | None = None) -> CallError
     return CallError(
         Code.FAILED_PRECONDITION,
         f"this machine is a duplicate of node {node.name} ({node.current_machine.address}). To "
-        f"make it the node, run 'skep node accept-duplicate {node.name}' on a manager. To discard "
+        f"make it the node, run 'skep node resolve-duplicate --keep duplicate {node.name}' on a "
+        "manager. To discard "
         "it, run 'skep leave --force' here. Warning: that deletes this machine's volumes, so "
         "first check which machine has the current data",
         {DUPLICATE: FORMER_NODE if was_node else "copy"},

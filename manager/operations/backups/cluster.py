@@ -1,6 +1,6 @@
 """Saves the cluster's database and built-in images. Only the leader opens their repository.
 
-The database is one snapshot in the format of `skep cluster backup`. Its checksums and end marker
+The database is one snapshot in the format of `skep cluster export`. Its checksums and end marker
 reveal an incomplete snapshot without a catalog. Each image is a separate snapshot that later
 backups reuse, so saving the database again transfers no images.
 """

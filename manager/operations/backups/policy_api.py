@@ -40,6 +40,7 @@ def get_recovery_key(context: ApiContext, request: GetBackupSettingsRequest) -> 
     key = get_settings(context.store.tables).recovery_key
     if not key:
         raise failed_precondition(
-            "the cluster has no recovery key yet; create it with 'skep backup policy set'"
+            "the cluster has no recovery key yet; create it with 'skep backup policy --schedule "
+            "@daily'"
         )
     return RecoveryKeyView(recovery_key=key)

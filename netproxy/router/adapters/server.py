@@ -329,7 +329,7 @@ class RouterServer:
                     await asyncio.sleep(START_POLL_S)
         except TimeoutError:
             log.warning(
-                "uploads=limited why='router is outdated; run skep ingress enable again to "
+                "uploads=limited why='router is outdated; run `skep ingress enable` again to "
                 "upgrade it'"
             )
 

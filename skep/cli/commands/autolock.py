@@ -1,4 +1,4 @@
-"""`skep cluster autolock`, `skep cluster unlock-key` and `skep unlock`."""
+"""`skep cluster unlock-key` and `skep unlock`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.cluster import AutolockOptions, UnlockKeyOptions, UnlockOptions
+from skep.cli.parser.cluster import UnlockKeyOptions, UnlockOptions
 from skep.cli.terminal import passphrase
 from skep.client import Cluster
 from skep.discovery.local import core
@@ -19,21 +19,13 @@ from skep.manager.server.adapters import unlocking
 
 
 @session.on_cluster
-async def switch(cluster: Cluster, options: AutolockOptions) -> None:
-    """Enable autolock and print the unlock key, or disable it."""
-    if options.state == "off":
-        await cluster.autolock.disable()
-        print("autolock is off: managers restart without a key")
-    else:
-        print(format_unlock_key(await cluster.autolock.enable()))
-
-
-@session.on_cluster
 async def show(cluster: Cluster, options: UnlockKeyOptions) -> None:
     """Print the unlock key, optionally rotating it first."""
     key = await cluster.autolock.unlock_key()
     if not key:
-        raise Failure("autolock is off; enable it with 'skep cluster autolock on'", Exit.REFUSED)
+        raise Failure(
+            "autolock is off; enable it with 'skep cluster update --autolock'", Exit.REFUSED
+        )
     if options.rotate:
         key = await cluster.autolock.rotate()
     print(key if options.quiet else format_unlock_key(key))
@@ -57,7 +49,7 @@ def unlock(options: UnlockOptions) -> None:
     locked = _filter_locked(_managers(options))
     if not locked:
         raise Failure("no locked manager found on this machine", Exit.REFUSED)
-    key = passphrase.unlock_key(options.unlock_key_file)
+    key = passphrase.unlock_key(options.key_file)
     failures = []
     for name, data_dir in locked:
         try:

@@ -6,8 +6,7 @@ import msgspec
 
 from skep.cli.cluster.session import on_cluster
 from skep.cli.errors import Exit, Failure
-from skep.cli.options import ClusterOptions
-from skep.cli.parser.backup_policy import PolicySetOptions, PolicyShowOptions, RecoveryKeyOptions
+from skep.cli.parser.backup_policy import PolicyOptions, RecoveryKeyOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.messages.backup_policy import BackupPolicyView
@@ -17,7 +16,24 @@ from skep.explain.text import printable
 
 
 @on_cluster
-async def set_policy(cluster: Cluster, options: PolicySetOptions) -> None:
+async def policy(cluster: Cluster, options: PolicyOptions) -> None:
+    """Display the policy or, if any setting is given, change it."""
+    has_settings = (options.timezone, options.keep, options.destination) != (None, None, None)
+    if options.schedule is None and not has_settings:
+        await _show(cluster, options)
+    elif options.format != "table" or options.stale:
+        raise Failure("--format and --stale cannot be used when changing the policy", Exit.USAGE)
+    elif options.schedule != "off":
+        await _set(cluster, options)
+    elif has_settings:
+        raise Failure("--schedule off removes the policy, so it takes no settings", Exit.USAGE)
+    else:
+        await cluster.backup_policy.remove()
+        print("removed the backup policy; existing backups and the recovery key are retained")
+        output.warn("only services that set x-backup.schedule are backed up from now on")
+
+
+async def _set(cluster: Cluster, options: PolicyOptions) -> None:
     """Create or update the policy, and print the recovery key."""
     for flag in ("schedule", "timezone", "destination"):
         if getattr(options, flag) == "":
@@ -30,14 +46,13 @@ async def set_policy(cluster: Cluster, options: PolicySetOptions) -> None:
     )
     view = await cluster.backup_policy.set(changes)
     _print_policy(view, (await cluster.backups.list()).uncovered)
-    if not options.no_key:
+    if not options.quiet:
         print(f"\nRecovery key: {await cluster.backup_policy.recovery_key()}")
         print("Store it outside the cluster. Without it, a lost cluster's backups cannot be read.")
     print("\nVolumes are first backed up at the scheduled time. To start now: skep backup run")
 
 
-@on_cluster
-async def show(cluster: Cluster, options: PolicyShowOptions) -> None:
+async def _show(cluster: Cluster, options: PolicyOptions) -> None:
     """Print the policy and the data that no schedule covers."""
     view = await cluster.backup_policy.get(allow_stale=options.stale)
     uncovered = (await cluster.backups.list(allow_stale=options.stale)).uncovered
@@ -46,14 +61,6 @@ async def show(cluster: Cluster, options: PolicyShowOptions) -> None:
     else:
         document = {"policy": view.policy, "warnings": view.warnings, "uncovered": uncovered}
         output.write(msgspec.to_builtins(document), shape=options.format)
-
-
-@on_cluster
-async def rm(cluster: Cluster, options: ClusterOptions) -> None:
-    """Remove the policy."""
-    await cluster.backup_policy.remove()
-    print("removed the backup policy; existing backups and the recovery key are retained")
-    output.warn("only services that set x-backup.schedule are backed up from now on")
 
 
 @on_cluster
@@ -78,7 +85,10 @@ def _parse_retention(text: str) -> Retention:
 
 def _print_policy(view: BackupPolicyView, uncovered: tuple[UncoveredData, ...]) -> None:
     if (policy := view.policy) is None:
-        print("The cluster has no backup policy. Create one with: skep backup policy set")
+        print(
+            "The cluster has no backup policy. Create one with: skep backup policy --schedule "
+            "@daily"
+        )
     else:
         rules = msgspec.structs.asdict(policy.keep or DEFAULT_RETENTION).items()
         print(f"Schedule:     {policy.schedule} ({policy.timezone})")

@@ -1,4 +1,4 @@
-"""`skep cluster backup` and `skep cluster verify`."""
+"""`skep cluster export`, and reading the backup files that it writes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import BinaryIO
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.cluster import ClusterBackupOptions, ClusterVerifyOptions
+from skep.cli.parser.cluster import ClusterExportOptions
 from skep.cli.terminal import output, passphrase
 from skep.client import Cluster
 from skep.client.backupfile import read_backup
@@ -32,11 +32,11 @@ ATTEMPTS = 3
 INTERNAL = ("cluster", "unlock_key", "request", "storage_pool")
 
 
-def create(options: ClusterBackupOptions) -> None:
+def create(options: ClusterExportOptions) -> None:
     """Save the cluster's database to a file."""
-    if options.unencrypted and options.passphrase_file is not None:
-        raise Failure("--passphrase-file and --unencrypted cannot be used together", Exit.USAGE)
-    secret = "" if options.unencrypted else _new_passphrase(options.passphrase_file)
+    if options.unencrypted and options.key_file is not None:
+        raise Failure("--key-file and --unencrypted cannot be used together", Exit.USAGE)
+    secret = "" if options.unencrypted else _new_passphrase(options.key_file)
     if options.file != STDOUT and os.path.lexists(options.file) and not options.overwrite:
         raise Failure(
             f"{options.file} already exists; choose another file or use --overwrite", Exit.REFUSED
@@ -63,7 +63,7 @@ def _new_passphrase(path: str | None) -> str:
     if path is None and not sys.stdin.isatty():
         raise Failure(
             "cannot prompt for a passphrase without a terminal; backups contain all secrets and "
-            "are encrypted by default: use --passphrase-file or --unencrypted",
+            "are encrypted by default: use --key-file or --unencrypted",
             Exit.USAGE,
         )
     return passphrase.read_new(path)
@@ -94,11 +94,11 @@ def open_atomic(path: str) -> Iterator[BinaryIO]:
         os.close(directory_fd)
 
 
-def verify(options: ClusterVerifyOptions) -> None:
+def verify(path: str, key_file: str | None) -> None:
     """Verify a backup and summarize its contents."""
-    head, database = load(options.file, options.passphrase_file)
+    head, database = load(path, key_file)
     taken = datetime.fromtimestamp(head.wall_ns / SECOND_NS).astimezone()
-    print(f"{options.file}: backup is valid")
+    print(f"{path}: backup is valid")
     print(f"  cluster  {head.cluster_id}")
     print(f"  created  {taken:%Y-%m-%d %H:%M:%S %z}, at version {head.version}")
     print(f"  release  {head.release}")
@@ -112,13 +112,13 @@ def summarize_contents(database: Database) -> str:
     return ", ".join(parts) or "nothing"
 
 
-def load(path: str, passphrase_file: str | None) -> tuple[BackupHeader, Database]:
+def load(path: str, key_file: str | None) -> tuple[BackupHeader, Database]:
     """Read and verify a whole backup, and return its header and database. Raises Failure."""
     loader = Loader()
     head = None
     with open(path, "rb") as file:
         try:
-            for part in read_backup(file.read, lambda: passphrase.read_existing(passphrase_file)):
+            for part in read_backup(file.read, lambda: passphrase.read_existing(key_file)):
                 head = part.head or head
                 if part.chunk:
                     loader.add(part.chunk)

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from skep.cli.cluster import service_wait
-from skep.cli.commands import disaster_recovery, local_cluster
+from skep.cli.cluster import service_wait, session
+from skep.cli.commands import cluster_backup, disaster_recovery, local_cluster
 from skep.cli.errors import Exit, Failure
+from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import ClusterRestoreOptions
 from skep.client import Cluster
 from skep.discovery.local import core
@@ -29,11 +30,57 @@ from skep.manager.orchestration.pause import is_cluster_paused
 
 def restore(options: ClusterRestoreOptions) -> None:
     """Restore a backup to a local cluster, or to the first manager of a multi-machine cluster."""
-    backup = disaster_recovery.load(options.file, options)
+    if options.source is None:
+        _continue(options)
+        return
+    if options.context or options.managers_address:
+        raise Failure(
+            "a backup is restored to a new cluster, so --context and --managers-address apply "
+            "only without FILE or URL",
+            Exit.USAGE,
+        )
+    if options.dry_run:
+        _verify(options.source, options)
+        return
+    options.cluster = options.cluster or "default"
+    backup = disaster_recovery.load(options.source, options)
     if options.config is not None:
         _restore_first_manager(options.config, backup)
     else:
         _restore_local(options, backup)
+
+
+def _verify(source: str, options: ClusterRestoreOptions) -> None:
+    if disaster_recovery.is_destination(source):
+        disaster_recovery.load(source, options)
+        print("The cluster's backup is valid. Nothing was restored, and no volume was read.")
+    else:
+        disaster_recovery.reject_destination_flags(options)
+        cluster_backup.verify(source, options.key_file)
+
+
+def _continue(options: ClusterRestoreOptions) -> None:
+    """Continue the restore that the selected cluster is running."""
+    backup_flags = (options.dry_run, options.config, options.key_file, options.at)
+    endpoint_flags = (
+        options.credentials,
+        options.worker_credentials,
+        options.region,
+        options.ca_file,
+        options.host_key,
+    )
+    local_flags = (options.managers, options.workers, options.plane, options.engine)
+    if any((*backup_flags, *endpoint_flags, *local_flags, options.docker_host, options.autolock)):
+        raise Failure("specify the backup to restore: a file or a URL", Exit.USAGE)
+    target = ClusterOptions(
+        cluster=options.cluster or None,
+        context=options.context,
+        managers_address=options.managers_address,
+    )
+    session.run(
+        target,
+        lambda cluster: disaster_recovery.retry(cluster, options.nodes, detach=options.detach),
+    )
 
 
 # ----------------------------------------------------------------------------- local cluster
@@ -54,7 +101,7 @@ def _restore_local(options: ClusterRestoreOptions, backup: ClusterBackup) -> Non
     def write_databases(plan: core.LocalCluster) -> None:
         try:
             # All managers must start with the same rows.
-            sized = backup._replace(node_count=len(plan.workers()))
+            sized = backup._replace(node_count=options.nodes or len(plan.workers()))
             restored = build_database(sized, ClusterId(plan.cluster_id), plan.block, time.time_ns())
             for process in core.processes(plan):
                 if process.kind is core.Kind.MANAGER:

@@ -15,7 +15,6 @@ from skep.cli.context import contextfile, expiry, userfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.user import (
     ContextCreateOptions,
-    ContextDockerHostOptions,
     ContextExportOptions,
     ContextImportOptions,
     ContextListOptions,
@@ -137,6 +136,9 @@ def use(options: ContextUseOptions) -> None:
 
 def show(options: ContextShowOptions) -> None:
     """Show the currently selected cluster."""
+    if options.format == "docker-host":
+        _print_docker_host(options)
+        return
     target = contextfile.target(options)
     if options.format != "table":
         output.write(msgspec.to_builtins(target), shape=options.format)
@@ -151,7 +153,7 @@ def show(options: ContextShowOptions) -> None:
         print("\n".join(f"  {address}" for address in target.managers))
 
 
-def docker_host(options: ContextDockerHostOptions) -> None:
+def _print_docker_host(options: ContextShowOptions) -> None:
     """Print the address of a manager's Docker Engine API."""
     target = contextfile.target(options)
     if sockets := _docker_sockets(target):

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from skep.cli.cluster import session
+from skep.cli.errors import Exit, Failure
 from skep.cli.parser.destinations import (
-    DestinationAddOptions,
     DestinationListOptions,
-    DestinationOptions,
     DestinationRemoveOptions,
-    DestinationUpdateOptions,
-    DestinationUsageOptions,
+    DestinationSetOptions,
 )
 from skep.cli.spec.destinations import read_credentials, read_endpoint, read_endpoint_flags
 from skep.cli.terminal import output
@@ -40,25 +38,30 @@ _USAGE_FIELDS: Fields[BackupUsage] = (
 
 
 @session.on_cluster
-async def add(cluster: Cluster, options: DestinationAddOptions) -> None:
-    """Test a server and add it as a destination."""
-    view = await cluster.backup_destinations.add(
-        options.name,
-        *read_endpoint(options.url, options),
-        _read_worker_credentials(options),
-        shared_credentials=options.shared_credentials,
-        stacks=options.stack,
-    )
+async def set_(cluster: Cluster, options: DestinationSetOptions) -> None:
+    """Add a destination or, without a URL, change an existing one."""
+    url = options.url
+    view = await (_update(cluster, options) if url is None else _add(cluster, url, options))
     print(view.name)
     _warn(view)
 
 
-@session.on_cluster
-async def update(cluster: Cluster, options: DestinationUpdateOptions) -> None:
-    """Change a destination's credentials or settings."""
+async def _add(cluster: Cluster, url: str, options: DestinationSetOptions) -> BackupDestinationView:
+    if (options.limit, options.stack_limit) != (None, None):
+        raise Failure("--limit and --stack-limit apply only to the destination 'nodes'", Exit.USAGE)
+    return await cluster.backup_destinations.add(
+        options.name,
+        *read_endpoint(url, options),
+        _read_worker_credentials(options),
+        shared_credentials=options.shared_credentials,
+        stacks=options.stack,
+    )
+
+
+async def _update(cluster: Cluster, options: DestinationSetOptions) -> BackupDestinationView:
     has_endpoint = options.region or options.ca_file or options.host_key
     path = options.credentials
-    view = await cluster.backup_destinations.update(
+    return await cluster.backup_destinations.update(
         options.name,
         endpoint=read_endpoint_flags("", options) if has_endpoint else None,
         manager_credentials=None if path is None else read_credentials(path),
@@ -68,13 +71,14 @@ async def update(cluster: Cluster, options: DestinationUpdateOptions) -> None:
         limit_bytes=options.limit,
         stack_limit_bytes=options.stack_limit,
     )
-    print(view.name)
-    _warn(view)
 
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: DestinationListOptions) -> None:
-    """List the destinations and what they do not protect against."""
+    """List the destinations and what they do not protect against, or the space in use."""
+    if options.size:
+        show(await cluster.backup_destinations.usage(), _USAGE_FIELDS, options, key="node")
+        return
     views = await cluster.backup_destinations.list(allow_stale=options.stale)
     show(views, _FIELDS, options, key="name")
     if options.format == "table" and not options.quiet:
@@ -83,18 +87,12 @@ async def ls(cluster: Cluster, options: DestinationListOptions) -> None:
 
 
 @session.on_cluster
-async def usage(cluster: Cluster, options: DestinationUsageOptions) -> None:
-    """Show the space that the built-in destination uses."""
-    show(await cluster.backup_destinations.usage(), _USAGE_FIELDS, options, key="node")
-
-
-@session.on_cluster
 async def rm(cluster: Cluster, options: DestinationRemoveOptions) -> None:
     """Remove an unused destination."""
     print((await cluster.backup_destinations.remove(options.name)).name)
 
 
-def _read_worker_credentials(options: DestinationOptions) -> BackupCredentials | None:
+def _read_worker_credentials(options: DestinationSetOptions) -> BackupCredentials | None:
     path = options.worker_credentials
     return None if path is None else read_credentials(path)
 

@@ -11,7 +11,7 @@ from skep.cli.cluster import operation_wait, restore_wait, service_wait, session
 from skep.cli.commands import cluster_backup
 from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.disaster_recovery import ContinueRestoreOptions, RecoveryOptions, ResumeOptions
+from skep.cli.parser.disaster_recovery import RecoveryOptions, ResumeOptions
 from skep.cli.terminal import output, passphrase
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS
@@ -34,7 +34,7 @@ from skep.manager.operations.recovery.core.database import (
 
 # New machines must pull every image.
 START_TIMEOUT_S = 1800.0
-CONTINUE = "skep cluster continue-restore"
+CONTINUE = "skep cluster restore"
 
 
 def is_destination(source: str) -> bool:
@@ -42,22 +42,18 @@ def is_destination(source: str) -> bool:
     return re.match("s3:|sftp:|https?://", source) is not None
 
 
-def load(source: str, options: RecoveryOptions, nodes: int | None = None) -> ClusterBackup:
+def load(source: str, options: RecoveryOptions) -> ClusterBackup:
     """Read and validate a backup without writing anything. Raises Failure or OperationError."""
     if not is_destination(source):
-        reject_destination_flags(options, nodes)
-        return ClusterBackup(cluster_backup.load(source, options.passphrase_file)[1])
+        reject_destination_flags(options)
+        return ClusterBackup(cluster_backup.load(source, options.key_file)[1])
     from skep.cli.spec.destinations import read_credentials, read_endpoint
     from skep.machine.recovery import check_worker_access, fetch_database
 
-    if options.passphrase_file is not None:
-        raise Failure("--passphrase-file applies to files; use --recovery-key-file", Exit.USAGE)
-    _check_node_count(nodes)
+    _check_node_count(options.nodes)
     at_ns = parse_at(options.at, time.time_ns())
     endpoint, credentials = read_endpoint(source, options)
-    key = passphrase.read_existing(
-        options.recovery_key_file, question="Recovery key: ", option="--recovery-key-file"
-    ).strip()
+    key = passphrase.read_existing(options.key_file, question="Recovery key: ").strip()
     repository = Repository(
         path=CLUSTER_REPOSITORY, password=key, endpoint=endpoint, credentials=credentials
     )
@@ -69,21 +65,20 @@ def load(source: str, options: RecoveryOptions, nodes: int | None = None) -> Clu
         destination = resolve_destination(database.tables, repository, worker)
     asyncio.run(check_worker_access(database, destination, key))
     _print_contents(database)
-    count = nodes or len(list_active_nodes(database.tables)) or 1
+    count = options.nodes or len(list_active_nodes(database.tables)) or 1
     return ClusterBackup(database, destination, path, count, is_time_chosen=at_ns is not None)
 
 
-def reject_destination_flags(options: RecoveryOptions, nodes: int | None) -> None:
+def reject_destination_flags(options: RecoveryOptions) -> None:
     """Raise Failure if a flag is set that applies only to a restore from a destination."""
     values = {
-        "--recovery-key-file": options.recovery_key_file,
         "--at": options.at,
         "--credentials": options.credentials,
         "--worker-credentials": options.worker_credentials,
         "--region": options.region,
         "--ca-file": options.ca_file,
         "--host-key": options.host_key,
-        "--nodes": nodes,
+        "--nodes": options.nodes,
     }
     for flag, value in values.items():
         if value not in (None, ""):
@@ -180,12 +175,11 @@ def print_notices(*, is_paused: bool) -> None:
         print(PAUSED_NOTICE)
 
 
-@session.on_cluster
-async def retry(cluster: Cluster, options: ContinueRestoreOptions) -> None:
+async def retry(cluster: Cluster, nodes: int | None, *, detach: bool) -> None:
     """Retry the failed steps of a recovery, and follow it."""
-    _check_node_count(options.nodes)
-    await cluster.recovery.retry(nodes=options.nodes or 0)
-    await follow(cluster)
+    _check_node_count(nodes)
+    await cluster.recovery.retry(nodes=nodes or 0)
+    await follow(cluster, detach=detach)
 
 
 @session.on_cluster

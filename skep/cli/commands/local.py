@@ -56,9 +56,9 @@ def start(options: LocalProcessOptions) -> None:
 
 
 def stop(options: LocalStopOptions) -> None:
-    """Stop processes with SIGTERM. With --prune, also remove the netproxies' kernel state."""
+    """Stop or kill processes. With --prune, also remove the netproxies' kernel state."""
     if not options.prune:
-        _stop(_running(options))
+        _stop(_running(options), force=options.force)
         return
     home, cluster = processes.find(options.cluster)
     selected = processes.choose(cluster, options.names)
@@ -68,7 +68,10 @@ def stop(options: LocalStopOptions) -> None:
         raise Failure(f"--prune requires a worker or its netproxy; workers: {workers}", Exit.USAGE)
     with home.locked():
         states = processes.states(home, cluster)
-        _stop([state for state in states if state.running and state.process in selected])
+        _stop(
+            [state for state in states if state.running and state.process in selected],
+            force=options.force,
+        )
         results = local.clean_nodes(home, cluster, nodes)
     failures = []
     for node, result in results:
@@ -80,7 +83,13 @@ def stop(options: LocalStopOptions) -> None:
         raise Failure("; ".join(failures), Exit.REFUSED)
 
 
-def _stop(running: list[processes.State]) -> None:
+def _stop(running: list[processes.State], *, force: bool) -> None:
+    if force:
+        # Kill them simultaneously, as a power failure would.
+        local.kill([state.running for state in running if state.running])
+        for state in running:
+            print(state.process.name)
+        return
     for state in running:
         assert state.running is not None
         killed = local.stop([state.running])
@@ -90,14 +99,6 @@ def _stop(running: list[processes.State]) -> None:
                 f"skep: warning: {state.process.name} did not exit within {local.STOP_GRACE_S:g} "
                 "s and was killed"
             )
-
-
-def kill(options: LocalProcessOptions) -> None:
-    """Kill processes simultaneously."""
-    running = _running(options)
-    local.kill([state.running for state in running if state.running])
-    for state in running:
-        print(state.process.name)
 
 
 def _running(options: LocalProcessOptions) -> list[processes.State]:

@@ -1,27 +1,22 @@
-"""`skep init`, `join`, `leave`, `join-token` and `ca`."""
+"""`skep init`, `join` and `leave`."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import socket
 import sys
 
 from skep import client
 from skep.cli.cluster import session
-from skep.cli.commands import cluster_restore, disaster_recovery, user
+from skep.cli.commands import cluster_restore, disaster_recovery
 from skep.cli.commands.autolock import format_unlock_key
 from skep.cli.commands.manual_steps import print_settings, print_start_commands
 from skep.cli.commands.volume import SHARED_TRUST
-from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.machine import (
-    CAListOptions,
-    CARotateOptions,
     InitOptions,
     JoinOptions,
-    JoinTokenOptions,
     LeaveOptions,
     NodeSetupOptions,
 )
@@ -30,10 +25,9 @@ from skep.client import Cluster
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout, this_machine
 from skep.domain.address import is_plain_ip, parse_address
-from skep.domain.base import SECOND_NS
 from skep.domain.checks.service import check_address_pools
 from skep.domain.mesh import MeshLocation
-from skep.domain.messages.joining import AuthorityView, parse_token
+from skep.domain.messages.joining import parse_token
 from skep.domain.rows.nodes import Availability, Node, NodeRole, OverlayPorts
 from skep.errors import CallError, Code, Rejected
 from skep.machine import leaving, membership, mesh, readiness
@@ -173,7 +167,7 @@ def _external_address(mesh_mtu: int) -> str:
 def _load_backup(options: InitOptions) -> ClusterBackup | None:
     """Return the database to restore, or None without --restore. Raises Failure."""
     if options.restore is None:
-        disaster_recovery.reject_destination_flags(options, options.nodes)
+        disaster_recovery.reject_destination_flags(options)
         return None
     if options.default_addr_pool or options.default_addr_pool_mask_length:
         raise Failure(
@@ -188,7 +182,7 @@ def _load_backup(options: InitOptions) -> ClusterBackup | None:
             "restore, run 'skep init' without --restore",
             Exit.REFUSED,
         )
-    return disaster_recovery.load(options.restore, options, options.nodes)
+    return disaster_recovery.load(options.restore, options)
 
 
 def _check_not_member(machine: Layout, command: str) -> None:
@@ -398,102 +392,3 @@ def _demote_self(machine: Layout) -> None:
                 "Removing the last manager erases all cluster state",
                 Exit.REFUSED,
             ) from None
-
-
-# -------------------------------------------------------------------------------- administration
-
-
-def join_token(options: JoinTokenOptions) -> None:
-    """Print the command for joining the cluster."""
-    role = NodeRole(options.role)
-
-    async def script(cluster: Cluster) -> None:
-        lifetime_s = None if options.expires is None else int(options.expires)
-        rotate_token = options.rotate or lifetime_s is not None
-        response = await cluster.membership.join_token(
-            role, rotate=rotate_token, lifetime_s=lifetime_s
-        )
-        if response.expires_at_ns is not None:
-            expires_at = datetime.datetime.fromtimestamp(
-                response.expires_at_ns // SECOND_NS
-            ).astimezone()
-            output.note(f"this token expires at {expires_at:%Y-%m-%d %H:%M %Z}")
-        if options.quiet:
-            print(response.token)
-            return
-        address = response.managers[0].removesuffix(f":{layout.PORTS.control}")
-        print(f"To add a {options.role}, install Skep on it and run:\n")
-        print(f"    skep join {response.token} {address}\n")
-
-    session.run(options, script)
-
-
-@session.on_cluster
-async def authority(cluster: Cluster, options: CAListOptions) -> None:
-    """Display the cluster's certificate authority."""
-    view = await cluster.membership.authority()
-    until = datetime.datetime.fromtimestamp(view.expires_at_ns / SECOND_NS, datetime.UTC)
-    print(f"root certificate  SHA-256 {view.root}")
-    print(f"valid until       {until:%Y-%m-%d}")
-    print(f"state             {_progress(view)}")
-
-
-def _progress(view: AuthorityView) -> str:
-    if not view.is_rotating:
-        return "in use by all nodes"
-    done = view.nodes - len(view.waiting)
-    return f"{done} of {view.nodes} nodes rotated; waiting for {', '.join(view.waiting)}"
-
-
-def rotate(options: CARotateOptions) -> None:
-    """Rotate the root certificate, and wait until the old one is no longer trusted."""
-
-    if contextfile.target(options).managers is None:
-        raise Failure(
-            "cannot rotate the root certificate of a local cluster, which needs it to admit new "
-            "managers; run 'skep local down' and 'skep local up' to create a new one",
-            Exit.REFUSED,
-        )
-
-    async def start_rotation(cluster: Cluster) -> None:
-        if options.force:
-            await cluster.membership.rotate_root(force=True)
-            return
-        await cluster.membership.rotate_root()
-        # User certificates are not renewed automatically, and the old root will be rejected.
-        await user.renew_current_user(cluster, options)
-        current_user = user.current_user_name(options)
-        names = ", ".join(
-            account.id
-            for account in (await cluster.users.list()).users
-            if account.id != current_user
-        )
-        if names:
-            output.note(
-                f"skep: note: other users need new certificates ({names}): each must run 'skep "
-                "user renew' before the rotation completes, or you can run 'skep user rotate NAME'"
-            )
-
-    async def script(cluster: Cluster) -> None:
-        progress, clock = output.Progress(), cluster.clock
-        view = await cluster.membership.authority()
-        deadline = clock.now() + options.timeout
-        try:
-            while view.is_rotating and not options.detach:
-                progress.update(_progress(view))
-                if clock.now() > deadline:
-                    raise Failure(
-                        f"timed out after {options.timeout:g} s: {_progress(view)}; the rotation "
-                        "continues in the background: see 'skep ca ls'. Run 'skep ca rotate "
-                        "--force' to complete it without nodes that are down",
-                        Exit.TIMED_OUT,
-                    )
-                await clock.sleep(session.POLL_INTERVAL_S)
-                view = await cluster.membership.authority()
-        finally:
-            progress.done()
-        print(f"root certificate: SHA-256 {view.root}")
-        print("join tokens were rotated; to see the new one, run: skep join-token worker")
-
-    session.run(options, start_rotation)
-    session.run(options, script)

@@ -1,54 +1,61 @@
-"""`skep manager ...`, `skep cluster status` and `skep cluster transfer-leader`.
-
-`skep manager` creates and deletes manager processes and data in a local cluster. Multi-machine
-clusters use `skep node promote` and `skep node demote` instead.
-"""
+"""`skep cluster status`, `update` and `transfer-leader`."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import contextlib
 
 from skep import client
 from skep.cli.cluster import network_changes, session
-from skep.cli.context import contextfile
+from skep.cli.commands.autolock import format_unlock_key
+from skep.cli.commands.volume import SHARED_TRUST
 from skep.cli.errors import Exit, Failure
-from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import (
     ClusterStatusOptions,
     ClusterTransferLeaderOptions,
     ClusterUpdateOptions,
-    ManagerAddOptions,
-    ManagerRemoveOptions,
 )
 from skep.cli.terminal import output
 from skep.cli.views import manager_status
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.discovery.local import core
-from skep.discovery.local.home import Home
-from skep.domain.base import NodeId
 from skep.domain.rows.objects import ProcessPolicy
+from skep.domain.rows.pool import StorageView
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import PAUSED_NOTICE, list_revert_warnings
-from skep.localcluster import cluster as local
 
 
 def update(options: ClusterUpdateOptions) -> None:
     """Update the cluster's settings."""
     subnet, mtu = options.ingress_subnet, options.mesh_mtu
-    if (options.processes, options.node_timeout_s, subnet, mtu) == (None, None, None, None):
-        raise Failure(
-            "nothing to update; use --processes, --node-timeout, --ingress-subnet or --mesh-mtu",
-            Exit.USAGE,
-        )
+    has_settings = (options.processes, options.node_timeout_s, subnet, mtu) != (None,) * 4
+    has_storage = options.storage or options.storage_node or options.replace_after is not None
+    if options.storage is False:
+        raise Failure("shared storage cannot be disabled", Exit.USAGE)
+    if has_storage and not options.storage:
+        raise Failure("--storage-node and --replace-after require --storage", Exit.USAGE)
+    if not (has_settings or has_storage) and options.autolock is None:
+        raise Failure("nothing to update; see 'skep cluster update --help'", Exit.USAGE)
 
     async def script(cluster: Cluster) -> None:
-        await cluster.update(
-            processes=ProcessPolicy(options.processes) if options.processes else None,
-            node_timeout_s=options.node_timeout_s,
-            ingress_subnet=subnet,
-            mesh_mtu=mtu,
-        )
+        if has_settings:
+            await cluster.update(
+                processes=ProcessPolicy(options.processes) if options.processes else None,
+                node_timeout_s=options.node_timeout_s,
+                ingress_subnet=subnet,
+                mesh_mtu=mtu,
+            )
+        if options.storage:
+            output.note(SHARED_TRUST)
+            view = await cluster.volumes.enable_shared(
+                options.storage_node, replace_after_s=options.replace_after
+            )
+            await _print_storage(cluster, view)
+        if options.autolock:
+            print(format_unlock_key(await cluster.autolock.enable()))
+        elif options.autolock is not None:
+            await cluster.autolock.disable()
+            print("autolock is off: managers restart without a key")
         if subnet is None and mtu is None:
             return
         output.note(network_changes.INGRESS_NOTICE if subnet else network_changes.MTU_NOTICE)
@@ -62,114 +69,22 @@ def update(options: ClusterUpdateOptions) -> None:
     session.run(options, script)
 
 
-# ------------------------------------------------------------------------------------- adding
-
-
-def add(options: ManagerAddOptions) -> None:
-    """Add a manager."""
-    target = contextfile.target(options)
-    if target.managers is None:
-        _add_local(options, Home(target.cluster))
+async def _print_storage(cluster: Cluster, view: StorageView) -> None:
+    names = {node.id: node.name for node in await cluster.nodes.list(allow_stale=True)}
+    stored = [names.get(brick.node_id, brick.node_id) for brick in view.pool.bricks]
+    if len(stored) == 1:
+        print(f"shared volumes are stored on {stored[0]}")
     else:
-        raise Failure(
-            "this command only works on local clusters; use 'skep node promote NODE', or join a "
-            "machine with the command printed by 'skep join-token manager'",
-            Exit.USAGE,
+        print(
+            f"shared volumes are stored on {stored[0]} and {stored[1]}; {stored[2]} is the arbiter"
         )
-
-
-def _add_local(options: ManagerAddOptions, home: Home) -> None:
-    home.require()
-    with home.locked():
-        plan = core.with_manager(home.require(), options.name, local.new_ids())
-        node = plan.nodes[-1]
-
-        async def admit(cluster: Cluster) -> None:
-            await cluster.managers.add(
-                node.name,
-                control_address=f"{plan.host(node)}:{plan.ports.control}",
-                raft_address=f"{plan.host(node)}:{plan.ports.raft}",
-                node_id=node.node_id,
-                raft_id=node.raft_id,
-            )
-
-        session.run(options, admit)
-        local.save(home, plan)
-        local.start(home, plan, core.select_processes(plan, (node.name,)), output.warn)
-    if not options.detach:
-        from skep.cli.cluster.service_wait import wait_until_voter
-
-        logs = f"'skep cluster status' and {home.logs / node.name}.log"
-        until = (node.node_id, node.name, options.timeout, logs)
-        session.run(options, lambda cluster: wait_until_voter(cluster, *until))
-    print(node.name)
-    _warn_if_even(options)
-
-
-def _warn_if_even(options: ClusterOptions, removed: Collection[NodeId] = ()) -> None:
-    """Warn about an even number of managers."""
-
-    async def script(cluster: Cluster) -> None:
-        if warning := core.even_warning(len(await session.managers_without(cluster, removed))):
-            output.note(warning)
-
-    session.run(options, script)
-
-
-# ----------------------------------------------------------------------------------- removing
-
-
-def rm(options: ManagerRemoveOptions) -> None:
-    """Remove managers permanently."""
-    target = contextfile.target(options)
-    removed_ids = set[NodeId]()
-    if target.managers is None:
-        _remove_local(options, Home(target.cluster))
-    else:
-
-        async def script(cluster: Cluster) -> None:
-            before = await cluster.managers.list()
-            for ref in options.refs:
-                removed = await cluster.managers.remove(ref)
-                removed_ids.add(removed.node_id)
-                print(removed.name, flush=True)
-                contextfile.update_managers(
-                    target, before, await session.managers_without(cluster, removed_ids)
-                )
-
-        session.run(options, script)
-        output.note(
-            "their manager processes will stop; run 'skep leave' on those machines to delete "
-            "their data"
-        )
-    _warn_if_even(options, removed_ids)
-
-
-def _remove_local(options: ManagerRemoveOptions, home: Home) -> None:
-    with home.locked():
-        for ref in options.refs:
-            plan = home.require()
-            here = next(
-                (node for node in plan.managers() if ref in (node.name, node.node_id)), None
-            )
-
-            async def script(cluster: Cluster, ref: str = ref, here: object = here) -> None:
-                try:
-                    await cluster.managers.remove(ref)
-                except client.NotFound:
-                    # An earlier, interrupted command may already have removed it.
-                    if here is None:
-                        raise
-
-            session.run(options, script)
-            if here is not None:
-                local.remove_node(home, plan, here)
-            print(ref, flush=True)
+    for problem in view.problems:
+        print(f"  {problem}")
 
 
 @session.on_cluster
 async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
-    """Display the status of each manager."""
+    """Display the status of each manager, and of the shared storage."""
     snapshot = await cluster.managers.snapshot()
     is_table = options.format == "table" and not options.quiet
     if is_table:
@@ -188,6 +103,10 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
             nodes = await cluster.nodes.list(allow_stale=True)
             for text in list_revert_warnings(info.cluster, nodes) + list_mass_loss_warnings(nodes):
                 output.warn(text)
+            with contextlib.suppress(client.NotFound):
+                storage = await cluster.volumes.shared(allow_stale=True)
+                print()
+                await _print_storage(cluster, storage)
     if is_table and (warning := core.even_warning(manager_status.voters(snapshot.managers))):
         output.note(warning)
 

@@ -33,9 +33,9 @@ def print_settings(machine: Layout, options: InitOptions) -> None:
     if options.node_timeout_s is not None:
         commands.append(f"skep cluster update --node-timeout {options.node_timeout_s:g}s")
     if options.storage:
-        commands.append("skep storage enable")
+        commands.append("skep cluster update --storage")
     if options.autolock:
-        commands.append("skep cluster autolock on")
+        commands.append("skep cluster update --autolock")
     if commands:
         print("\nWhen 'skep node ls' shows the node as ready, run:\n")
         print("\n".join(f"  {command}" for command in commands))

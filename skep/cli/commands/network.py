@@ -19,7 +19,6 @@ from skep.cli.parser.network import (
     NetworkListOptions,
     NetworkRemoveOptions,
     NetworkUpdateOptions,
-    NetworkWhyOptions,
 )
 from skep.cli.terminal import output
 from skep.cli.views import shown
@@ -127,6 +126,16 @@ async def rm(cluster: Cluster, options: NetworkRemoveOptions) -> None:
 
 @session.on_cluster
 async def doctor(cluster: Cluster, options: NetworkDoctorOptions) -> None:
+    """Diagnose all nodes, or one name."""
+    if options.name is None and options.from_task is None:
+        await _check_nodes(cluster, options)
+    elif options.name is None or options.from_task is None:
+        raise Failure("specify both a name and the task that looks it up (--from)", Exit.USAGE)
+    else:
+        await _explain_name(cluster, options.name, await _task(cluster, options.from_task), options)
+
+
+async def _check_nodes(cluster: Cluster, options: NetworkDoctorOptions) -> None:
     """Check that every node has applied the managers' network state. Raises Failure if not."""
     response = await cluster.networks.diagnose()
     version = response.version
@@ -157,12 +166,12 @@ async def doctor(cluster: Cluster, options: NetworkDoctorOptions) -> None:
         raise Failure(diagnosis.summary(report, version))
 
 
-@session.on_cluster
-async def why(cluster: Cluster, options: NetworkWhyOptions) -> None:
+async def _explain_name(
+    cluster: Cluster, name: str, task: Task, options: NetworkDoctorOptions
+) -> None:
     """Explain how a name resolves for a task."""
-    task = await _task(cluster, options.from_task)
-    response = await cluster.networks.diagnose(options.name, task.id)
-    scene = await _diagnosis_input(cluster, task, response, options.name)
+    response = await cluster.networks.diagnose(name, task.id)
+    scene = await _diagnosis_input(cluster, task, response, name)
     story = resolution.explain(scene)
     if options.format != "table":
         output.write(msgspec.to_builtins(story), shape=options.format)

@@ -10,8 +10,7 @@ from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.parser.machine import (
     DRAIN_TIMEOUT_S,
-    NodeAcceptDuplicateOptions,
-    NodeDismissDuplicateOptions,
+    NodeDuplicateOptions,
     NodeInspectOptions,
     NodeListOptions,
     NodeRemoveOptions,
@@ -231,12 +230,16 @@ def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
     from skep.cli.cluster.service_wait import AGENT_LOGS, wait_until_voter
 
     target = contextfile.target(options)
-    if target.managers is None:
+    if target.managers is None and role is NodeRole.MANAGER:
         raise Failure(
-            "cannot change node roles in a local cluster; use 'skep manager add' and 'skep "
-            "manager rm'",
+            "cannot promote a worker of a local cluster; use 'skep node add --role manager'",
             Exit.USAGE,
         )
+    if target.managers is None:
+        from skep.cli.commands import local_managers
+
+        local_managers.remove(options, Home(target.cluster))
+        return
 
     async def script(cluster: Cluster) -> None:
         before = await cluster.managers.list()
@@ -260,8 +263,11 @@ def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
 
 
 @session.on_cluster
-async def accept_duplicate(cluster: Cluster, options: NodeAcceptDuplicateOptions) -> None:
-    """Replace a node's current machine with its duplicate."""
+async def resolve_duplicate(cluster: Cluster, options: NodeDuplicateOptions) -> None:
+    """Delete the record of a duplicate, or replace the node's current machine with it."""
+    if options.keep == "original":
+        print((await cluster.nodes.dismiss_duplicate(options.ref, options.duplicate)).name)
+        return
     node = await cluster.nodes.accept_duplicate(options.ref, options.duplicate, force=options.force)
     print(node.name)
     output.note(
@@ -269,12 +275,6 @@ async def accept_duplicate(cluster: Cluster, options: NodeAcceptDuplicateOptions
         "using the data on that machine (local volumes created after the copy start empty); "
         f"{node.duplicates[-1].machine.address} is locked out"
     )
-
-
-@session.on_cluster
-async def dismiss_duplicate(cluster: Cluster, options: NodeDismissDuplicateOptions) -> None:
-    """Delete the record of a duplicate node."""
-    print((await cluster.nodes.dismiss_duplicate(options.ref, options.duplicate)).name)
 
 
 def rm(options: NodeRemoveOptions) -> None:

@@ -1,11 +1,12 @@
-"""`skep node setup-docker` and `skep node setup-podman`: configure the host's container engine."""
+"""`skep node setup`: configures the host's container engine."""
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.machine import NodeSetupDockerOptions, NodeSetupPodmanOptions
+from skep.cli.parser.machine import NodeEngineOptions
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, Layout, this_machine
 from skep.nodesetup import host
@@ -14,10 +15,19 @@ from skep.worker.engine.docker.adapters.live_restore import enable_live_restore
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 
 
-def setup(options: NodeSetupDockerOptions) -> None:
+def setup(options: NodeEngineOptions) -> None:
+    """Configure the selected engine, or the engine that is installed."""
+    has_only_podman = shutil.which("podman") and not shutil.which("dockerd")
+    if options.engine == "podman" or (options.engine is None and has_only_podman):
+        _set_up_podman(options)
+    else:
+        _set_up_docker(options)
+
+
+def _set_up_docker(options: NodeEngineOptions) -> None:
     """Install the runtime, register it with dockerd, and enable Docker on this node's agent."""
     directory = Path(options.folder or docker.INSTALL_DIR).absolute()
-    daemon_file = Path(options.daemon_file or docker.DAEMON_FILE).absolute()
+    daemon_file = Path(options.config or docker.DAEMON_FILE).absolute()
     pid_file = Path(options.pid_file or docker.PID_FILE)
     try:
         written = docker.install(directory)
@@ -58,9 +68,11 @@ def _enable_docker(machine: Layout) -> None:
         print("restart the agent to apply this change; running tasks are not affected")
 
 
-def setup_podman(options: NodeSetupPodmanOptions) -> None:
+def _set_up_podman(options: NodeEngineOptions) -> None:
     """Write the Podman configuration and print how to apply it."""
-    file = Path(options.config_file or docker.PODMAN_FILE).absolute()
+    if options.folder or options.pid_file or options.no_reload:
+        raise Failure("--folder, --pid-file and --no-reload require --engine docker", Exit.USAGE)
+    file = Path(options.config or docker.PODMAN_FILE).absolute()
     try:
         is_changed = docker.configure_podman(file)
     except PermissionError as error:

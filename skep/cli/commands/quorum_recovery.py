@@ -1,4 +1,4 @@
-"""`skep cluster recover`: recovers from lost quorum using a single manager."""
+"""`skep cluster force-new`: recovers from lost quorum using a single manager."""
 
 from __future__ import annotations
 
@@ -72,7 +72,8 @@ def _recover_local(options: ClusterRecoverOptions, home: Home) -> None:
             plan = home.require()
             local.start(home, plan, core.select_processes(plan, (survivor.name,)), output.warn)
     print(
-        f"{survivor.name} is now the only manager; to add more, run: skep manager add{home.option}"
+        f"{survivor.name} is now the only manager; to add more, run: skep node add --role "
+        f"manager{home.option}"
     )
 
 
@@ -90,7 +91,7 @@ def _survivor(home: Home, plan: core.LocalCluster, name: str | None) -> core.Loc
         if state.running and state.process.kind is core.Kind.MANAGER and state.process.name != name
     ]
     if running:
-        raise Failure(_still_running_message(running, "skep manager rm NAME"), Exit.REFUSED)
+        raise Failure(_still_running_message(running, "skep node demote NAME"), Exit.REFUSED)
     return next(node for node in plan.managers() if node.name == name)
 
 
@@ -122,7 +123,7 @@ def _force_new_cluster(
             store = Store(env)
             keys = KeyStore(disk, env.rng)
             if keys.is_locked:
-                keys.unlock(passphrase.unlock_key(options.unlock_key_file))
+                keys.unlock(passphrase.unlock_key(options.key_file))
             survivor = OfflineNode(
                 env, config.cluster_id, config.raft_id, initial_members(config), store, keys
             )

@@ -1,4 +1,4 @@
-"""`skep machine add` and `cloud-init`."""
+"""`skep node add`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from pathlib import Path
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.cluster.service_wait import AGENT_LOGS, wait_until_voter
+from skep.cli.commands import local_managers
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.machine import MachineAddOptions, MachineCloudInitOptions
+from skep.cli.parser.machine import NodeAddOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.messages.joining import GetJoinTokenResponse
@@ -17,17 +18,20 @@ from skep.domain.rows.nodes import Node, NodeRole, NodeState
 from skep.domain.rows.objects import Network
 from skep.machine import mesh, pools
 from skep.machine.packages import PackageFile, read_package
-from skep.machine.remote import cloudinit, facts, setup
+from skep.machine.remote import facts, setup
 from skep.machine.remote.facts import Facts
 
 VOTER_DEADLINE_S = 60.0
 READY_DEADLINE_S = 30.0
 
 
-def add(options: MachineAddOptions) -> None:
+def add(options: NodeAddOptions) -> None:
     """Add a machine to the cluster over SSH. Steps that are already complete are skipped."""
     from skep.machine.remote import ssh
 
+    if options.machine is None:
+        local_managers.add(options)
+        return
     address = ssh.parse_address(options.machine, options.port, options.identity_file)
     package = read_package(Path(options.package)) if options.package else None
     role = NodeRole(options.role)
@@ -134,22 +138,6 @@ async def _wait_until_ready(cluster: Cluster, node_id: str) -> Node:
                 Exit.TIMED_OUT,
             )
         await cluster.clock.sleep(session.POLL_INTERVAL_S)
-
-
-def cloud_init(options: MachineCloudInitOptions) -> None:
-    """Print cloud-init user data that joins a machine to the cluster."""
-    source = cloudinit.parse_source(options.package_url) if options.package_url else None
-    location = mesh.parse_location(options.public_addr, options.site)
-
-    async def script(cluster: Cluster) -> None:
-        invitation = await cluster.membership.join_token(NodeRole(options.role))
-        flags = mesh.format_join_flags(location, invitation.mesh_mtu)
-        print(
-            cloudinit.user_data(options.role, invitation.token, invitation.managers, source, flags),
-            end="",
-        )
-
-    session.run(options, script)
 
 
 def _ask_password(question: str) -> str | None:

@@ -1,4 +1,4 @@
-"""`skep volume ...` and `skep storage ...`."""
+"""`skep volume ...`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from typing import Any
 from skep import client
 from skep.cli.cluster import deletion, session
 from skep.cli.parser.storage import (
-    StorageEnableOptions,
-    StorageStatusOptions,
     VolumeCreateOptions,
     VolumeInspectOptions,
     VolumeListOptions,
@@ -20,7 +18,6 @@ from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.files import VolumeView
 from skep.domain.rows.objects import Volume
-from skep.domain.rows.pool import StorageView
 from skep.domain.spec.storage import LOCAL, SHARED
 from skep.explain.retained import describe_copy, name_copy
 from skep.explain.text import megabytes, to_seconds
@@ -211,32 +208,3 @@ def note_lost(view: VolumeView) -> None:
             f"{place.service_name}.{place.slot} is still waiting for its copy of "
             f"{view.volume.name} from {place.node_name}; recover that copy too"
         )
-
-
-@session.on_cluster
-async def enable(cluster: Cluster, options: StorageEnableOptions) -> None:
-    """Enable shared volumes in the cluster."""
-    output.note(SHARED_TRUST)
-    await _show(
-        cluster,
-        await cluster.volumes.enable_shared(options.node, replace_after_s=options.replace_after),
-    )
-
-
-@session.on_cluster
-async def status(cluster: Cluster, options: StorageStatusOptions) -> None:
-    """Display the storage nodes and their health."""
-    await _show(cluster, await cluster.volumes.shared())
-
-
-async def _show(cluster: Cluster, view: StorageView) -> None:
-    names = {node.id: node.name for node in await cluster.nodes.list()}
-    stored = [names.get(brick.node_id, brick.node_id) for brick in view.pool.bricks]
-    if len(stored) == 1:
-        print(f"shared volumes are stored on {stored[0]}")
-    else:
-        print(
-            f"shared volumes are stored on {stored[0]} and {stored[1]}; {stored[2]} is the arbiter"
-        )
-    for problem in view.problems:
-        print(f"  {problem}")

@@ -44,7 +44,6 @@ _BY_GROUP = {
     ("config", "REF"): "configs",
     ("secret", "REF"): "secrets",
     ("volume", "REF"): "volumes",
-    ("manager", "NAME"): "nodes",
     ("local", "NAME"): "processes",
     ("service", "A"): "revisions",
     ("service", "B"): "revisions",

@@ -1,4 +1,4 @@
-"""Flags for `skep local`, `cluster`, `manager`, `unlock` and `upgrade`."""
+"""Flags for `skep local`, `cluster`, `unlock` and `upgrade`."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from skep.cli.options import (
     ClusterOptions,
     ListOptions,
     LocalClusterOptions,
-    Options,
     TimedWaitOptions,
 )
-from skep.cli.parser.disaster_recovery import RecoveryOptions, add_recovery_commands, recovery_flags
+from skep.cli.parser.disaster_recovery import RecoveryOptions, add_resume_command, recovery_flags
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
     command,
     count,
+    key_flag,
     listing,
     local_name,
     node_timeout_flag,
+    remote_target,
     seconds,
     target,
     waiting,
@@ -55,7 +56,7 @@ class LocalListOptions(ListOptions, LocalClusterOptions):
 
 
 class LocalProcessOptions(LocalClusterOptions):
-    """Options for `skep local start` and `skep local kill`."""
+    """Options for `skep local start`."""
 
     names: list[str]
 
@@ -63,6 +64,7 @@ class LocalProcessOptions(LocalClusterOptions):
 class LocalStopOptions(LocalProcessOptions):
     """Options for `skep local stop`."""
 
+    force: bool
     prune: bool
 
 
@@ -87,7 +89,6 @@ def local(local: Subparsers) -> None:
     for name, text in (
         ("start", "start stopped processes"),
         ("stop", "stop processes with SIGTERM; their tasks keep running"),
-        ("kill", "kill processes with SIGKILL; their tasks keep running"),
     ):
         options = LocalStopOptions if name == "stop" else LocalProcessOptions
         parser = command(local, name, f"local.{name}", options, text, local_name)
@@ -97,6 +98,7 @@ def local(local: Subparsers) -> None:
             "names",
         )
         if name == "stop":
+            parser.switch("-f --force", "use SIGKILL instead, to simulate a crash")
             text = (
                 "also remove the kernel state of the stopped netproxies, unless tasks still use it"
             )
@@ -138,18 +140,16 @@ class ClusterUpdateOptions(ClusterOptions):
     node_timeout_s: float | None
     ingress_subnet: str | None
     mesh_mtu: int | None
+    autolock: bool | None
+    storage: bool | None
+    storage_node: list[str]
+    replace_after: float | None
 
 
 class ClusterTransferLeaderOptions(ClusterOptions):
     """Options for `skep cluster transfer-leader`."""
 
     manager: str | None
-
-
-class AutolockOptions(ClusterOptions):
-    """Options for `skep cluster autolock`."""
-
-    state: str
 
 
 class UnlockKeyOptions(ClusterOptions):
@@ -160,12 +160,12 @@ class UnlockKeyOptions(ClusterOptions):
 
 
 class ClusterRecoverOptions(LocalClusterOptions):
-    """Options for `skep cluster recover`."""
+    """Options for `skep cluster force-new`."""
 
     manager: str | None
     config: str | None
     yes: bool
-    unlock_key_file: str | None
+    key_file: str | None
 
 
 def cluster(cluster: Subparsers) -> None:
@@ -175,7 +175,7 @@ def cluster(cluster: Subparsers) -> None:
         "status",
         "manager.show_status",
         ClusterStatusOptions,
-        "show the status of each manager",
+        "show the status of each manager, and of the shared storage",
         listing,
         target,
     )
@@ -193,23 +193,21 @@ def cluster(cluster: Subparsers) -> None:
     text = "move the ingress network, which interrupts published ports; auto selects a free subnet"
     update.value("--ingress-subnet", "CIDR|auto", text)
     update.value("--mesh-mtu", "BYTES", "MTU of the mesh's tunnel, a multiple of 16", type=count)
+    _add_feature_flags(update)
     text = "transfer leadership to another manager"
     transfer = command(
         cluster, "transfer-leader", "manager.transfer", ClusterTransferLeaderOptions, text, target
     )
     text = "manager to become the leader (default: the most up-to-date manager)"
     transfer.argument("manager", "MANAGER", text, nargs="?")
-    text = "enable or disable requiring an unlock key when managers restart"
-    lock = command(cluster, "autolock", "autolock.switch", AutolockOptions, text, target)
-    lock.add_argument("state", choices=("on", "off"))
     key = command(
         cluster, "unlock-key", "autolock.show", UnlockKeyOptions, "print the unlock key", target
     )
     key.switch("--rotate", "rotate the unlock key")
     key.switch("-q --quiet", "only print the key")
     _add_backups(cluster)
-    text = "recover from lost quorum using a single manager"
-    recover = command(cluster, "recover", "quorum_recovery.recover", ClusterRecoverOptions, text)
+    text = "make one manager the only member, after the quorum is permanently lost"
+    recover = command(cluster, "force-new", "quorum_recovery.recover", ClusterRecoverOptions, text)
     recover.argument(
         "manager", "MANAGER", "manager of the local cluster to recover from", nargs="?"
     )
@@ -217,103 +215,75 @@ def cluster(cluster: Subparsers) -> None:
         "--config", "manager.json", "configuration file of the stopped manager to recover from"
     )
     recover.switch("-y --yes", "do not prompt for confirmation")
-    add_unlock_key_flag(recover)
+    key_flag(recover, "the unlock key")
     local_name(recover)
 
 
-class ClusterBackupOptions(ClusterOptions):
-    """Options for `skep cluster backup`."""
+def _add_feature_flags(update: Parser) -> None:
+    text = "require an unlock key when managers restart; --autolock=false disables this"
+    update.add_argument("--autolock", action="store_true", default=None, help=text)
+    text = "enable shared volumes on nodes that have GlusterFS, or change where they are stored"
+    update.add_argument("--storage", action="store_true", default=None, help=text)
+    text = "with --storage, a node that can store shared volumes; can be repeated (default: all)"
+    update.values("--storage-node", "NODE", text)
+    text = "with --storage, how long a storage node can be down until it is replaced (default: 15m)"
+    update.value("--replace-after", "DURATION", text, type=seconds)
+
+
+class ClusterExportOptions(ClusterOptions):
+    """Options for `skep cluster export`."""
 
     file: str
     unencrypted: bool
     overwrite: bool
-    passphrase_file: str | None
-
-
-class ClusterVerifyOptions(Options):
-    """Options for `skep cluster verify`."""
-
-    file: str
-    passphrase_file: str | None
+    key_file: str | None
 
 
 class ClusterRestoreOptions(LocalStartOptions, RecoveryOptions):
     """Options for `skep cluster restore`."""
 
-    file: str
+    source: str | None
     config: str | None
+    dry_run: bool
+    context: str | None
+    managers_address: str | None
 
 
 def _add_backups(cluster: Subparsers) -> None:
-    backup = command(
-        cluster,
-        "backup",
-        "cluster_backup.create",
-        ClusterBackupOptions,
-        "back up the cluster's database to a file",
-        target,
-    )
-    backup.argument("file", "FILE", "file to write, or '-' for stdout")
-    backup.switch("--unencrypted", "do not encrypt the backup, which contains all secrets")
-    backup.switch("--overwrite", "overwrite the file if it exists")
-    text = "read the encryption passphrase from a file, or '-' for stdin (default: prompt)"
-    backup.value("--passphrase-file", "FILE", text)
-    verify = command(
-        cluster, "verify", "cluster_backup.verify", ClusterVerifyOptions, "verify a backup"
-    )
-    text = "create a new cluster from a backup"
+    text = "save the cluster's database to a backup file"
+    export = command(cluster, "export", "cluster_backup.create", ClusterExportOptions, text, target)
+    export.argument("file", "FILE", "file to write, or '-' for stdout")
+    export.switch("--unencrypted", "do not encrypt the backup, which contains all secrets")
+    export.switch("--overwrite", "overwrite the file if it exists")
+    key_flag(export, "the encryption passphrase")
+    text = "create a new cluster from a backup, or continue a restore that is in progress"
     restore = command(
         cluster, "restore", "cluster_restore.restore", ClusterRestoreOptions, text, waiting
     )
-    verify.argument("file", "FILE")
-    restore.argument("file", "FILE", "backup file, or the URL of a backup destination")
-    for parser in (verify, restore):
-        text = "read the backup's passphrase from a file, or '-' for stdin (default: prompt)"
-        parser.value("--passphrase-file", "FILE", text)
+    text = (
+        "backup file, or the URL of a backup destination; omit it to follow the restore in "
+        "progress and retry its failed steps"
+    )
+    restore.argument("source", "FILE|URL", text, nargs="?")
+    restore.switch("--dry-run", "only verify the backup, and summarize its contents")
     text = (
         "restore to a new, never-started manager with this configuration file, instead of to a "
         "local cluster"
     )
     restore.value("--config", "manager.json", text)
     add_local_cluster_flags(restore)
+    remote_target(restore)
     recovery_flags(restore)
-    restore.set_defaults(watch=False)
-    add_recovery_commands(cluster)
-
-
-class ManagerAddOptions(ClusterOptions, TimedWaitOptions):
-    """Options for `skep manager add`."""
-
-    name: str | None
-
-
-class ManagerRemoveOptions(ClusterOptions):
-    """Options for `skep manager rm`."""
-
-    refs: list[str]
-
-
-def manager(manager: Subparsers) -> None:
-    """Add the commands of `skep manager`."""
-    text = "add a manager to a local cluster"
-    add = command(manager, "add", "manager.add", ManagerAddOptions, text, target, waiting)
-    add.argument("name", "NAME", "manager name (default: the next of m1, m2, ...)", nargs="?")
-    rm = command(
-        manager,
-        "rm",
-        "manager.rm",
-        ManagerRemoveOptions,
-        "permanently remove one or more managers",
-        target,
-    )
-    rm.refs("MANAGER", "manager name or node ID")
+    restore.set_defaults(watch=False, cluster="")
+    restore.epilog = "To restore a cluster on this machine as a node, use 'skep init --restore'."
+    add_resume_command(cluster)
 
 
 class UnlockOptions(LocalClusterOptions):
     """Options for `skep unlock`."""
 
     config: str | None
-    unlock_key_file: str | None
+    key_file: str | None
 
 
 def unlock(unlock: Parser) -> None:
@@ -325,17 +295,8 @@ def unlock(unlock: Parser) -> None:
         "configuration file of the manager to unlock (default: all managers of the local cluster, "
         "then /etc/skep/manager.json)",
     )
-    add_unlock_key_flag(unlock)
+    key_flag(unlock, "the unlock key")
     local_name(unlock)
-
-
-def add_unlock_key_flag(command: Parser) -> None:
-    """Add --unlock-key-file to a command that may need the unlock key."""
-    text = "read the unlock key from a file, or '-' for stdin (default: prompt)"
-    command.value("--unlock-key-file", "FILE", text)
-
-
-# An installation takes about 30 seconds on a small machine.
 
 
 class UpgradeOptions(ClusterOptions):

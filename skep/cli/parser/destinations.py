@@ -24,24 +24,14 @@ class EndpointOptions(Options):
     host_key: str
 
 
-class DestinationOptions(ClusterOptions, EndpointOptions):
-    """Options that `skep backup destination add` and `update` share."""
+class DestinationSetOptions(ClusterOptions, EndpointOptions):
+    """Options for `skep backup destination set`."""
 
     name: str
+    url: str | None
     worker_credentials: str | None
     shared_credentials: bool
     stack: list[str]
-
-
-class DestinationAddOptions(DestinationOptions):
-    """Options for `skep backup destination add`."""
-
-    url: str
-
-
-class DestinationUpdateOptions(DestinationOptions):
-    """Options for `skep backup destination update`."""
-
     limit: int | None
     stack_limit: int | None
 
@@ -49,9 +39,7 @@ class DestinationUpdateOptions(DestinationOptions):
 class DestinationListOptions(ClusterOptions, ListOptions, StaleOptions):
     """Options for `skep backup destination ls`."""
 
-
-class DestinationUsageOptions(ClusterOptions, ListOptions):
-    """Options for `skep backup destination usage`."""
+    size: bool
 
 
 class DestinationRemoveOptions(ClusterOptions):
@@ -88,19 +76,19 @@ def destination(backup: Subparsers) -> None:
     """Add `skep backup destination` and its commands."""
     group = add_parser(backup, "destination", "manage backup destinations").add_commands()
     flags = _destination_flags, target
-    text = "test an S3 or SFTP server and add it as a destination"
-    add = command(group, "add", "destinations.add", DestinationAddOptions, text, *flags)
-    add.argument("url", "URL", "s3:https://HOST/BUCKET[/PREFIX] or sftp://USER@HOST[:PORT]//PATH")
-    text = "change a destination's credentials or settings, and test it again"
-    update = command(group, "update", "destinations.update", DestinationUpdateOptions, text, *flags)
+    text = "add an S3 or SFTP server, or change a destination's settings, and test it"
+    update = command(group, "set", "destinations.set_", DestinationSetOptions, text, *flags)
+    text = "for a new destination, s3:https://HOST/BUCKET[/PREFIX] or sftp://USER@HOST[:PORT]//PATH"
+    update.argument("url", "URL", text, nargs="?")
     text = "for 'nodes', space for backups on each node; 0 for a quarter of its disk"
     update.value("--limit", "SIZE", text, type=size)
     text = "for 'nodes', space for one stack's backups on each node; 0 for half of --limit"
     update.value("--stack-limit", "SIZE", text, type=size)
     text = "list destinations"
-    command(group, "ls", "destinations.ls", DestinationListOptions, text, listing, target, stale)
-    text = "show the space that backups use on each node, by stack"
-    command(group, "usage", "destinations.usage", DestinationUsageOptions, text, listing, target)
+    ls = command(
+        group, "ls", "destinations.ls", DestinationListOptions, text, listing, target, stale
+    )
+    ls.switch("-s --size", "list the space that 'nodes' uses on each node, by stack")
     text = "remove an unused destination and its credentials"
     remove = command(group, "rm", "destinations.rm", DestinationRemoveOptions, text, target)
     remove.argument("name", "NAME", "name of the destination")

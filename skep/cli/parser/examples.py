@@ -9,12 +9,11 @@ GROUPS = (
     ),
     (
         "workload commands",
-        "stack service job runs image network ingress config secret volume backup registry storage",
+        "stack service job runs image network ingress config secret volume backup registry",
     ),
     (
         "cluster commands",
-        "cluster manager node operation events notify machine init join leave join-token ca unlock "
-        "upgrade import",
+        "cluster node operation events notify init join leave join-token ca unlock upgrade import",
     ),
     ("access commands", "user audit context"),
     ("local commands", "local completion support-bundle version"),

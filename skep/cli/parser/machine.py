@@ -1,4 +1,4 @@
-"""Flags for `skep init`, `join`, `leave`, `join-token`, `ca`, `machine` and `node`."""
+"""Flags for `skep init`, `join`, `leave`, `join-token`, `ca` and `node`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from skep.cli.options import (
     StaleOptions,
     TimedWaitOptions,
 )
-from skep.cli.parser.disaster_recovery import RecoveryOptions, node_count_flag, recovery_flags
+from skep.cli.parser.disaster_recovery import RecoveryOptions, recovery_flags
 from skep.cli.parser.options import (
     ANY_BUT_LABELS,
     PRETTY,
@@ -59,7 +59,6 @@ class InitOptions(NodeSetupOptions, RecoveryOptions):
     storage: bool
     autolock: bool
     restore: str | None
-    nodes: int | None
 
 
 def init(init: Parser) -> None:
@@ -89,10 +88,7 @@ def init(init: Parser) -> None:
     init.switch("--autolock", "require an unlock key when managers restart, and print the key")
     text = "restore a cluster and its data from a backup destination, or its database from a file"
     init.value("--restore", "URL|FILE", text)
-    text = "read the backup file's passphrase from a file, or '-' for stdin (default: prompt)"
-    init.value("--passphrase-file", "FILE", text)
     recovery_flags(init)
-    node_count_flag(init)
 
 
 class JoinOptions(NodeSetupOptions):
@@ -138,6 +134,10 @@ class JoinTokenOptions(ClusterOptions):
     rotate: bool
     expires: float | None
     quiet: bool
+    format: str
+    package: str | None
+    public_addr: list[str]
+    site: str
 
 
 def join_token(token: Parser) -> None:
@@ -151,25 +151,32 @@ def join_token(token: Parser) -> None:
     )
     token.value("--expires", "DURATION", text, type=seconds)
     token.switch("-q --quiet", "only print the token")
+    text = "print a command (default), or user data that joins a virtual machine on first boot"
+    token.choice("--format", "text|cloud-init", text, default="text")
+    text = (
+        "for cloud-init, the Skep Debian package to install; append #sha256=DIGEST to verify it "
+        "(default: assume that the image includes Skep)"
+    )
+    token.value("--package", "URL", text)
+    _add_mesh_flags(token)
 
 
-class CAListOptions(ClusterOptions):
-    """Options for `skep ca ls`."""
+class CAOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep ca`."""
 
-
-class CARotateOptions(ClusterOptions, TimedWaitOptions):
-    """Options for `skep ca rotate`."""
-
+    rotate: bool
     force: bool
 
 
-def authority(ca: Subparsers) -> None:
-    """Add the commands of `skep ca`."""
-    command(ca, "ls", "machine.authority", CAListOptions, "display the root CA certificate", target)
-    text = "rotate the root CA certificate without downtime"
-    rotate = command(ca, "rotate", "machine.rotate", CARotateOptions, text, target, waiting)
-    rotate.switch("-f --force", "do not wait for nodes that are down; they will have to rejoin")
-    rotate.set_defaults(timeout=300.0)
+def authority(ca: Parser) -> None:
+    """Add the options of `skep ca`."""
+    ca.options_type = CAOptions
+    target(ca).switch("--rotate", "rotate the root CA certificate without downtime")
+    text = "with --rotate, do not wait for nodes that are down; they will have to rejoin"
+    ca.switch("-f --force", text)
+    ca.switch("-d --detach", "exit immediately instead of waiting for the rotation")
+    text = "how long to wait for the rotation (default: 5m)"
+    ca.value("--timeout", "DURATION", text, type=seconds, default=300.0)
 
 
 def _add_node_flags(command: Parser) -> None:
@@ -197,10 +204,10 @@ def _add_mesh_flags(command: Parser) -> None:
     command.value("--site", "NAME", text, default="")
 
 
-class MachineAddOptions(ClusterOptions):
-    """Options for `skep machine add`."""
+class NodeAddOptions(ClusterOptions):
+    """Options for `skep node add`."""
 
-    machine: str
+    machine: str | None
     role: str
     package: str | None
     name: str | None
@@ -211,53 +218,19 @@ class MachineAddOptions(ClusterOptions):
     yes: bool
 
 
-class MachineCloudInitOptions(ClusterOptions):
-    """Options for `skep machine cloud-init`."""
-
-    role: str
-    package_url: str | None
-    public_addr: list[str]
-    site: str
-
-
-def machine(machine: Subparsers) -> None:
-    """Add the commands of `skep machine`."""
-    add = command(
-        machine,
-        "add",
-        "remote.add",
-        MachineAddOptions,
-        "add a machine to the cluster over SSH",
-        target,
-    )
-    add.argument(
-        "machine", "USER@HOST", "SSH destination; the user must be root or have sudo access"
-    )
-    _role(add)
+def _add_add(node: Subparsers) -> None:
+    text = "add a machine over SSH, or a manager to a local cluster"
+    add = command(node, "add", "remote.add", NodeAddOptions, text, target)
+    text = "SSH destination, as root or a user with sudo access; omit it for a local cluster"
+    add.argument("machine", "USER@HOST", text, nargs="?")
+    text = "role of the new node (default: worker)"
+    add.choice("--role", "worker|manager", text, default="worker")
     add.value("--package", "FILE", "Skep Debian package to install if Skep is missing")
-    add.value("--name", "NAME", "node name (default: the hostname)")
+    add.value("--name", "NAME", "node name (default: the hostname, or the next of m1, m2, ...)")
     _add_mesh_flags(add)
     add.value("-p --port", "N", "SSH port (default: 22)", type=count)
     add.value("-i --identity-file", "KEY", "SSH private key (default: the same keys as ssh)")
     add.switch("-y --yes", "accept an unknown host key")
-    text = "print cloud-init user data that joins new virtual machines on first boot"
-    cloud = command(
-        machine, "cloud-init", "remote.cloud_init", MachineCloudInitOptions, text, target
-    )
-    _role(cloud)
-    _add_mesh_flags(cloud)
-    cloud.value(
-        "--package-url",
-        "URL",
-        "URL of the Skep Debian package; append #sha256=DIGEST to verify it (default: assume that "
-        "the image includes Skep)",
-    )
-
-
-def _role(command: Parser) -> None:
-    command.choice(
-        "--role", "worker|manager", "role of the new node (default: worker)", default="worker"
-    )
 
 
 # Each service moves its tasks according to its update policy. This allows for several services that
@@ -364,6 +337,7 @@ def node(node: Subparsers) -> None:
     update.switch("--wait", "when draining, wait until no tasks remain on the nodes")
     text = f"timeout for --wait (default: {DRAIN_TIMEOUT_S:g}s, plus the deadline of running jobs)"
     update.value("--timeout", "DURATION", text, dest="wait_s", type=seconds)
+    _add_add(node)
     rm = command(
         node, "rm", "node.rm", NodeRemoveOptions, "permanently remove nodes that are down", target
     )
@@ -373,7 +347,7 @@ def node(node: Subparsers) -> None:
     )
     for name, text in (
         ("promote", "promote nodes to managers; their tasks keep running"),
-        ("demote", "demote managers to workers; their tasks keep running"),
+        ("demote", "demote managers to workers, or remove the managers of a local cluster"),
     ):
         command(node, name, f"node.{name}", NodeRoleOptions, text, target, waiting).refs("NODE")
     _add_reboot(node)
@@ -422,70 +396,54 @@ def _add_rebalance(node: Subparsers) -> None:
     parser.value("--interval", "DURATION", text, dest="interval_s", type=seconds)
 
 
-class NodeAcceptDuplicateOptions(ClusterOptions):
-    """Options for `skep node accept-duplicate`."""
+class NodeDuplicateOptions(ClusterOptions):
+    """Options for `skep node resolve-duplicate`."""
 
     ref: str
     duplicate: str
+    keep: str
     force: bool
 
 
-class NodeDismissDuplicateOptions(ClusterOptions):
-    """Options for `skep node dismiss-duplicate`."""
-
-    ref: str
-    duplicate: str
-
-
 def _add_duplicates(node: Subparsers) -> None:
-    text = "replace a node with its duplicate, and lock out the original"
-    accept = command(
-        node, "accept-duplicate", "node.accept_duplicate", NodeAcceptDuplicateOptions, text, target
+    text = "choose between a node and its clone"
+    handler = "node.resolve_duplicate"
+    resolve = command(node, "resolve-duplicate", handler, NodeDuplicateOptions, text, target)
+    resolve.argument("ref", "NODE")
+    text = "address or ID of the duplicate; optional if there is only one"
+    resolve.argument("duplicate", "DUPLICATE", text, nargs="?", default="")
+    text = (
+        "'original' deletes the record of the duplicate; 'duplicate' makes it the node, with the "
+        "data that it has, and locks out the original"
     )
-    text = "delete the record of a duplicate node"
-    dismiss = command(
-        node,
-        "dismiss-duplicate",
-        "node.dismiss_duplicate",
-        NodeDismissDuplicateOptions,
-        text,
-        target,
-    )
-    for parser in (accept, dismiss):
-        parser.argument("ref", "NODE")
-        text = "address or ID of the duplicate; optional if there is only one"
-        parser.argument("duplicate", "DUPLICATE", text, nargs="?", default="")
-    accept.switch("-f --force", "accept the duplicate even if the node stores shared volumes")
+    resolve.choice("--keep", "original|duplicate", text, required=True)
+    resolve.switch("-f --force", "keep the duplicate even if the node stores shared volumes")
 
 
-class NodeSetupDockerOptions(Options):
-    """Options for `skep node setup-docker`."""
+class NodeEngineOptions(Options):
+    """Options for `skep node setup`."""
 
+    engine: str | None
+    config: str | None
     folder: str | None
-    daemon_file: str | None
     pid_file: str | None
     no_reload: bool
 
 
-class NodeSetupPodmanOptions(Options):
-    """Options for `skep node setup-podman`."""
-
-    config_file: str | None
-
-
 def _add_setup(node: Subparsers) -> None:
-    text = "configure Docker on this machine to run Skep's containers"
-    docker = command(node, "setup-docker", "nodesetup.setup", NodeSetupDockerOptions, text)
-    text = "directory to install the runtime in (default: /usr/local/lib/skep)"
-    docker.value("--folder", "DIR", text)
-    text = "dockerd configuration file (default: /etc/docker/daemon.json)"
-    docker.value("--daemon-file", "FILE", text)
-    docker.value("--pid-file", "FILE", "dockerd PID file (default: /var/run/docker.pid)")
-    docker.switch("--no-reload", "do not reload a running dockerd")
-    text = "configure Podman on this machine to run Skep's containers"
-    podman = command(node, "setup-podman", "nodesetup.setup_podman", NodeSetupPodmanOptions, text)
-    text = "configuration file to write (default: /etc/containers/containers.conf.d/skep.conf)"
-    podman.value("--config-file", "FILE", text)
+    text = "configure Docker or Podman on this machine to run Skep's containers"
+    setup = command(node, "setup", "nodesetup.setup", NodeEngineOptions, text)
+    text = "engine to configure (default: docker, unless only Podman is installed)"
+    setup.choice("--engine", "docker|podman", text)
+    text = (
+        "the engine's configuration file (default: /etc/docker/daemon.json, or "
+        "/etc/containers/containers.conf.d/skep.conf)"
+    )
+    setup.value("--config", "FILE", text)
+    text = "directory to install Docker's runtime in (default: /usr/local/lib/skep)"
+    setup.value("--folder", "DIR", text)
+    setup.value("--pid-file", "FILE", "dockerd PID file (default: /var/run/docker.pid)")
+    setup.switch("--no-reload", "do not reload a running dockerd")
 
 
 def _node_timeout_or_default(text: str) -> float:

@@ -50,14 +50,8 @@ class NetworkDoctorOptions(ClusterOptions):
     """Options for `skep network doctor`."""
 
     format: str
-
-
-class NetworkWhyOptions(ClusterOptions):
-    """Options for `skep network why`."""
-
-    format: str
-    name: str
-    from_task: str
+    name: str | None
+    from_task: str | None
 
 
 def network(network: Subparsers) -> None:
@@ -85,13 +79,16 @@ def network(network: Subparsers) -> None:
     command(network, "rm", "network.rm", NetworkRemoveOptions, text, target, waiting).refs(
         "NETWORK"
     )
-    text = "check that every node's networks match the managers' state"
-    command(network, "doctor", "network.doctor", NetworkDoctorOptions, text, target, report)
-    text = "explain how a name resolves for a task, and whether it is reachable"
-    why = command(network, "why", "network.why", NetworkWhyOptions, text, target, report)
-    why.argument("name", "SERVICE|NAME", "name to resolve, as the task would look it up")
-    text = "task that performs the lookup: a name such as web.1, or an ID"
-    why.value("--from", "TASK", text, dest="from_task", required=True)
+    text = "diagnose the networks of all nodes, or one name as a task sees it"
+    doctor = command(
+        network, "doctor", "network.doctor", NetworkDoctorOptions, text, target, report
+    )
+    text = (
+        "name to resolve and connect to (default: check that all nodes match the managers' state)"
+    )
+    doctor.argument("name", "SERVICE|NAME", text, nargs="?")
+    text = "task that looks up the name, such as web.1, or its ID"
+    doctor.value("--from", "TASK", text, dest="from_task")
 
 
 class NetworkCreateOptions(ClusterOptions):

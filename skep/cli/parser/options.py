@@ -91,6 +91,11 @@ def add_parser(parent: Subparsers, name: str, text: str, aliases: tuple[str, ...
 def target(command: Parser) -> Parser:
     """Add the flags that select the cluster."""
     command.value("--cluster", "NAME", "name of a local cluster (default: default)")
+    return remote_target(command)
+
+
+def remote_target(command: Parser) -> Parser:
+    """Add the flags that select a cluster other than a local one."""
     command.value("--context", "CONTEXT", "name of the context to use; see 'skep context ls'")
     text = (
         "addresses of the managers to connect to (default: $SKEP_ADDRESS, then $SKEP_CONTEXT, the "
@@ -206,6 +211,12 @@ def retained_copy(command: Parser, text: str) -> None:
     """Add --retained, which selects a retained copy of a volume."""
     text += ": its ID in 'skep volume ls', or the node of an old copy"
     command.value("--retained", "ID", text, type=nonempty)
+
+
+def key_flag(command: Parser, secret: str) -> None:
+    """Add --key-file, which replaces the prompt for a secret such as "the unlock key"."""
+    text = f"read {secret} from a file, or '-' for stdin (default: prompt)"
+    command.value("--key-file", "FILE", text)
 
 
 def nonempty(text: str) -> str:

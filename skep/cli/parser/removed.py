@@ -5,7 +5,31 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 # The key is a command or a command group, optionally followed by one of its flags.
-REMOVED: dict[str, str] = {}
+REMOVED: dict[str, str] = {
+    "manager": "'skep node add --role manager' or 'skep node demote'",
+    "machine": "'skep node add' or 'skep join-token worker --format cloud-init'",
+    "storage": "'skep cluster update --storage' or 'skep cluster status'",
+    "ca ls": "'skep ca'",
+    "ca rotate": "'skep ca --rotate'",
+    "cluster autolock": "'skep cluster update --autolock=true|false'",
+    "cluster backup": "'skep cluster export'",
+    "cluster verify": "'skep cluster restore --dry-run'",
+    "cluster continue-restore": "'skep cluster restore'",
+    "cluster recover": "'skep cluster force-new'",
+    "node setup-docker": "'skep node setup'",
+    "node setup-podman": "'skep node setup --engine podman'",
+    "node accept-duplicate": "'skep node resolve-duplicate --keep duplicate'",
+    "node dismiss-duplicate": "'skep node resolve-duplicate --keep original'",
+    "local kill": "'skep local stop --force'",
+    "backup policy set": "'skep backup policy --schedule CRON'",
+    "backup policy show": "'skep backup policy'",
+    "backup policy rm": "'skep backup policy --schedule off'",
+    "backup destination add": "'skep backup destination set NAME URL'",
+    "backup destination update": "'skep backup destination set NAME'",
+    "backup destination usage": "'skep backup destination ls --size'",
+    "network why": "'skep network doctor NAME --from TASK'",
+    "context docker-host": "'skep context show --format docker-host'",
+}
 
 
 def find_removed(words: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""Flags for `skep config`, `secret`, `image`, `registry`, `volume` and `storage`."""
+"""Flags for `skep config`, `secret`, `image`, `registry` and `volume`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from skep.cli.parser.options import (
     listing,
     retained_copy,
     retention_waiver,
-    seconds,
     stale,
     target,
     waiting,
@@ -330,27 +329,3 @@ def _add_archives(volume: Subparsers) -> None:
     recover.switch("--empty", "replace a lost volume with an empty one")
     recover.switch("--existing", "keep the existing files, on --node or in shared storage")
     recover.switch("--stop", "stop the tasks that write to the volume's former directory")
-
-
-class StorageEnableOptions(ClusterOptions):
-    """Options for `skep storage enable`."""
-
-    node: list[str]
-    replace_after: float | None
-
-
-class StorageStatusOptions(ClusterOptions):
-    """Options for `skep storage status`."""
-
-
-def storage(storage: Subparsers) -> None:
-    """Add the commands of `skep storage`."""
-    text = "enable shared volumes on nodes that have GlusterFS"
-    enable = command(storage, "enable", "volume.enable", StorageEnableOptions, text, target)
-    enable.values(
-        "--node", "NODE", "node that can store shared volumes; can be repeated (default: all)"
-    )
-    text = "how long a storage node can be down before it is replaced (default: 15m)"
-    enable.value("--replace-after", "DURATION", text, type=seconds)
-    text = "show where shared volumes are stored"
-    command(storage, "status", "volume.status", StorageStatusOptions, text, target)

@@ -10,7 +10,6 @@ from skep.cli.parser.options import (
     count,
     filtered,
     listing,
-    report,
     size,
     stale,
     target,
@@ -185,10 +184,6 @@ class ContextShowOptions(ClusterOptions):
     format: str
 
 
-class ContextDockerHostOptions(ClusterOptions):
-    """Options for `skep context docker-host`."""
-
-
 class ContextRemoveOptions(Options):
     """Options for `skep context rm`."""
 
@@ -219,9 +214,9 @@ def context(context: Subparsers) -> None:
     use = command(context, "use", "context.use", ContextUseOptions, "set the current context")
     use.argument("name", "CONTEXT", "context name; 'default' is the local cluster")
     text = "show which cluster is in use, and how it was selected"
-    command(context, "show", "context.show", ContextShowOptions, text, target, report)
-    text = "print the $DOCKER_HOST value that points Docker clients at the cluster"
-    command(context, "docker-host", "context.docker_host", ContextDockerHostOptions, text, target)
+    show = command(context, "show", "context.show", ContextShowOptions, text, target)
+    text = "output format; docker-host prints the cluster's $DOCKER_HOST (default: table)"
+    show.choice("--format", "table|json|yaml|docker-host", text, default="table")
     command(context, "rm", "context.rm", ContextRemoveOptions, "remove one or more contexts").refs(
         "CONTEXT", name="names"
     )

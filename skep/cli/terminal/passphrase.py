@@ -19,16 +19,14 @@ def read_new(path: str | None) -> str:
     return first
 
 
-def read_existing(
-    path: str | None, *, question: str = "Passphrase: ", option: str = "--passphrase-file"
-) -> str:
+def read_existing(path: str | None, *, question: str = "Passphrase: ") -> str:
     """Read an existing secret from a file, or prompt for it. Raises Failure or OSError."""
-    return _prompt(question, option) if path is None else _from_file(path)
+    return _prompt(question) if path is None else _from_file(path)
 
 
 def unlock_key(key_file: str | None) -> str:
     """Read the unlock key from a file, or prompt for it. Raises Failure or OSError."""
-    return read_existing(key_file, question="Unlock key: ", option="--unlock-key-file")
+    return read_existing(key_file, question="Unlock key: ")
 
 
 def _from_file(path: str) -> str:
@@ -41,9 +39,9 @@ def _from_file(path: str) -> str:
     return _require_nonempty(text.removesuffix("\n").removesuffix("\r"))
 
 
-def _prompt(question: str, option: str = "--passphrase-file") -> str:
+def _prompt(question: str) -> str:
     if not sys.stdin.isatty():
-        raise Failure(f"cannot prompt without a terminal; use {option}", Exit.USAGE)
+        raise Failure("cannot prompt without a terminal; use --key-file", Exit.USAGE)
     import getpass
 
     return _require_nonempty(getpass.getpass(question, stream=sys.stderr))

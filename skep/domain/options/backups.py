@@ -25,7 +25,7 @@ def _find_command_problem(command: str) -> str:
 def _find_destination_problem(name: str) -> str:
     # The value is not quoted, because a URL can contain a password.
     return name_problem("destination", name) and (
-        "must be the name of a destination; admins add one with 'skep backup destination add'"
+        "must be the name of a destination; admins add one with 'skep backup destination set'"
     )
 
 

@@ -290,7 +290,8 @@ class _Scope(NamedTuple):
         if address is None:
             raise Rejected(
                 f"{self.field}: no virtual IP for '{name}': none of the task's networks has a "
-                "service with that name in vip mode; run 'skep network why' to see how the name "
+                "service with that name in vip mode; run 'skep network doctor NAME --from TASK' "
+                "to see how the name "
                 "resolves",
                 field=self.field,
             )

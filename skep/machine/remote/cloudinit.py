@@ -80,18 +80,18 @@ def parse_source(text: str) -> PackageSource:
     parts = urllib.parse.urlsplit(url)
     if parts.scheme not in ("https", "http") or not parts.netloc or not url.isprintable():
         raise OperationError(
-            f"invalid --package-url {text}: must be https://HOST/FILE.deb", ErrorKind.INVALID
+            f"invalid --package {text}: must be https://HOST/FILE.deb", ErrorKind.INVALID
         )
     digest = fragment.removeprefix("sha256=")
     if "#" in text and not re.fullmatch("[0-9a-f]{64}", digest):
         raise OperationError(
-            f"invalid --package-url {text}: the fragment must be sha256= followed by 64 hex "
+            f"invalid --package {text}: the fragment must be sha256= followed by 64 hex "
             "digits, as printed by sha256sum",
             ErrorKind.INVALID,
         )
     if parts.scheme == "http" and not digest:
         raise OperationError(
-            "--package-url: http does not protect the package from tampering; use https, or "
+            "--package: http does not protect the package from tampering; use https, or "
             "append #sha256=DIGEST with the digest printed by sha256sum",
             ErrorKind.INVALID,
         )

@@ -56,7 +56,7 @@ export function node(main, live, ref) {
     setText(status, [nodeStatus(doc).text || "ready", jobs, doc.message, ...(doc.outage_details ?? []), ...(doc.conflicts ?? []), ...(doc.path_problems ?? []), doc.disk_alert, summarizeTasks(nodeTasks)].filter(Boolean).join("  ·  "));
     const attributes = {
       Address: doc.address,
-      Duplicates: doc.duplicates?.length ? `${doc.duplicates.join(", ")}; resolve with "skep node accept-duplicate" or "skep node dismiss-duplicate"` : "",
+      Duplicates: doc.duplicates?.length ? `${doc.duplicates.join(", ")}; resolve with "skep node resolve-duplicate --keep duplicate" or "skep node resolve-duplicate --keep original"` : "",
       System: doc.system,
       Engines: (doc.engines ?? []).join(", "),
       CPUs: doc.cpus ? String(doc.cpus) : "",

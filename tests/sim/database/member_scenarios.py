@@ -209,7 +209,7 @@ async def recover_lagging_survivor(world: World) -> None:
 
 
 async def force_new_cluster_on(calm: QuietCluster, seat: Seat) -> None:
-    """Perform the equivalent of `skep cluster recover` on a machine."""
+    """Perform the equivalent of `skep cluster force-new` on a machine."""
     is_done = False
 
     async def recover(env: Env) -> None:

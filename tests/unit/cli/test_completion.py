@@ -165,8 +165,8 @@ def test_commands_and_groups_are_offered() -> None:
     assert {"local", "service", "node", "context", "events"} <= set(complete(""))
     assert "__complete" not in complete("")
     assert complete("serv") == ["service"]
-    expected = ["accept-duplicate", "demote", "dismiss-duplicate", "inspect", "ls", "promote", "ps"]
-    expected += ["rebalance", "reboot", "rm", "setup-docker", "setup-podman", "update"]
+    expected = ["add", "demote", "inspect", "ls", "promote", "ps", "rebalance", "reboot"]
+    expected += ["resolve-duplicate", "rm", "setup", "update"]
     assert complete("node ") == expected
 
 
@@ -198,7 +198,7 @@ def test_commands_and_groups_are_offered() -> None:
         ("service scale ", "scale"),
         ("node ps ", "nodes"),
         ("stack rm x ", "stacks"),
-        ("local kill ", "processes"),
+        ("local stop --force ", "processes"),
         ("context use ", "contexts"),
         ("service ls --context ", "contexts"),
         ("local ls --name ", "clusters"),
@@ -269,7 +269,7 @@ def test_name_with_shell_metacharacters_is_not_offered(shell: Shell) -> None:
         ("--", "service", "ps", "--cluster", "nope", ""),
         ("--", "service", "ps", "--context", "nope", ""),
         ("--", "service", "ps", "--managers-address", "nowhere", ""),
-        ("--", "local", "kill", ""),
+        ("--", "local", "stop", "--force", ""),
     ],
 )
 def test_errors_are_silent(shell: Shell, words: tuple[str, ...]) -> None:

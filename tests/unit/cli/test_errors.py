@@ -188,7 +188,7 @@ def test_docker_host_uses_the_cli_identity(shell: Shell, monkeypatch: pytest.Mon
     cluster_home = home.Home("lab")
     with local.open_cluster(cluster_home, core.ClusterOptions(1, 0)) as plan:
         managers = ",".join(plan.control_addresses())
-    assert shell.skep(f"context docker-host --managers-address {managers}") == 0
+    assert shell.skep(f"context show --format docker-host --managers-address {managers}") == 0
     assert shell.err.endswith(f"DOCKER_CERT_PATH={cluster_home.identity}\n")
 
 
@@ -202,7 +202,7 @@ def test_local_cluster_with_stopped_managers_fails_immediately(
     assert shell.err.endswith("is running; start the managers with: skep local start m1 m2\n")
     assert shell.skep("local ls") == 0
     assert [line.split()[1] for line in shell.out.splitlines()[1:]] == ["stopped", "stopped"]
-    assert shell.skep("local kill m1") == 1
+    assert shell.skep("local stop --force m1") == 1
     assert "m1: not running; start it with 'skep local start'" in shell.err
 
 

@@ -97,8 +97,8 @@ def test_init_without_systemd_prints_the_remaining_steps(shell: Shell, data: Pat
     assert shell.skep("init --autolock --storage --availability drain") == 0, shell.err
     assert shell.out.splitlines()[-3:] == [
         "  skep node update --availability drain n1",
-        "  skep storage enable",
-        "  skep cluster autolock on",
+        "  skep cluster update --storage",
+        "  skep cluster update --autolock",
     ]
 
 
@@ -109,20 +109,20 @@ def test_setup_docker_enables_containers_on_an_existing_node(
     engine = shell.directory / "docker.sock"
     monkeypatch.setattr(host, "DOCKER_SOCKET", engine)
     etc = shell.directory / "etc"
-    files = f"--folder {etc}/lib --daemon-file {etc}/daemon.json --pid-file {etc}/none"
+    files = f"--folder {etc}/lib --config {etc}/daemon.json --pid-file {etc}/none"
     assert shell.skep(f"init {NODE_FLAGS}") == 0, shell.err
     config = etc / "skep/agent.json"
     before = json.loads(config.read_text())
     assert before["docker"] == ""
-    assert shell.skep(f"node setup-docker {files}") == 0, shell.err
+    assert shell.skep(f"node setup {files}") == 0, shell.err
     assert "start Docker and run this command again" in shell.out
     assert json.loads(config.read_text()) == before
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(engine))
-        assert shell.skep(f"node setup-docker {files}") == 0, shell.err
+        assert shell.skep(f"node setup {files}") == 0, shell.err
         assert "restart the agent" in shell.out
         assert json.loads(config.read_text()) == {**before, "docker": f"unix://{engine}"}
-        assert shell.skep(f"node setup-docker {files}") == 0, shell.err
+        assert shell.skep(f"node setup {files}") == 0, shell.err
         assert "agent" not in shell.out
 
 

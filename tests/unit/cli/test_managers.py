@@ -1,4 +1,4 @@
-"""Tests for `skep manager` and for the manager status in `skep cluster`."""
+"""Tests for adding and removing managers, and for their status in `skep cluster`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from skep.cli.views.manager_status import summary
 from skep.discovery.local import core
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.managers import (
-    ChangeManagersResponse,
     ListManagersRequest,
     ListManagersResponse,
     ManagerElection,
@@ -154,7 +153,7 @@ def test_transfer_leader(shell: Shell) -> None:
 
 
 def test_manager_add_on_a_real_cluster_suggests_promote_or_join(shell: Shell) -> None:
-    assert shell.skep("manager add m4") == 2
+    assert shell.skep("node add --role manager --name m4") == 2
     assert "skep node promote" in shell.err
     assert "skep join-token manager" in shell.err
     assert len(shell.rows("cluster status")) == 3
@@ -162,24 +161,22 @@ def test_manager_add_on_a_real_cluster_suggests_promote_or_join(shell: Shell) ->
 
 def test_rejected_manager_removal_gives_the_reason(shell: Shell) -> None:
     shell.cluster.kill_node("m2")
-    assert shell.skep("manager rm m3") == 5
+    assert shell.skep("node demote m3") == 5
     assert "unreachable: m2" in shell.err
-    assert shell.skep("manager rm m2") == 0
+    assert shell.skep("node demote m2") == 0
     assert shell.out == "m2\n"
     assert "2 managers tolerate no more failures than 1" in shell.err
 
 
-@pytest.mark.parametrize("line", ["manager rm m3", "node demote m3"])
 def test_removed_manager_is_excluded_even_if_it_still_lists_itself(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The removed manager serves the next call before it exits."""
-    shell.cluster.transport.respond("RemoveManager", ChangeManagersResponse())
     shell.cluster.transport.respond("SetNodeRole", shell.cluster.node("m3"))
     monkeypatch.delenv("SKEP_ADDRESS")
     addresses = ",".join(f"127.32.0.{number}:4000" for number in (1, 2, 3))
     assert shell.skep(f"context create lab --managers-address {addresses}") == 0
-    assert shell.skep(f"{line} --context lab") == 0, shell.err
+    assert shell.skep("node demote m3 --context lab") == 0, shell.err
     assert "2 managers tolerate no more failures than 1" in shell.err
     (lab,) = (row for row in shell.rows("context ls") if row["name"] == "lab")
     assert lab["managers"] == ["127.32.0.1:4000", "127.32.0.2:4000"]
@@ -195,11 +192,11 @@ def test_current_context_is_updated_when_a_manager_is_removed(
     ):
         assert shell.skep(f"context create {name} --managers-address {addresses}") == 0
     for name in ("lab", "tunnel"):
-        assert shell.skep(f"manager rm m2 --context {name}") == (0 if name == "lab" else 1)
+        assert shell.skep(f"node demote m2 --context {name}") == (0 if name == "lab" else 1)
     managers = {row["name"]: row["managers"] for row in shell.rows("context ls")}
     assert managers["lab"] == ["127.32.0.1:4000", "127.32.0.3:4000"]
     assert managers["tunnel"] == ["127.0.0.1:9000"]
-    assert shell.skep("manager rm m3 --context lab") == 0
+    assert shell.skep("node demote m3 --context lab") == 0
     managers = {row["name"]: row["managers"] for row in shell.rows("context ls")}
     assert managers["lab"] == ["127.32.0.1:4000"]
 

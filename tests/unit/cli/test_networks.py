@@ -573,7 +573,7 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
             ),
         ),
     )
-    assert output_of(shell, "network why web --from shop_db.1").splitlines() == [
+    assert output_of(shell, "network doctor web --from shop_db.1").splitlines() == [
         "web, for shop_db.1 on w3 (kernel data plane): virtual IP of service shop_web on network "
         "shop_back",
         "  addresses  10.0.1.2",
@@ -584,7 +584,7 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
     ]
     db = task(shell, "shop_db.1")
     assert diagnose_requests(shell) == [("web", db.id)]
-    report = json.loads(output_of(shell, f"network why web --from {db.id[:12]} --format json"))
+    report = json.loads(output_of(shell, f"network doctor web --from {db.id[:12]} --format json"))
     assert report["endpoints"][0]["latency_s"] == pytest.approx(0.0003)
     assert report["advice"]
 
@@ -600,7 +600,7 @@ def test_why_lists_all_services_that_share_a_name(shell: Shell) -> None:
         reason="so",
     )
     inject_resolution(shell, shared, "shop_web.1")
-    lines = output_of(shell, "network why db --from shop_web.1").splitlines()
+    lines = output_of(shell, "network doctor db --from shop_web.1").splitlines()
     target = "virtual IP of services blog_db, shop_db on network public"
     assert lines[0] == f"db, for shop_web.1 on w1 (kernel data plane): {target}"
     assert "  reason     so" in lines
@@ -616,16 +616,16 @@ def test_why_explains_a_name_without_working_endpoints(shell: Shell) -> None:
         reason="no task is healthy",
     )
     inject_resolution(shell, no_endpoints)
-    lines = output_of(shell, "network why web --from shop_db.1").splitlines()
+    lines = output_of(shell, "network doctor web --from shop_db.1").splitlines()
     assert lines[0].endswith("task addresses of service shop_web on network shop_back")
     assert lines[1:3] == ["  addresses  none", "  reason     no task is healthy"]
     assert lines[-1] == "  -> no ready tasks; run 'skep service why shop_web' for details"
     failing = (probe(shell, "shop_web.1", "10.0.1.5:80", error="timed out"),)
     inject_resolution(shell, replace(no_endpoints, kind="vip", reason="", probes=failing))
-    assert "no response from 1 endpoint" in output_of(shell, "network why web --from shop_db.1")
+    assert "no response from 1 endpoint" in output_of(shell, "network doctor web --from shop_db.1")
     unprobed = (probe(shell, "shop_web.1", "10.0.1.5"),)
     inject_resolution(shell, replace(no_endpoints, kind="vip", reason="", probes=unprobed))
-    lines = output_of(shell, "network why web --from shop_db.1").splitlines()
+    lines = output_of(shell, "network doctor web --from shop_db.1").splitlines()
     assert lines[2].endswith("10.0.1.5  not probed: the service declares no port")
     assert lines[-1].endswith("skep service update shop_web --expose-add PORT")
 
@@ -635,7 +635,7 @@ def advice(shell: Shell, name: str, from_task: str = "shop_db.1") -> str:
         shell, NameResolution(name=name, kind="unknown", reason="no such name"), from_task
     )
     source = f"{from_task} on {node_of(shell, from_task)}"
-    lines = output_of(shell, f"network why {name} --from {from_task}").splitlines()
+    lines = output_of(shell, f"network doctor {name} --from {from_task}").splitlines()
     assert lines[0] == f"{name}, for {source} (kernel data plane): name not found: no such name"
     assert lines[1] == "  as of      version 41"
     (last,) = lines[2:]
@@ -677,17 +677,17 @@ def test_why_gives_advice_for_an_unknown_name(shell: Shell) -> None:
 
 def test_why_requires_a_running_task_and_a_responsive_netproxy(shell: Shell) -> None:
     deploy(shell)
-    assert shell.skep("network why web --from nope.1") == 1
+    assert shell.skep("network doctor web --from nope.1") == 1
     assert shell.err == "skep: error: task 'nope.1' not found\n"
-    assert shell.skep("network why web --from shop_web") == 1
+    assert shell.skep("network doctor web --from shop_web") == 1
     assert "specify one of its tasks, such as shop_web." in shell.err
     inject_diagnosis(
         shell,
         c.DiagnoseNetworkResponse(version=41, unresponsive=(("w3", "it follows no manager"),)),
     )
-    assert shell.skep("network why web --from shop_db.1") == 1
+    assert shell.skep("network doctor web --from shop_db.1") == 1
     assert "cannot query netproxy on w3 for 'web': it follows no manager" in shell.err
-    assert shell.skep("network why web") == 2
+    assert shell.skep("network doctor web") == 2
 
 
 def test_documented_network_examples_work(shell: Shell) -> None:

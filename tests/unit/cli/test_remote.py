@@ -1,4 +1,4 @@
-"""Tests for `skep machine`, using a real SSH server and a directory that simulates a machine."""
+"""Tests for `skep node add`, using a real SSH server and a directory that simulates a machine."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def add_machine(
 ) -> int:
     key = ("--identity-file", str(machine.key)) if use_key else ()
     port = str(machine.port)
-    return shell.skep("machine add", f"{user}@127.0.0.1", "--port", port, *key, *args)
+    return shell.skep("node add", f"{user}@127.0.0.1", "--port", port, *key, *args)
 
 
 def test_add_installs_and_joins_a_machine_and_is_idempotent(
@@ -177,11 +177,11 @@ def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: Machine)
 def test_invalid_arguments_and_unreachable_host(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
-    assert shell.skep("machine add root@127.0.0.1:22") == 2
+    assert shell.skep("node add root@127.0.0.1:22") == 2
     assert "specify the port separately: root@127.0.0.1 --port 22" in shell.err
-    assert shell.skep("machine add root@127.0.0.1 --identity-file nowhere") == 2
-    assert shell.skep("machine add root@127.0.0.1", "--package", shell.file("no package")) == 2
-    assert shell.skep("machine add root@127.0.0.1 --port 1") == 4
+    assert shell.skep("node add root@127.0.0.1 --identity-file nowhere") == 2
+    assert shell.skep("node add root@127.0.0.1", "--package", shell.file("no package")) == 2
+    assert shell.skep("node add root@127.0.0.1 --port 1") == 4
     assert "cannot connect to 127.0.0.1 over SSH" in shell.err
 
 
@@ -198,7 +198,7 @@ def test_cloud_init_script_joins_the_cluster(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
     url = "https://example.org/skep.deb#sha256=" + "0" * 64
-    assert shell.skep(f"machine cloud-init --role manager --package-url {url}") == 0, shell.err
+    assert shell.skep(f"join-token manager --format cloud-init --package {url}") == 0, shell.err
     assert shell.out.startswith("#cloud-config\n")
     files = {entry["path"]: entry["content"] for entry in yaml.safe_load(shell.out)["write_files"]}
     assert files["/etc/skep/join-token"] == f"{TOKEN[:-1]}m\n"
@@ -215,5 +215,8 @@ def test_cloud_init_script_joins_the_cluster(
     assert machine.read("joined") == f"join - 127.0.0.1:{machine.port}\n"
     assert not (machine.root / "join-token").exists()
 
-    assert shell.skep("machine cloud-init --package-url http://example.org/skep.deb") == 2
+    assert (
+        shell.skep("join-token worker --format cloud-init --package http://example.org/skep.deb")
+        == 2
+    )
     assert "http does not protect the package" in shell.err

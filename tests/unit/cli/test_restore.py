@@ -93,7 +93,7 @@ def test_restore_rejects_the_old_cluster_id(shell: Shell) -> None:
 
 
 def test_recover_requires_a_database(shell: Shell) -> None:
-    line = f"cluster recover --yes --config {write_config(shell)}"
+    line = f"cluster force-new --yes --config {write_config(shell)}"
     assert shell.skep(line) == 5
     assert "no database found" in shell.err
     # The failed command creates no database, so a restore still works.
@@ -140,12 +140,12 @@ def test_recover_requires_the_other_managers_to_be_gone(
         peer = {"raft": "127.0.0.1:3", "control": address, "node_id": "m2-id", "name": "m2"}
         file = write_config(shell, peers={"2": peer})
         start_once(file)
-        assert shell.skep(f"cluster recover --yes --config {file}") == code
+        assert shell.skep(f"cluster force-new --yes --config {file}") == code
     assert message in shell.out + shell.err
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change file ownership")
-@pytest.mark.parametrize("line", ["recover --yes", "restore {file}"])
+@pytest.mark.parametrize("line", ["force-new --yes", "restore {file}"])
 def test_only_root_or_the_owner_can_modify_a_manager_disk(
     shell: Shell, line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -140,7 +140,7 @@ def test_data_of_two_stacks_requires_access_to_both(shell: Shell) -> None:
 
     shell.cluster.act_as("olga")
     succeed(shell, "user rm bert")
-    succeed(shell, "backup policy set --destination s3")
+    succeed(shell, "backup policy --destination s3")
     assert back_up(shell, "files_copy").restriction == DataRestriction(stacks=("bank", "files2"))
     succeed(shell, "backup restore files_copy -y")
 

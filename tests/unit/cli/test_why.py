@@ -714,8 +714,7 @@ RETRY_ADVICE = " -> after fixing the cause, retry immediately: skep service rest
     ("error", "advice"),
     [
         (
-            "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this "
-            "node",
+            "Skep's runtime is not registered with dockerd: run `skep node setup` on this node",
             RETRY_ADVICE,
         ),
         ('image "web:9": registry docker.io knows no such image', RETRY_ADVICE),

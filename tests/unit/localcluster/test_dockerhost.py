@@ -38,8 +38,8 @@ def test_podman_is_used_if_docker_is_missing(
     ("version", "info", "expected"),
     [
         (PODMAN, {"CgroupDriver": "cgroupfs"}, ""),
-        (PODMAN, {"CgroupDriver": "systemd"}, "run: skep node setup-podman"),
-        ({}, {"Runtimes": {"runc": {}}}, "run: skep node setup-docker"),
+        (PODMAN, {"CgroupDriver": "systemd"}, "run: skep node setup --engine podman"),
+        ({}, {"Runtimes": {"runc": {}}}, "run: skep node setup"),
         ({}, {"Runtimes": {"skep": {}}, "CgroupDriver": "systemd"}, ""),
     ],
 )

@@ -122,7 +122,7 @@ class RepositoryStore:
 def _limit_exceeded(subject: str, limit_bytes: int, flag: str) -> StoreFull:
     return StoreFull(
         f"its limit of {data_size(limit_bytes)} for {subject} would be exceeded; see 'skep backup "
-        f"destination usage', and keep fewer backups or run 'skep backup destination update nodes "
+        f"destination ls --size', and keep fewer backups or run 'skep backup destination set nodes "
         f"{flag} SIZE'"
     )
 

@@ -37,7 +37,7 @@ EXPIRY_WARNING_NS = 14 * 86_400 * SECOND_NS
 EXPIRY_WARNING_FRACTION = 1 / 6
 
 _CERTIFICATES = {
-    "ca": ("The cluster's root certificate", "Rotate it: skep ca rotate"),
+    "ca": ("The cluster's root certificate", "Rotate it: skep ca --rotate"),
     "node": ("The certificate of node {}", "It was not renewed. Check the node's logs."),
     "user": ("The certificate of user {}", "Issue a new one: skep user rotate {}"),
     "ingress": ("The certificate for {}", "Details: skep ingress ls"),

@@ -36,7 +36,7 @@ DEPLOYER_RETAINED_BACKUPS = 100
 
 NODES_WARNING = (
     "backups on the cluster's own nodes do not survive the loss of the cluster; an admin can add "
-    "S3 or SFTP storage with 'skep backup destination add'"
+    "S3 or SFTP storage with 'skep backup destination set'"
 )
 
 
@@ -81,7 +81,7 @@ def find_cluster_problem(view: View, policy: BackupPolicy, stack: str | None) ->
     if policy.destination == NODES_DESTINATION and stores < 2:
         return (
             "no other node can store the backups; add a node, or use S3 or SFTP with 'skep backup "
-            "destination add'"
+            "destination set'"
         )
     return ""
 
@@ -220,7 +220,7 @@ def list_warnings(view: View, stack: str, spec: ServiceSpec) -> Iterator[str]:
     if cluster_policy is None and policy.destination != NODES_DESTINATION:
         yield (
             "the cluster itself is not backed up, and no backup can be read without its recovery "
-            "key; an admin should run 'skep backup policy set' and save the key"
+            "key; an admin should run 'skep backup policy --schedule @daily' and save the key"
         )
     yield from list_cluster_warnings(view, policy)
 

@@ -32,7 +32,7 @@ PATTERNS_LIMIT = 64
 MIN_LIMIT_BYTES = 1 << 20
 NODES_WARNING = (
     "backups on other nodes do not survive the loss of the cluster; add S3 or SFTP storage with "
-    "'skep backup destination add'"
+    "'skep backup destination set'"
 )
 
 
@@ -53,7 +53,7 @@ def get_destination(view: View, name: str, stack: str | None = None) -> BackupDe
     if stack is not None and not any(fnmatchcase(stack, allowed) for allowed in row.stacks or "*"):
         raise failed_precondition(
             f"backup destination {name} is restricted to the stacks {', '.join(row.stacks)}; an "
-            f"admin can change this with 'skep backup destination update {name} --stack PATTERN'"
+            f"admin can change this with 'skep backup destination set {name} --stack PATTERN'"
         )
     return row
 
@@ -109,7 +109,7 @@ def _create(view: View, request: SetBackupDestinationRequest) -> BackupDestinati
     if any(row.id == request.name for row in existing):
         raise already_exists(
             f"backup destination {request.name} already exists; change it with "
-            "'skep backup destination update'"
+            "'skep backup destination set'"
         )
     for row in existing:
         if row.endpoint is not None:

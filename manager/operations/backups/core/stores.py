@@ -27,7 +27,7 @@ def choose_store(view: View, source_id: NodeId | None, current_id: NodeId | None
         reasons = ", ".join(f"{node.name} {_why_ineligible(node)}" for node in others[:3])
         raise failed_precondition(
             f"no other node can store the backup ({reasons or 'the cluster has only one node'}); "
-            "add a node, or use S3 or SFTP with 'skep backup destination add'"
+            "add a node, or use S3 or SFTP with 'skep backup destination set'"
         )
     load = Counter(row.repository.node_id for row in view.all(BackupSeries) if row.repository)
 

@@ -193,7 +193,7 @@ def _is_clear(step: Step[Reboot], node: Node) -> bool:
 def _find_blocker(step: Step[Reboot], node: Node) -> OperationWait | None:
     """Return a condition that needs no timeout, because it resolves itself."""
     if checks.is_storage_behind(step.tx, node):
-        detail = "waiting for all copies of the shared storage to be in sync (skep storage status)"
+        detail = "waiting for all copies of the shared storage to be in sync (skep cluster status)"
         return OperationWait(reason=WaitReason.STORAGE, detail=detail)
     return rolling.find_election_wait(step, node)
 

@@ -73,7 +73,7 @@ def resume_cluster(
         if wait is not None:
             raise failed_precondition(
                 f"the cluster is still being restored ({describe_wait(wait)}); wait for it with "
-                "'skep cluster continue-restore'"
+                "'skep cluster restore'"
             )
         # Labels attract tasks and their secrets, so a name must not grant them indefinitely.
         tx.update(replace(settings, is_paused=False, node_labels=()))

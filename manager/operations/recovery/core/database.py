@@ -42,7 +42,7 @@ from skep.manager.workloads.resources.core.losses import as_lost, restore_databa
 
 OPERATION_ID = "recovery"
 """The ID of the recovery with which a restored cluster starts."""
-HOLD_REASON = "the cluster is being restored; see 'skep cluster continue-restore'"
+HOLD_REASON = "the cluster is being restored; see 'skep cluster restore'"
 _INTERRUPTED = "it was in progress when the cluster was backed up, so its outcome is unknown"
 
 

@@ -93,7 +93,7 @@ def cancel(step: Step[Recovery], force: bool) -> None:
     if held := sorted(service.name for service in holds.held_services(step.tx, step.id)):
         raise failed_precondition(
             f"the recovery cannot be canceled, because {join_names(held)} could then start without "
-            "their data; see 'skep cluster continue-restore' for how to continue without it"
+            "their data; see 'skep cluster restore' for how to continue without it"
         )
     author = step.operation.canceled_by
     for child in list_children(step.tx, step.id):

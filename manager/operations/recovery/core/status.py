@@ -39,7 +39,7 @@ ERROR_LENGTH_LIMIT = 400
 MISSING_DATA = OperationWait(
     reason=WaitReason.USER,
     subject="restore data",
-    detail="data is missing; for the details, run 'skep cluster continue-restore'",
+    detail="data is missing; for the details, run 'skep cluster restore'",
 )
 """The wait of a recovery that has only problems left."""
 
@@ -52,7 +52,7 @@ def find_pending_step(step: Step[Recovery]) -> OperationWait | None:
             return survivors.wait_for_survivors(step)
         detail = f"waiting for nodes: {count} of {needed} are ready"
         if 0 < count < needed:
-            detail += f"; to use fewer, run 'skep cluster continue-restore --nodes {count}'"
+            detail += f"; to use fewer, run 'skep cluster restore --nodes {count}'"
         return OperationWait(reason=WaitReason.USER, subject="join nodes", detail=detail)
     if step.phase is OperationPhase.COPYING:
         if image_id := find_next_image(step):

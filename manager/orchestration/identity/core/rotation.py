@@ -65,7 +65,7 @@ def force_finish(tx: Transaction) -> None:
     authority = next(iter(tx.all(Authority)), None)
     if authority is None or not is_rotating(authority):
         raise failed_precondition(
-            "no root CA rotation is in progress; start one with: skep ca rotate"
+            "no root CA rotation is in progress; start one with: skep ca --rotate"
         )
     up = [node.name for node in _outdated_nodes(tx, authority) if node.state is not NodeState.DOWN]
     if up:

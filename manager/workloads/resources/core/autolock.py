@@ -26,7 +26,7 @@ def set_autolock(
     if request.rotate and not (is_on and request.enabled):
         raise Rejected(
             "cannot rotate the unlock key because autolock is off; enable it with: skep cluster "
-            "autolock on",
+            "update --autolock",
             field="rotate",
         )
     if request.enabled != is_on or request.rotate:

@@ -90,7 +90,8 @@ def view_of(view: View) -> StorageView:
     if pool is None:
         raise CallError(
             Code.NOT_FOUND,
-            "shared storage is not enabled in this cluster; enable it with: skep storage enable",
+            "shared storage is not enabled in this cluster; enable it with: skep cluster update "
+            "--storage",
         )
     nodes = {node.id: node for node in view.all(Node)}
     return StorageView(pool=pool, problems=tuple(problems(pool, nodes)))
@@ -112,7 +113,7 @@ def find_storage_blocker(view: View, node: Node) -> str:
     if not is_ready(nodes, peer_id) or peer_id in lagging_nodes(pool, nodes):
         return (
             f"node {node.name!r} has the only complete copy of the shared volumes, because {name} "
-            "is unavailable or out of sync (see 'skep storage status'); use --force to remove it "
+            "is unavailable or out of sync (see 'skep cluster status'); use --force to remove it "
             "and lose the data"
         )
     if node.state is NodeState.DOWN:

@@ -100,7 +100,7 @@ class Client:
 
     def resolve(self, name: str) -> tuple[str, ...] | None:
         _, entry = self._store.find(self._view, name)
-        # `skep network why` must see what the server responds.
+        # `skep network doctor` must see what the server responds.
         match = lookup(self._zones, self._order, name)
         assert (entry and entry.record) == (match and match[1])
         return None if entry is None else entry.record.addresses

@@ -37,7 +37,7 @@ async def confine_router(api: DockerApi, spec: ServiceSpec, run: RunSpec) -> Run
     needs_capability = min(ports_of(spec), default=0) < FIRST_UNPRIVILEGED_PORT
     can_bind = has_ambient or uses_runtime or not needs_capability
     if is_root and not can_bind:
-        log.warning("router user=root why='Docker has no Skep runtime; run skep node setup-docker'")
+        log.warning("router user=root why='Docker has no Skep runtime; run skep node setup'")
     # The files of a netproxy that is not root cannot be shared with the dedicated user.
     needed = ("NET_BIND_SERVICE",) if is_root else ("NET_BIND_SERVICE", "DAC_OVERRIDE")
     container = replace(

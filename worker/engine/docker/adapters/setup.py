@@ -21,7 +21,7 @@ PID_FILE = Path("/var/run/docker.pid")
 PROGRAM = "skep-runtime"
 PODMAN_FILE = Path("/etc/containers/containers.conf.d/skep.conf")
 _PODMAN_TEXT = """\
-# Written by `skep node setup-podman`: containers with virtual IPs run in Skep's cgroups, which
+# Written by `skep node setup`: containers with virtual IPs run in Skep's cgroups, which
 # the systemd cgroup manager does not support. Each health check leaves two processes running for
 # exit_command_delay seconds.
 [engine]

@@ -42,7 +42,7 @@ def build_attributes(info: Mapping[str, Any], version: Mapping[str, Any]) -> Pai
 def _docker(info: Mapping[str, Any]) -> dict[str, str]:
     runtimes = info.get("Runtimes") or {}
     path = (runtimes.get(RUNTIME) or {}).get("path", "")
-    missing = "missing: run `skep node setup-docker` to let containers join Skep networks"
+    missing = "missing: run `skep node setup` to let containers join Skep networks"
     with_live_restore = "containers keep running while dockerd is down (live-restore)"
     without_live_restore = "containers stop when dockerd stops (live-restore is disabled)"
     return {

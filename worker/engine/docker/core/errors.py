@@ -100,12 +100,12 @@ _PERMANENT: dict[str, str | tuple[str, ProblemCode]] = {
     ),
     "did not receive systemd slice as cgroup parent": (
         "Podman uses the systemd cgroup manager, which requires `cgroup_parent` to be a slice: "
-        "run `skep node setup-podman` on this node"
+        "run `skep node setup --engine podman` on this node"
     ),
     "unable to find user ([^:]+): ": r"user \1 not found in the image",
     "unable to find group ([^:]+): ": r"group \1 not found in the image",
     "Unknown runtime specified skep|unknown or invalid runtime name: skep": (
-        "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this node"
+        "Skep's runtime is not registered with dockerd: run `skep node setup` on this node"
     ),
     "cgroup-parent for systemd cgroup": (
         "dockerd uses the systemd cgroup driver, so `cgroup_parent` must be a slice, such as "

@@ -43,7 +43,7 @@ def test_unlock_key_changes_only_on_rotation_or_reenabling() -> None:
 
 def test_rotating_key_fails_when_autolock_is_off() -> None:
     async def body(setup: Setup) -> None:
-        with pytest.raises(Rejected, match="enable it with: skep cluster autolock on"):
+        with pytest.raises(Rejected, match="enable it with: skep cluster update --autolock"):
             await set_autolock(setup, "r1", enabled=True, rotate=True)
 
     with_setup(body)

@@ -198,7 +198,7 @@ def test_name_of_removed_manager_is_reusable_immediately() -> None:
 
 
 def test_name_of_lost_manager_is_reusable_immediately() -> None:
-    """After `cluster recover`, the leader removes the rows of lost managers only after a delay."""
+    """After a recovery, the leader removes the rows of lost managers only after a delay."""
 
     async def body(env: Env) -> None:
         setup = Setup(env)

@@ -352,7 +352,7 @@ def test_copy_cannot_leave_cluster_on_behalf_of_node(copy: Host) -> None:
         await admit(setup, ORIGINAL)
         machines.check_is_node(setup.node(), ORIGINAL.claim, setup.store.wall_ns)
         machines.check_is_node(setup.node(), None, setup.store.wall_ns)
-        advice = r"is a duplicate of node w1.*accept-duplicate.*leave --force.*deletes.*volumes"
+        advice = r"is a duplicate of node w1.*keep duplicate.*leave --force.*deletes.*volumes"
         with pytest.raises(CallError, match=advice):
             machines.check_is_node(setup.node(), copy.claim, setup.store.wall_ns)
 

@@ -30,7 +30,7 @@ def enable(store: MemoryStore, *nodes: str) -> StorageView:
 
 def test_enable_requires_storage_node_and_rejects_exactly_two() -> None:
     store = MemoryStore(node("n1"), storage_node("n2"), storage_node("n3"))
-    with pytest.raises(CallError, match="enable it with: skep storage enable"):
+    with pytest.raises(CallError, match="enable it with: skep cluster update --storage"):
         view_of(store.tables)
     with pytest.raises(CallError, match="is not installed on any node"):
         enable(store, "n1")

@@ -110,15 +110,13 @@ INIT = "error during container init: "
         (
             400,
             "Unknown runtime specified skep",
-            "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this "
-            "node",
+            "Skep's runtime is not registered with dockerd: run `skep node setup` on this node",
             Rejected,
         ),
         (
             400,
             "unknown or invalid runtime name: skep",
-            "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this "
-            "node",
+            "Skep's runtime is not registered with dockerd: run `skep node setup` on this node",
             Rejected,
         ),
         (
@@ -330,7 +328,7 @@ def test_node_attributes() -> None:
         ("docker.restart", "containers stop when dockerd stops (live-restore is disabled)"),
         (
             "docker.runtime",
-            "missing: run `skep node setup-docker` to let containers join Skep networks",
+            "missing: run `skep node setup` to let containers join Skep networks",
         ),
         ("docker.storage", "overlay2"),
     )
