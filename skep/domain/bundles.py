@@ -56,6 +56,11 @@ class Entry(Struct, frozen=True, kw_only=True):
     uid: int = 0
     gid: int = 0
 
+    @property
+    def is_private(self) -> bool:
+        """Whether this is a file that only its owner or group can read, and not an executable."""
+        return stat.S_ISREG(self.mode) and not self.mode & (stat.S_IROTH | 0o111)
+
 
 def compute_digest(entries: Sequence[Entry]) -> bytes:
     """Return the digest of a bundle's content.
@@ -71,10 +76,23 @@ def compute_digest(entries: Sequence[Entry]) -> bytes:
     return digest.digest()
 
 
+EMPTY_DIGEST = compute_digest([Entry(path=b"", mode=stat.S_IFDIR)])
+"""The digest of an empty directory."""
+
+
 def compute_seed_digest(entries: Sequence[Entry]) -> bytes:
     """Return the digest of the owners and permissions of entries, which only a seed preserves."""
     attributes = [(entry.mode, entry.uid, entry.gid) for entry in entries]
     return hashlib.sha256(msgspec.msgpack.encode(attributes)).digest()
+
+
+def compute_private_digest(entries: Sequence[Entry]) -> bytes:
+    """Return the digest of the owners and permissions of private files, or b"" if there are none.
+
+    A read-only copy preserves these, and no others.
+    """
+    private = [(e.path, e.mode, e.uid, e.gid) for e in entries if e.is_private]
+    return hashlib.sha256(msgspec.msgpack.encode(private)).digest() if private else b""
 
 
 def pack(entries: Sequence[Entry]) -> bytes:
@@ -111,7 +129,11 @@ def describe(path: str, entries: Sequence[Entry]) -> LocalPath:
     state = LocalPathState.CONTENT if is_file or len(entries) > 1 else LocalPathState.EMPTY
     bundle = pack(entries)
     local = LocalPath(path=path, state=state, is_file=is_file, digest=bundle[:DIGEST_BYTES])
-    local = replace(local, seed_digest=compute_seed_digest(entries))
+    local = replace(
+        local,
+        seed_digest=compute_seed_digest(entries),
+        private_digest=compute_private_digest(entries),
+    )
     try:
         check_limits(len(entries), sum(len(entry.data) for entry in entries))
     except Rejected as error:

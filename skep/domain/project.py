@@ -1,7 +1,8 @@
 """Paths in a stack's project directory, and the names that are derived from them.
 
 A project path is normalized and relative, such as "data/logs" or ".". It starts with ".." only if
-it belongs to an included project. See `skep.domain.spec.storage.ProjectMount`.
+it is elsewhere in the Git checkout, or belongs to an included project. See
+`skep.domain.spec.storage.ProjectMount`.
 """
 
 from __future__ import annotations
@@ -24,10 +25,18 @@ UNPRIVILEGED = "unprivileged"
 
 
 def contains(ancestor: str, path: str) -> bool:
-    """Return whether a project path is equal to or below another."""
-    if ancestor == ".":
-        return not f"{path}/".startswith("../")
-    return f"{path}/".startswith(f"{ancestor}/")
+    """Return whether a project path is equal to or below another.
+
+    The paths below ".." exclude the project directory, which is mounted separately.
+    """
+    if ancestor != "." and not f"{path}/".startswith(f"{ancestor}/"):
+        return False
+    return not f"{below(ancestor, path)}/".startswith("../")
+
+
+def toward_project(path: str) -> str:
+    """Return "." for "..", ".." for "../..", and so on. Return "" for any other path."""
+    return (posixpath.dirname(path) or ".") if posixpath.basename(path) == ".." else ""
 
 
 def lineage(path: str) -> Iterator[str]:

@@ -17,6 +17,7 @@ from skep.domain.options import values
 from skep.domain.options.items import CONFIGS
 from skep.domain.spec.storage import (
     CONFIG_LIMIT_BYTES,
+    FILE_MODE,
     SECRET_LIMIT_BYTES,
     ConfigSpec,
     FileReference,
@@ -60,6 +61,8 @@ class ParsedFile(NamedTuple):
     data: bytes = b""
     labels: Pairs = ()
     origin: Origin | None = None
+    mode: int = FILE_MODE
+    """The permissions in services that do not specify any."""
 
 
 @dataclass(frozen=True)
@@ -88,7 +91,8 @@ class Files:
     def _read_reference(self, cursor: Cursor) -> list[FileReference]:
         if cursor.is_scalar:
             key = cursor.text().strip()
-            return [FileReference(name=self._lookup(cursor, key).name, target=key)]
+            file = self._lookup(cursor, key)
+            return [FileReference(name=file.name, target=key, mode=file.mode)]
         fields, settings = cursor.read_struct_fields(CONFIGS)
         if "source" not in fields:
             raise cursor.error(
@@ -96,7 +100,8 @@ class Files:
                 "section"
             )
         key = fields["source"].text().strip()
-        settings["name"] = self._lookup(fields["source"], key).name
+        file = self._lookup(fields["source"], key)
+        settings = {"mode": file.mode, **settings, "name": file.name}
         settings["target"] = settings.get("target", key).removeprefix(self._target_dir)
         return [cursor.build_struct(CONFIGS, settings)]
 
@@ -122,6 +127,8 @@ class Files:
         for key, file in self.by_key.items():
             if file.name in names:
                 files.append(file)
+                if file.origin and not file.data:
+                    file.cursor.warn(f"this {self.kind} is empty, so its tasks get an empty file")
             elif file.origin and key not in other_used_keys:
                 file.cursor.note(
                     f"this {self.kind} is not used by any service and will not be created"
@@ -183,8 +190,6 @@ def _file(
     source_cursor = fields[sources[0]]
     fallback: tuple[Origin | None, bytes] = (None, UNKNOWN)
     origin, data = source_cursor.attempt(functools.partial(_content, sources[0]), fallback)
-    if not data:
-        source_cursor.add_deploy_error(f"'{key[:60]}' is empty")
     if len(data) > limit:
         source_cursor.add_deploy_error(
             f"'{key[:60]}' is {len(data)} bytes, but {section.name} is limited to {limit} bytes "
@@ -200,7 +205,10 @@ def _file(
         warn_if_task_template(source_cursor, text, "this config", setting)
     if origin is not None:
         origin = origin._replace(labels=labels, is_template=is_template)
-    return ParsedFile(name or default.name, default.cursor, data, labels, origin)
+    # Compose bind-mounts the file, so a script can be executed. Secrets are never executable.
+    path = origin.value if origin and origin.key == "file" and section is keys.CONFIG else ""
+    mode = FILE_MODE | (0o111 if path and cursor.source.is_executable(path) else 0)
+    return ParsedFile(name or default.name, default.cursor, data, labels, origin, mode)
 
 
 def _template_driver(cursor: Cursor) -> bool:
@@ -211,9 +219,13 @@ def _template_driver(cursor: Cursor) -> bool:
 def _check_template(section: keys.Section, data: bytes, cursor: Cursor) -> None:
     try:
         if section is keys.CONFIG:
-            check_config(ConfigSpec(name="config", data=data, is_template=True), "")
+            check_config(
+                ConfigSpec(name="config", data=data, is_template=True), "", allow_empty=True
+            )
         else:
-            check_secret(SecretSpec(name="secret", data=data, is_template=True), "")
+            check_secret(
+                SecretSpec(name="secret", data=data, is_template=True), "", allow_empty=True
+            )
     except Rejected as error:
         cursor.add_deploy_error(error.problem)
 

@@ -41,7 +41,7 @@ def read_mounts(fields: Fields, volumes: Volumes, paths: ProjectPaths) -> tuple[
         items = [tmpfs] if tmpfs.is_scalar else tmpfs.attempt(Cursor.items, empty)
         for item in items:
             mounts += item.attempt_list(lambda child: [child.parse_with(short_tmpfs)])
-    return tuple(mounts)
+    return tuple(paths.split_ancestors(mounts))
 
 
 def has_only_named_volumes(cursor: Cursor) -> bool:

@@ -1,4 +1,4 @@
-"""Collects the paths in the project directory that services mount, such as `./data`.
+"""Collects the paths in the project directory or its Git checkout that services mount.
 
 The parser only describes these paths. Managers decide what each of them becomes; see
 `skep.domain.spec.storage.ProjectMount`.
@@ -7,12 +7,12 @@ The parser only describes these paths. Managers decide what each of them becomes
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from typing import NamedTuple
 
 from skep.domain.base import replace
 from skep.domain.checks.project import is_project_path
-from skep.domain.project import PATHS_LIMIT, below, contains
+from skep.domain.project import PATHS_LIMIT, below, contains, toward_project
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, ProjectMount
 from skep.domain.storage import normalize_path
@@ -28,7 +28,7 @@ class ScanRequest(NamedTuple):
     source: str
     """The absolute path."""
     directory: str
-    """The project directory that `source` must be in after resolving links."""
+    """The checkout or project directory that `source` must be in after resolving links."""
     excluded: Set[str] = frozenset()
     """Paths relative to `source` that no task would see."""
 
@@ -44,7 +44,8 @@ def scan_nothing(request: ScanRequest) -> LocalPath:
 class ProjectPaths:
     """The project paths that a stack's services mount."""
 
-    def __init__(self) -> None:
+    def __init__(self, checkout: str = "") -> None:
+        self._checkout = checkout
         self._paths: dict[str, tuple[ScanRequest, Cursor]] = {}
 
     def add(self, cursor: Cursor, mount: Mount, written: str) -> Mount:
@@ -56,17 +57,40 @@ class ProjectPaths:
             return mount
         # An included file may have a separate project directory.
         main, source = cursor.source.directory, mount.source
-        directories = (item for item in (main, cursor.directory) if item and main)
+        directories = (item for item in (self._checkout, main, cursor.directory) if item and main)
         directory = next((d for d in directories if contains(".", _relative(source, d))), "")
         path = _relative(source, main) if directory else ""
         if written.startswith("~") or "{{" in source or not is_project_path(path):
             cursor.warn(
                 f"{source} is not shipped to the nodes, so it refers to that path on the node that "
-                "runs the task; to ship it, use a relative path inside the project directory"
+                "runs the task; to ship it, use a relative path inside the project directory or, "
+                "except in a preview, its Git checkout"
             )
             return mount
         self._paths.setdefault(path, (ScanRequest(path, source, directory), cursor))
         return replace(mount, project=ProjectMount(path=path))
+
+    def split_ancestors(self, mounts: Sequence[Mount]) -> Iterator[Mount]:
+        """Yield a service's mounts, with the project directory as a separate mount inside `..`.
+
+        Project paths do not include the project directory's name, so managers could not otherwise
+        tell that `..` contains `./data`, and would give the two mounts separate data.
+        """
+        targets = {normalize_path(mount.target) for mount in mounts}
+        for mount in mounts:
+            yield mount
+            if mount.project is None:
+                continue
+            path, target = mount.project.path, normalize_path(mount.target)
+            request, cursor = self._paths[path]
+            while child := toward_project(path):
+                source = posixpath.normpath(posixpath.join(cursor.source.directory, child))
+                path, target = child, posixpath.join(target, posixpath.basename(source))
+                if target in targets:
+                    break
+                self._paths.setdefault(path, (request._replace(path=path, source=source), cursor))
+                project = ProjectMount(path=path, is_implied=True)
+                yield replace(mount, source=source, target=target, project=project)
 
     def scan(self, runs: Iterable[RunSpec], scanner: Scanner) -> tuple[LocalPath, ...]:
         """Inspect the paths that these specs mount, and return them sorted."""
@@ -95,7 +119,7 @@ class ProjectPaths:
             paths.append(local := scanner(request._replace(excluded=excluded)))
             if local.state is LocalPathState.OUTSIDE:
                 cursor.warn(
-                    f"{request.source} leads out of the project directory and is not shipped to "
+                    f"{request.source} leads out of {request.directory} and is not shipped to "
                     "the nodes; to ship it, replace the link with its content"
                 )
         return tuple(paths)

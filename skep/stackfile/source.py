@@ -14,7 +14,7 @@ class Source:
     """The parsing context: its inputs, and the sinks for warnings and errors.
 
     `directory` is the base for relative paths, and `directories_by_file` overrides it for included
-    files. See `ReadOptions` for `open` and `can_build`.
+    files. See `ReadOptions` for `open`, `can_build` and `is_executable`.
     """
 
     directory: str
@@ -24,5 +24,6 @@ class Source:
     open: Callable[[str], bytes]
     directories_by_file: dict[str, str] = field(default_factory=dict)
     can_build: bool = False
+    is_executable: Callable[[str], bool] = lambda _: False
     created_paths: set[str] = field(default_factory=set)
     """Collects `StackSpec.created_paths`."""

@@ -91,10 +91,14 @@ class ReadOptions:
     fallback_name: str = ""
     directory: str = ""
     """The absolute base directory for relative paths, or "" if there is none."""
+    checkout: str = ""
+    """An ancestor of `directory` from which mounted paths are shipped too, such as `../common`."""
     warn: Warn = _quiet
     """Receives warnings."""
     open: Callable[[str], bytes] = _no_file
     """Returns the content of a file, given its absolute path. May raise OSError."""
+    is_executable: Callable[[str], bool] = lambda _: False
+    """Returns whether a file that `open` has read is executable."""
     scan: Scanner = scan_nothing
     """Inspects and packs a path that is mounted from the project directory."""
     default_engine: str = PROCESS
@@ -216,7 +220,9 @@ def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
     name = explicit_name or options.fallback_name
     environ = {**options.environ, **({NAME_VARIABLE: name} if name else {})}
     source = Source(options.directory, environ, options.warn, problems, options.open)
-    source = dataclasses.replace(source, can_build=options.can_build)
+    source = dataclasses.replace(
+        source, can_build=options.can_build, is_executable=options.is_executable
+    )
     node = _merge_files(files, trees, source, Variables(environ, options.warn))
     stack = problems.attempt(
         lambda: _read(with_engine(Cursor(node, "", source, options.default_engine)), options), None
@@ -261,7 +267,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
         read_volumes(fields.get("volumes"), stack_name),
         read_configs(fields.get("configs"), stack_name),
         read_secrets(fields.get("secrets"), stack_name),
-        ProjectPaths(),
+        ProjectPaths(options.checkout),
         awaited_jobs(spec for spec, _ in order),
     )
     services: list[ParsedService] = []

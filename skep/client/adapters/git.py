@@ -31,10 +31,21 @@ class Checkout(NamedTuple):
 NO_CHECKOUT = Checkout()
 
 
+def find_checkout(directory: str) -> str:
+    """Return the root of the Git checkout that contains an absolute path, or "" if there is none.
+
+    In a worktree or a submodule, `.git` is a file.
+    """
+    for parent in (Path(directory), *Path(directory).parents):
+        if os.path.isfile(parent / ".git") or os.path.isfile(parent / ".git/HEAD"):
+            return str(parent)
+    return ""
+
+
 def read_checkout(stack_file: str) -> Checkout:
     """Return the state of a stack file's directory. It is empty if Git cannot report it."""
     directory = Path(os.path.abspath(stack_file)).parent
-    if not any(os.path.exists(parent / ".git") for parent in (directory, *directory.parents)):
+    if not find_checkout(str(directory)):
         return NO_CHECKOUT
     keys = _run_git(directory, (), "config", "--null", "--name-only", "--list")
     if keys is None:

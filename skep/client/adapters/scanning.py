@@ -22,8 +22,8 @@ _ID_LIMIT = 2**31
 def scan(request: ScanRequest, confinement: Project | None = None) -> LocalPath:
     """Inspect and pack a project path.
 
-    Links inside a directory are packed as links and never followed. The project's `.git` is
-    omitted, because it may hold credentials and changes with every checkout.
+    Links inside a directory are packed as links and never followed. The `.git` of the project or
+    its checkout is omitted, because it may hold credentials and changes with every commit.
 
     Args:
         request: The path.
@@ -43,7 +43,7 @@ def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
     if not source.is_relative_to(directory) or not _is_allowed(source, confinement):
         return replace(local, state=LocalPathState.OUTSIDE)
     excluded = {os.fsencode(path) for path in request.excluded}
-    excluded |= {GIT.encode()} if str(source) == directory else set()
+    excluded |= {GIT.encode()} if str(source) == directory or request.path == "." else set()
     try:
         try:
             local = replace(local, is_file=not stat.S_ISDIR(source.lstat().st_mode))

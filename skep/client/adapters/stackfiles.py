@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from skep import stackfile
+from skep.client.adapters.git import find_checkout
 from skep.client.adapters.project import Project
 from skep.client.adapters.scanning import scan
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
@@ -91,8 +92,10 @@ def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
         name=sources.name or variables.get(stackfile.NAME_VARIABLE, ""),
         fallback_name=_name_after(directory) if sources.directory else _default_stack_name(first),
         directory=directory,
+        checkout=find_checkout(directory) if project is None else "",
         warn=warn,
         open=_read_referenced_file if project is None else project.read,
+        is_executable=_is_executable,
         scan=lambda request: scan(request, project),
     )
     return files, reading
@@ -163,6 +166,13 @@ def _read_referenced_file(path: str) -> bytes:
     """Read a file that a stack file references, up to one byte past the size limit."""
     with open(path, "rb") as file:
         return file.read(CONFIG_LIMIT_BYTES + 1)
+
+
+def _is_executable(path: str) -> bool:
+    try:
+        return bool(os.stat(path).st_mode & 0o111)
+    except (OSError, ValueError):
+        return False
 
 
 def load_variables(

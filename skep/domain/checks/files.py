@@ -26,17 +26,19 @@ _PASSWORD_LIMIT = 16 * 1024
 _MAX_QUOTED_LENGTH = 80
 
 
-def check_config(spec: ConfigSpec, field: str = "spec") -> None:
+def check_config(spec: ConfigSpec, field: str = "spec", *, allow_empty: bool = False) -> None:
     """Validate a config. Raise Rejected if it is invalid."""
-    _check_file(spec, "config", CONFIG_LIMIT_BYTES, field)
+    _check_file(spec, "config", CONFIG_LIMIT_BYTES, field, allow_empty)
 
 
-def check_secret(spec: SecretSpec, field: str = "spec") -> None:
+def check_secret(spec: SecretSpec, field: str = "spec", *, allow_empty: bool = False) -> None:
     """Validate a secret. Raise Rejected if it is invalid; the error never includes its data."""
-    _check_file(spec, "secret", SECRET_LIMIT_BYTES, field)
+    _check_file(spec, "secret", SECRET_LIMIT_BYTES, field, allow_empty)
 
 
-def _check_file(spec: ConfigSpec | SecretSpec, kind: str, limit: int, field: str) -> None:
+def _check_file(
+    spec: ConfigSpec | SecretSpec, kind: str, limit: int, field: str, allow_empty: bool
+) -> None:
     if not spec.name:
         raise invalid_field(f"{field}.name", "a name is required")
     if len(spec.name) > NAME_LIMIT:
@@ -49,7 +51,7 @@ def _check_file(spec: ConfigSpec | SecretSpec, kind: str, limit: int, field: str
             f"invalid {kind} name {spec.name!r}: must consist of letters and digits, optionally "
             "separated by '-', '_' or '.'",
         )
-    if not spec.data:
+    if not (spec.data or allow_empty):
         raise invalid_field(f"{field}.data", f"{kind} {spec.name!r} is empty")
     size = len(spec.data)
     if size > limit:

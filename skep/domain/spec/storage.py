@@ -114,7 +114,7 @@ class ProjectMount(Struct, frozen=True, kw_only=True):
     content: tuple[FileReference, ...] = ()
     """The secrets that hold the consecutive parts of a bundle (see `skep.domain.bundles`)."""
     is_implied: bool = False
-    """Whether the manager added this mount, because `path` is stored separately from an ancestor
+    """Whether Skep added this mount, because `path` is stored separately from an ancestor
     that the service mounts.
     """
     subpath_content: tuple[FileReference, ...] = ()
@@ -132,7 +132,7 @@ class LocalPathState(enum.Enum):
     CONTENT = "content"
     """A file, or a directory that is not empty."""
     OUTSIDE = "outside"
-    """A symbolic link that leads out of the project directory. Nothing was read."""
+    """A symbolic link that leads out of the project directory and checkout. Nothing was read."""
     UNKNOWN = "unknown"
     """The client has no project directory, and the path was not uploaded."""
 
@@ -160,10 +160,14 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     """Set for a path with content, so that a node that has the same file can use it in place. See
     `skep.runtime.fileidentity`.
     """
+    private_digest: Confidential[bytes] = b""
+    """The part of `seed_digest` that also applies to a read-only copy."""
 
     def __repr__(self) -> str:
         """Return the representation with the content redacted, so that it is safe to log."""
-        return redacted_repr(replace(self, digest=b"", seed_digest=b""), "bundle")
+        return redacted_repr(
+            replace(self, digest=b"", seed_digest=b"", private_digest=b""), "bundle"
+        )
 
 
 def content_of(mounts: Iterable[Mount]) -> tuple[FileReference, ...]:

@@ -58,12 +58,6 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
         {"secrets": ["key"]},
         "/srv/key: No such file",
     ),
-    "empty config": (
-        [IMAGE, "configs: [site]"],
-        "configs: {site: {file: ./empty}}",
-        {"configs": ["site"]},
-        "'site' is empty",
-    ),
     "unset secret variable": (
         [IMAGE, "secrets: [key]"],
         "secrets: {key: {environment: KEY}}",

@@ -320,7 +320,6 @@ def test_invalid_config_or_secret_reference_is_rejected(line: str, expected: str
         ("{}", "'c' requires one of 'file', 'content', 'environment' or 'external: true'"),
         ("{file: site.conf, content: x}", "but has more than one"),
         ("{file: none}", "a.yml:5:21: /srv/none: No such file"),
-        ("{file: empty}", "'c' is empty"),
         ("{file: large}", "a.yml:5:21: /srv/large: file exceeds the limit of 1000 KiB"),
         ("{environment: NO}", "variable 'NO' is not set"),
         ("{content: x, template_driver: jinja}", "template_driver must be 'golang', got"),

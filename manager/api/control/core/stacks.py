@@ -69,6 +69,7 @@ from skep.manager.workloads.stacks.core import (
 )
 from skep.manager.workloads.stacks.core.abandoned import list_abandoned_data
 from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
+from skep.manager.workloads.stacks.core.emptied import reject_emptied
 from skep.manager.workloads.stacks.core.handover.early import reject_unprovable
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
 from skep.manager.workloads.stacks.core.handover.storage import reject_circular_handovers
@@ -118,11 +119,11 @@ def deploy_stack(
     pruned = scope.list_pruned(names, pending, prune=request.prune)
     # Pruned services release their ports, for example to a renamed service.
     check_published(tx, specs, ignored=pruned)
-    if old is not None and old.is_removing:
-        raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
+    _reject_if_removing(old)
     removed = pruned if request.prune else tuple(sorted({*pruned, *_list_steps(old, names)}))
     written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}
     applied = {spec.name for spec in written.values()}
+    reject_emptied(tx, None if request.rollback else old, written, paths)
     check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
     backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
     lineage = provenance.find_lineage(tx, old, pending, request.spec, applied)
@@ -172,6 +173,11 @@ def deploy_stack(
         mounts=mounts,
         handovers=handovers,
     )
+
+
+def _reject_if_removing(stack: Stack | None) -> None:
+    if stack is not None and stack.is_removing:
+        raise failed_precondition(f"stack {stack.name!r} is still being removed; try again shortly")
 
 
 def _plan_handovers(

@@ -2,7 +2,7 @@
 
 Configs and secrets are immutable. When a stack file changes a config's content, the stack gets a
 new config in the same family. Tasks of the earlier spec keep the old config, and a rollback can
-still find it.
+still find it. Only these versions can be empty, as in Compose; Swarm rejects empty data.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def create_config(tx: Transaction, request: CreateConfigRequest, new_id: NewId) 
         Rejected: The spec is invalid.
         CallError: The name is already in use.
     """
-    check_config(request.spec)
+    check_config(request.spec, allow_empty=request.versioned)
     row = _create_file(tx, Config, request, new_id)
     # No service can be using a new config yet.
     return config_view(tx, row) if request.versioned else ConfigView(config=without_data(row))
@@ -71,7 +71,7 @@ def create_secret(tx: Transaction, request: CreateSecretRequest, new_id: NewId) 
         Rejected: The spec is invalid.
         CallError: The name is already in use.
     """
-    check_secret(request.spec)
+    check_secret(request.spec, allow_empty=request.versioned)
     row = _create_file(tx, Secret, request, new_id)
     return secret_view(tx, row) if request.versioned else to_secret_view(row)
 

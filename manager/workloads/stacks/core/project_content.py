@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
+from skep.domain.hostpaths import can_be_directory
 from skep.domain.messages.control import MountOutcome
 from skep.domain.project import display
 from skep.domain.rows.objects import Secret, Volume
@@ -21,10 +22,10 @@ from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
 Content = tuple[FileReference, ...]
 
 _UNAVAILABLE = {
-    LocalPathState.MISSING: "does not exist, and no service can write to it; create it, or "
-    "remove the mount",
-    LocalPathState.OUTSIDE: "is a link that leaves the project directory, so it cannot be shipped; "
-    "replace the link with its content",
+    LocalPathState.MISSING: "does not exist, and is named like a file, so it is not replaced "
+    "with an empty directory; create it, or remove the mount",
+    LocalPathState.OUTSIDE: "is a link that leaves the project directory and its Git checkout, so "
+    "it cannot be shipped; replace the link with its content",
     LocalPathState.UNKNOWN: "was not uploaded; upload it with the stack file, or run "
     "'skep deploy' in the project directory",
 }
@@ -71,15 +72,18 @@ class Contents:
         contents = dict.fromkeys(mount.project.content for mount in mounts if mount.project)
         return [uses for uses in contents if all(self._view.get(Secret, use.id) for use in uses)]
 
-    def _matches(self, content: Content, local: LocalPath, *, is_seed: bool = False) -> bool:
-        """Return whether a bundle has a path's content and, for a new seed, its permissions."""
+    def _matches(self, content: Content, local: LocalPath, kind: MountKind | None = None) -> bool:
+        """Return whether a bundle has a path's content, and the permissions that `kind` keeps."""
         parts = stored_content.find_parts(self._view, content)
         if stored_content.read_claim(parts) != local.digest:
             return False
         if (key := stored_content.identify(parts)) not in self._verified:
             self._verified[key] = stored_content.verify(parts)
-        digests = self._verified[key]
-        return digests is not None and (not is_seed or digests.seed == local.seed_digest)
+        if (digests := self._verified[key]) is None:
+            return False
+        if kind is MountKind.TMPFS:
+            return digests.private == local.private_digest
+        return kind is None or digests.seed == local.seed_digest
 
     def ship(self, path: str) -> tuple[bool, Content]:
         """Return whether a read-only copy is a file, and its content."""
@@ -88,6 +92,8 @@ class Contents:
             deployed = self._history[MountKind.TMPFS, path][0].project
             assert deployed is not None
             return deployed.is_file, deployed.content
+        if local.state is LocalPathState.MISSING and can_be_directory(display(path)):
+            return False, ()
         if local.state in _UNAVAILABLE:
             raise self._error(path, _UNAVAILABLE[local.state])
         if path not in self._selected:
@@ -145,15 +151,14 @@ class Contents:
         """Return the secrets that hold the local content of a path."""
         if local.problem:
             raise self._error(local.path, local.problem)
-        is_seed = kind is MountKind.VOLUME
         for content in self._list_stored(kind, local.path):
-            if self._matches(content, local, is_seed=is_seed):
+            if self._matches(content, local, kind):
                 return content
         if not local.parts and not self._is_plan:
             raise self._error(local.path, "has not been uploaded; deploy the stack again")
         uploaded = tuple(FileReference(name=name) for name in local.parts)
         # Another user can replace a secret between the upload and the deploy.
-        if uploaded and not self._matches(uploaded, local, is_seed=is_seed):
+        if uploaded and not self._matches(uploaded, local, kind):
             raise self._error(local.path, "differs from its upload; deploy the stack again")
         self._uploads.add(local.path)
         return uploaded
@@ -193,6 +198,8 @@ class Contents:
         stored = self._list_stored(MountKind.TMPFS, path)
         is_changed = is_deployed and path in self._selected and stored[:1] != [self._selected[path]]
         summary = f"read-only copy, shipped to the nodes{' (changed)' if is_changed else ''}"
+        if local.state is LocalPathState.MISSING:
+            return summary, "does not exist, so its tasks get an empty read-only directory"
         if is_changed and local.state is LocalPathState.EMPTY:
             return summary, "is now empty, so its tasks get an empty directory"
         if local.state is LocalPathState.UNKNOWN and stored:

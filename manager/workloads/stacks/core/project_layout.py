@@ -11,7 +11,7 @@ import posixpath
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from skep.domain.project import below, lineage
+from skep.domain.project import below, lineage, toward_project
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -59,6 +59,7 @@ class Layout:
         }
         self.roots = dict(self._list_recorded_roots(deployed))
         self._adopt_bind_mounts(deployed)
+        self._extend_bind_mounts()
 
     def unresolved_path(self, mount: Mount) -> str:
         """Return the project path of a mount that the manager has to resolve, or ""."""
@@ -128,10 +129,11 @@ class Layout:
             targets = {mount.target for mount in self.requested[path]}
             at_target = {mount.source for mount in binds if mount.target in targets}
             suffix = "/" + "/".join(name for name in path.split("/") if name not in (".", ".."))
+            is_unnamed = suffix == "/"
             matches = {
                 source
                 for source in sources - taken
-                if source.endswith(suffix) or (path == "." and source in at_target)
+                if source.endswith(suffix) or (is_unnamed and source in at_target)
             } | ({exact} & sources)
             matches |= {source for source in replaced.get(path, ()) if source.endswith(suffix)}
             if path == ".":
@@ -140,6 +142,15 @@ class Layout:
                 best = min(matches, key=lambda s: (s not in at_target, s != exact, len(s), s))
                 self.roots[path] = Root(path, MountKind.BIND, best, is_adopted=True)
                 taken.add(best)
+
+    def _extend_bind_mounts(self) -> None:
+        """Keep the project directory on the host if one of its ancestors is a host path."""
+        for path in sorted(self.requested, key=len, reverse=True):
+            root, child = self.roots.get(path), toward_project(path)
+            is_new = child in self.requested and child not in (*self.roots, *self.shipped)
+            if root is not None and root.kind is MountKind.BIND and is_new:
+                name = posixpath.basename(self.requested[child][0].source)
+                self.roots[child] = root._replace(path=child, source=f"{root.source}/{name}")
 
     def _find_replaced(self) -> dict[str, set[str]]:
         """Map project paths to the host paths that their services have at the same targets."""

@@ -3,7 +3,7 @@
 This is the only place that makes this decision. In order of precedence, a path is:
 
 1. Stored where it or its nearest ancestor was stored before (see `project_layout`).
-2. A bind mount, if it is used in place or a link leads out of the project directory.
+2. A bind mount, if it is used in place or a link leads out of the checkout.
 3. A new volume, if a service writes to it.
 4. A read-only copy.
 """
@@ -71,7 +71,7 @@ def resolve_mounts(
         The spec to store, and the outcome for each path.
 
     Raises:
-        CallError: A read-only path is missing, content that is needed cannot be shipped, or no
+        CallError: A read-only file is missing, content that is needed cannot be shipped, or no
             node can provide a mount.
     """
     if not spec.local_paths:

@@ -24,10 +24,11 @@ PartIds = tuple[str, ...]
 
 
 class Digests(NamedTuple):
-    """The verified counterparts of `LocalPath.digest` and `LocalPath.seed_digest`."""
+    """The verified counterparts of the digests of a `LocalPath`."""
 
     content: bytes
     seed: bytes
+    private: bytes
 
 
 def find_parts(view: View, content: Iterable[FileReference]) -> list[Secret]:
@@ -54,7 +55,8 @@ def verify(parts: list[Secret]) -> Digests | None:
         entries = bundles.unpack(bundle)
     except Rejected:
         return None
-    return Digests(bundle[: bundles.DIGEST_BYTES], bundles.compute_seed_digest(entries))
+    seed, private = bundles.compute_seed_digest(entries), bundles.compute_private_digest(entries)
+    return Digests(bundle[: bundles.DIGEST_BYTES], seed, private)
 
 
 def list_candidates(view: View, spec: StackSpec) -> Iterator[list[Secret]]:

@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import os
 import shutil
+import stat
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -234,7 +235,7 @@ class ContainerFiles:
             while view:
                 view = view[os.write(fd, view) :]
             os.fchown(fd, *parse_owner(file.reference))
-            os.fchmod(fd, file.reference.mode)
+            os.fchmod(fd, file.reference.mode & ~(stat.S_ISUID | stat.S_ISGID))
         finally:
             os.close(fd)
         return FileMount(source=str(path), target=file.target)

@@ -70,7 +70,11 @@ class ProjectMounter:
                 continue
             with _translate_errors(mount.project):
                 if mount.kind is MountKind.TMPFS:
-                    copy = (creation.assignment, number, mount, targets)
+                    entries = await self.work.in_thread(self._unpack, mount)
+                    if uid is None and os.geteuid() == 0 and any(e.is_private for e in entries):
+                        uid = await self._find_uid(creation, record)
+                    entries = await self.work.in_thread(rules.as_read_only, entries, uid)
+                    copy = (creation.assignment, number, mount, targets, entries)
                     mounts.append(await self.work.in_thread(self._copy, *copy))
                     continue
                 if self.config.filler is None and not needs_seeding(mount):
@@ -96,10 +100,15 @@ class ProjectMounter:
         return bundles.unpack(b"".join(part.data for part in parts if part))
 
     def _copy(
-        self, assignment: Assignment, number: int, mount: Mount, targets: Mapping[str, bool]
+        self,
+        assignment: Assignment,
+        number: int,
+        mount: Mount,
+        targets: Mapping[str, bool],
+        entries: list[bundles.Entry],
     ) -> Mount:
         path = self.files.ensure_project_directory(assignment.task.id) / str(number)
-        trees.write_tree(path, rules.as_read_only(self._unpack(mount)))
+        trees.write_tree(path, entries)
         _create_mount_points(path, "", mount, targets)
         return _bind(mount, str(path))
 

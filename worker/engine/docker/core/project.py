@@ -21,14 +21,25 @@ DIRECTORY = Entry(path=b"", mode=stat.S_IFDIR | 0o755)
 _REFERENCES = "/.skep-volumes"
 
 
-def as_read_only(entries: Iterable[Entry]) -> list[Entry]:
-    """Return the entries as root's, and readable by whichever user the task runs as."""
+def as_read_only(entries: Iterable[Entry], uid: int | None) -> list[Entry]:
+    """Return the entries of a read-only copy for a task that runs as `uid`.
 
-    def mode(entry: Entry) -> int:
-        is_executable = stat.S_ISDIR(entry.mode) or entry.mode & 0o111
-        return stat.S_IFMT(entry.mode) | (0o755 if is_executable else 0o644)
+    They belong to root and are readable by every user, except for private files: ssh, PostgreSQL
+    and MongoDB reject a key that others can read. Those keep their permissions and their owner, as
+    in a bind mount, or become private to a task that does not run as root. If `uid` is None, the
+    agent cannot set owners, so no file is private.
+    """
 
-    return [replace(entry, mode=mode(entry), uid=0, gid=0) for entry in entries]
+    def convert(entry: Entry) -> Entry:
+        if uid is None or not entry.is_private:
+            is_executable = stat.S_ISDIR(entry.mode) or entry.mode & 0o111
+            mode = stat.S_IFMT(entry.mode) | (0o755 if is_executable else 0o644)
+            return replace(entry, mode=mode, uid=0, gid=0)
+        if uid in (0, entry.uid):
+            return replace(entry, mode=stat.S_IFREG | entry.mode & 0o777)
+        return replace(entry, mode=stat.S_IFREG | stat.S_IRUSR | entry.mode & 0o600, uid=uid)
+
+    return list(map(convert, entries))
 
 
 def measure_copies(

@@ -99,7 +99,7 @@ def test_content_that_cannot_be_shipped_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "large").touch()
     os.truncate(tmp_path / "large", bundles.CONTENT_LIMIT_BYTES + 1)
     os.mkfifo(tmp_path / "fifo")
-    problems = {"missing": "does not exist", "large": "32 MiB", "fifo": "not a regular file"}
+    problems = {"app.yml": "does not exist", "large": "32 MiB", "fifo": "not a regular file"}
     for name, problem in problems.items():
         with pytest.raises(CallError, match=problem):
             deploy(World(), parse(tmp_path, f"./{name}:/x:ro"))
@@ -140,7 +140,7 @@ def test_private_empty_and_similarly_named_files_are_shipped_separately(tmp_path
     world = World()
     response = deploy(world, parse(tmp_path, *volumes, f"{tmp_path}/empty:/absolute:ro"))
     *copies, absolute = mounts(response)
-    entries = [entry for mount in copies for entry in as_read_only(unpack(world, mount))]
+    entries = [entry for mount in copies for entry in as_read_only(unpack(world, mount), 0)]
     assert [(entry.data, stat.S_IMODE(entry.mode)) for entry in entries] == [
         (b"one", 0o755),
         (b"two", 0o644),

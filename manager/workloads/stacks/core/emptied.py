@@ -1,0 +1,95 @@
+"""Rejects a deploy that would replace the previous release's content with nothing.
+
+Compose accepts a missing read-only directory and an empty secret, and so does Skep. If there was
+content before, the likely cause is an incomplete checkout, a typo, or a script that failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from skep.domain.bundles import EMPTY_DIGEST
+from skep.domain.checks.container import file_target
+from skep.domain.project import display
+from skep.domain.rows.objects import Config, Secret, Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, MountKind
+from skep.domain.storage import normalize_path
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import KINDS, View
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core import stored_content
+
+
+def reject_emptied(
+    view: View, stack: Stack | None, specs: Mapping[str, ServiceSpec], paths: Sequence[LocalPath]
+) -> None:
+    """Raise CallError if a missing directory or an empty config or secret would replace content.
+
+    `stack` is None if there is no release to compare with. `specs` is keyed by field path in the
+    request. Call this before they are written.
+    """
+    if stack is None:
+        return
+    missing = {local.path for local in paths if local.state is LocalPathState.MISSING}
+    for field, spec in specs.items():
+        for index, mount in enumerate(spec.task.run.mounts):
+            path = mount.project.path if mount.project and mount.kind is MountKind.TMPFS else ""
+            if path in missing and _had_content(view, stack, spec.name, mount):
+                at = f"{field}.task.run.mounts[{index}]"
+                raise failed_precondition(
+                    f"{at}: {display(path)} does not exist, but the previous release has content "
+                    f"at {mount.target}; restore it or, to deploy it empty, create the directory",
+                    at,
+                )
+        for target, row in _list_files(view, spec):
+            if not row.spec.data and _had_data(view, stack, spec.name, target, row):
+                raise failed_precondition(
+                    f"{field}: {KINDS[type(row)]} {row.family!r} is empty, but has content in the "
+                    "previous release; restore it or, to deploy it empty, first deploy the stack "
+                    "without it",
+                    field,
+                )
+
+
+def _list_previous(view: View, stack: Stack) -> Sequence[ServiceSpec]:
+    """Return the specs of a stack's services or, if it has none left, of its last release."""
+    rows = (row for row in view.all(Service) if row.stack_id == stack.id and not row.is_removing)
+    releases = (row.spec.services for row in revisions_of(view, stack))
+    return [row.spec for row in rows] or next(filter(None, releases), ())
+
+
+def _had_content(view: View, stack: Stack, service: str, mount: Mount) -> bool:
+    """Return whether content was shipped from a mount's path, or to its target."""
+    assert mount.project is not None
+    place = service, normalize_path(mount.target)
+    return any(
+        stored_content.read_claim(stored_content.find_parts(view, old.project.content))
+        != EMPTY_DIGEST
+        for spec in _list_previous(view, stack)
+        for old in spec.task.run.mounts
+        if old.project is not None and old.project.content
+        if old.project.path == mount.project.path
+        or (spec.name, normalize_path(old.target)) == place
+    )
+
+
+def _had_data(view: View, stack: Stack, service: str, target: str, row: Config | Secret) -> bool:
+    """Return whether an earlier version of a file, or another file at its target, had data."""
+    return any(
+        (type(old), old.family) == (type(row), row.family) or (spec.name, at) == (service, target)
+        for spec in _list_previous(view, stack)
+        for at, old in _list_files(view, spec)
+        if old.spec.data
+    )
+
+
+def _list_files(view: View, spec: ServiceSpec) -> Iterator[tuple[str, Config | Secret]]:
+    """Yield the target and the row of each of a service's configs and secrets."""
+    for use in spec.task.run.configs:
+        if config := view.get(Config, use.id):
+            yield file_target(use, is_secret=False), config
+    for use in spec.task.run.secrets:
+        if secret := view.get(Secret, use.id):
+            yield file_target(use, is_secret=True), secret
