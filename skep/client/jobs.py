@@ -49,8 +49,8 @@ class Jobs(ResourceClient):
 
         Raises:
             NotFound: The job does not exist.
-            FailedPrecondition: The service is not a job, is being removed, or has an active run
-                that must not overlap with another.
+            FailedPrecondition: The service is not a job, is being removed, forbids manual runs, or
+                has an active run that must not overlap with another.
 
         Example:
             started = await cluster.jobs.start("migrate")
@@ -59,6 +59,23 @@ class Jobs(ResourceClient):
         """
         request = RunJobRequest(request_id=self._caller.ids.new_id(), ref=ref)
         return await self._caller.call("RunJob", request, RunJobResponse)
+
+    async def cancel(self, ref: str, run: int) -> None:
+        """Stop a run of a job, without waiting for its tasks. A finished run is unaffected.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the job.
+            run: Number of the run.
+
+        Raises:
+            NotFound: The job does not exist.
+            FailedPrecondition: The service is not a job, or is being removed.
+            ValueError: `run` is not positive.
+        """
+        if run < 1:
+            raise ValueError(f"run must be at least 1, got {run}")
+        request = RunJobRequest(request_id=self._caller.ids.new_id(), ref=ref, cancel=run)
+        await self._caller.call("RunJob", request, RunJobResponse)
 
     async def wait(self, ref: str, run: int, *, timeout_s: float | None = None) -> Run:
         """Wait for a run of a job to finish, whether it succeeds or fails.

@@ -243,6 +243,7 @@ class Jobs(Blocking[jobs.Jobs]):
 
     list = blocking(jobs.Jobs.list)
     start = blocking(jobs.Jobs.start)
+    cancel = blocking(jobs.Jobs.cancel)
     wait = blocking(jobs.Jobs.wait)
     pause = blocking(jobs.Jobs.pause)
     resume = blocking(jobs.Jobs.resume)

@@ -40,6 +40,8 @@ def next_text(service: Service) -> str:
         return f"a one-off run of {service.one_off.origin.service_name}; see 'skep runs ls'"
     if service.spec.schedule is None:
         return "runs on each spec change"
+    if not service.spec.is_scheduled:
+        return "runs on request" if service.spec.schedule.manual else "never runs"
     if service.is_stopped:
         return "stopped"
     if job.is_paused:
@@ -156,6 +158,8 @@ def _missed_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
         advice = f"to abort run {latest} and start a new run: " + command(
             f"skep service update --force {inputs.name}"
         )
+    if (schedule := inputs.service.spec.schedule) is not None and schedule.manual is False:
+        advice = ""
     return [
         Observation(
             subject="schedule",

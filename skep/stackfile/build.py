@@ -170,12 +170,13 @@ def build_values(builds: Iterable[ImageBuild]) -> dict[str, Any]:
 def with_builds(values: dict[str, Any], builds: Iterable[ImageBuild]) -> dict[str, Any]:
     """Return the values of a stack file with the `build` sections added."""
     sections = build_values(builds)
-    services = dict(values["services"])
+    workloads = {name: dict(values[name]) for name in ("services", "jobs") if name in values}
     for key, build_keys in sections["services"].items():
-        rest = {name: value for name, value in services[key].items() if name != "image"}
-        services[key] = {**build_keys, **rest}
+        section = next(section for section in workloads.values() if key in section)
+        rest = {name: value for name, value in section[key].items() if name != "image"}
+        section[key] = {**build_keys, **rest}
     secrets = {**sections.get("secrets", {}), **values.get("secrets", {})}
-    return {**values, "services": services} | ({"secrets": secrets} if secrets else {})
+    return values | workloads | ({"secrets": secrets} if secrets else {})
 
 
 def is_remote(context: str) -> bool:

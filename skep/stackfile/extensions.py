@@ -13,11 +13,16 @@ from skep.stackfile import keys, nodes
 _REMOVED = {
     "x-blue-green": "use 'x-strategy: blue-green' in deploy.update_config",
     "x-readiness": "use 'x-ready'",
+    "x-schedule": (
+        "move the service to the top-level 'jobs' section, and use "
+        "'triggers: {schedule: [{cron: CRON, timezone: ZONE}]}'"
+    ),
     "x-tcp": "use 'x-probe: {tcp: PORT}' in healthcheck",
 }
 _HOMES = {
     **dict.fromkeys(keys.TOP.extensions, "the top level of the file"),
-    **dict.fromkeys(keys.SERVICE.extensions, "the service itself"),
+    **dict.fromkeys(keys.SERVICE.extensions, "the service or job itself"),
+    **dict.fromkeys(keys.SCHEDULE.extensions, "an entry of triggers.schedule"),
     **dict.fromkeys(keys.HEALTHCHECK.extensions, "healthcheck"),
     **dict.fromkeys(keys.SECTIONS["deploy.update_config"].extensions, "deploy.update_config"),
     **dict.fromkeys(keys.VOLUME.extensions, "a volume or a mount"),

@@ -91,7 +91,7 @@ def item_section(name: str, value_type: Type, path: str = "") -> Section:
 TOP = Section(
     "the file",
     supported=_set("version name services networks volumes configs secrets x-engine x-previews")
-    | _set("x-release-watch"),
+    | _set("jobs x-release-watch"),
     unsupported=_unsupported("models"),
 )
 PREVIEWS = Section("x-previews", supported=_set("allow"))
@@ -182,7 +182,29 @@ MEMBERS = _options(
     "x-members",
     unsupported={"max_unavailable": "use 'x-disruption-budget: {max_unavailable: N}'"},
 )
-SCHEDULE = _options("x-schedule")
+TRIGGERS = _options("triggers")
+SCHEDULE = _options(
+    "triggers.schedule",
+    unsupported={
+        "zone": "use 'timezone'",
+        "overlap": "use 'concurrency'",
+        "deadline": "use 'missed_fires'",
+    },
+)
+# The keys that only jobs have, and the keys that only services have, with advice.
+JOB_ONLY = {
+    "triggers": "move the definition to the top-level 'jobs' section",
+    "x-deploy": "use 'deploy'",
+}
+SERVICE_ONLY = {
+    **dict.fromkeys(("attach", "container_name", "develop", "provider"), "remove the key"),
+    **dict.fromkeys(("post_start", "pre_start", "pre_stop"), "make it part of the command"),
+    **dict.fromkeys(("external_links", "links"), "use the names of the services"),
+    "deploy": "use 'x-deploy'",
+    "extends": "use a YAML anchor",
+    "restart": "to retry a failed run, use x-deploy.restart_policy",
+    "scale": "use x-deploy.replicas",
+}
 BUDGET = _options("x-disruption-budget")
 LOGGING = Section("logging", supported=_set("driver options"))
 LOG_OPTIONS = Section("options", supported=_set("max-size max-file"))
@@ -240,7 +262,8 @@ EXTENSIONS = (
     | HEALTHCHECK.extensions
     | VOLUME.extensions
     | SECTIONS["deploy.update_config"].extensions
-    | _set("x-balance x-proxy-protocol x-previews x-release-watch")
+    | SCHEDULE.extensions
+    | _set("x-balance x-deploy x-proxy-protocol x-previews x-release-watch")
 )
 
 

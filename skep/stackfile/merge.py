@@ -145,17 +145,25 @@ def _merge_maps(base: Mapping, override: Mapping, problems: ErrorCollector, path
         }
     by_name = _is_by_name(path)
     for key, value in override.entries:
-        existing = entries.get(key.text)
+        existing, child = entries.get(key.text), _child_path(path, key.text)
         if value.tag == RESET:
             entries.pop(key.text, None)
-        elif existing is None or by_name or _is_opaque((*path, key.text)):
+        elif existing is None or by_name or _is_opaque(child):
             # Replace instead of merging. A null variable is meaningful (it takes its value from the
             # environment), and the merge rules of other tools' extensions are unknown.
             entries[key.text] = (key, strip_merge_tags(value))
         else:
-            result = merge_trees(existing[1], value, problems, (*path, key.text))
+            result = merge_trees(existing[1], value, problems, child)
             entries[key.text] = (key if result.mark == value.mark else existing[0], result)
     return with_entries(base, tuple(entries.values()))
+
+
+def _child_path(path: Path, key: str) -> Path:
+    """Return the path of a map's value. A job has the path and the merge rules of a service."""
+    if (path, key) == ((), "jobs"):
+        return ("services",)
+    is_deploy = key == "x-deploy" and len(path) == 2 and path[0] == "services"
+    return (*path, "deploy" if is_deploy else key)
 
 
 def _is_opaque(path: Path) -> bool:

@@ -176,11 +176,6 @@ def job_values(fields: Fields, deploy: Fields, settings: Mapping[str, Any]) -> d
     Such a service becomes a job, is not retried unless it has a restart policy, and never runs
     twice concurrently.
     """
-    if "x-schedule" in fields:
-        raise fields["x-schedule"].error(
-            "other services wait for this service to complete, but a scheduled job does not run "
-            "on deploy; remove 'x-schedule', or remove their 'depends_on'"
-        )
     overrides: dict[str, Any] = {}
     mode = settings["mode"]
     if mode in _JOBS:
@@ -233,7 +228,7 @@ def warn_missing_healthchecks(order: Order, services: Iterable[ServiceSpec]) -> 
 # -------------------------------------------------------------------------------------- writing
 
 
-def write_job(values: dict[str, Any], service: ServiceSpec) -> None:
+def write_awaited(values: dict[str, Any], service: ServiceSpec) -> None:
     """Explicitly write the settings that `job_values` would otherwise infer for a service."""
     policy = values["deploy"].setdefault("restart_policy", {})
     policy["condition"] = word(service.task.restart.condition)

@@ -8,10 +8,8 @@ from typing import Any, NamedTuple
 
 from skep.domain.base import Pairs, pairs
 from skep.domain.checks.service import check_service
-from skep.domain.options import values
 from skep.domain.options.option import with_value
-from skep.domain.options.service import SCHEDULE, SERVICE
-from skep.domain.spec.jobs import Schedule
+from skep.domain.options.service import SERVICE
 from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import (
     DOCKER,
@@ -26,7 +24,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
-from skep.stackfile import autoscale, backups, budgets, container, keys, nodes, run
+from skep.stackfile import autoscale, backups, budgets, container, jobs, keys, nodes, run
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
@@ -92,11 +90,9 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     cursor = with_engine(cursor)
     fields = cursor.fields(_section(cursor))
     deploy = fields.section("deploy", keys.DEPLOY)
-    is_job = "x-schedule" in fields
-    default_mode = ServiceMode.REPLICATED_JOB if is_job else ServiceMode.REPLICATED
-    settings: dict[str, Any] = {"mode": default_mode}
+    settings: dict[str, Any] = {"mode": ServiceMode.REPLICATED} | jobs.read_settings(fields, deploy)
     settings |= fields.values(_OPTIONS, _READERS) | deploy_values(fields, deploy)
-    if name in context.awaited_jobs:
+    if name in context.awaited_jobs and jobs.TRIGGERS not in fields:
         empty: dict[str, Any] = {}
         settings |= cursor.attempt(lambda _: job_values(fields, deploy, settings), empty)
     settings |= _values(cursor, fields)
@@ -187,20 +183,10 @@ def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
         settings["task.run.ready"] = fields.read("x-ready", read_ready, None)
     if "x-safe-to-stop" in fields:
         settings["task.run.safe_to_stop"] = fields.read("x-safe-to-stop", read_safe_to_stop, None)
-    if "x-schedule" in fields:
-        settings["schedule"] = fields.read("x-schedule", _schedule, None)
     settings["autoscale"] = fields.read(autoscale.KEY, autoscale.read_autoscale, None)
     if budgets.KEY in fields:
         settings["disruption_budget"] = fields.read(budgets.KEY, budgets.read_budget, None)
     return settings | fields.read_settings("logging", read_log)
-
-
-def _schedule(cursor: Cursor) -> Schedule:
-    readers: Readers = {"deadline_ns": lambda child: child.parse_with(values.duration_ns)}
-    settings = cursor.fields(keys.SCHEDULE).values(SCHEDULE, readers)
-    if "cron" not in settings:
-        raise cursor.error("'cron' is required, for example cron: \"0 3 * * *\"")
-    return Schedule(**settings)
 
 
 def _mount_settings(fields: Fields, context: StackContext) -> dict[str, Any]:

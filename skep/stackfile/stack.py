@@ -26,7 +26,7 @@ from skep.domain.spec.service import (
     StackSpec,
 )
 from skep.domain.spec.storage import ConfigSpec, MountKind, SecretSpec
-from skep.stackfile import keys, nodes
+from skep.stackfile import jobs, keys, nodes
 from skep.stackfile.budgets import check_groups
 from skep.stackfile.build import ImageBuild
 from skep.stackfile.errors import ErrorCollector, Mark, error_at
@@ -247,12 +247,12 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
         top.source.problems.add(name_cursor.error(error))
         # Use a valid placeholder, or every service name would be invalid too.
         stack_name = "stack"
-    if "services" not in fields or not fields["services"].entries():
+    if not (workloads := jobs.list_workloads(fields)):
         raise top.error("the stack has no services; add at least one under 'services:'")
     enabled: list[tuple[nodes.Scalar, Cursor]] = []
     disabled: dict[str, tuple[str, ...]] = {}
     empty: tuple[str, ...] = ()
-    for key, cursor in fields["services"].entries():
+    for key, cursor in workloads:
         profiles = cursor.attempt(functools.partial(_inactive_profiles, key.mark), empty)
         if profiles:
             disabled[key.text] = profiles
@@ -296,6 +296,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     cursors = {f"{stack_name}_{key.text}": cursor for key, cursor in enabled}
     services, context = _complete_mounts(link_images(services, cursors), cursors, context)
     _check_services(services, cursors)
+    jobs.check_dependents(order, {item.spec.name for item in services if item.spec.schedule})
     warn_missing_healthchecks(order, [service.spec for service in services])
     stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)

@@ -21,7 +21,7 @@ _NAMED = frozenset(
     {
         *("services", "environment", "labels", "networks", "driver_opts", "volumes", "configs"),
         *("secrets", "annotations", "sysctls", "storage_opt", "extra_hosts", "options"),
-        "depends_on",
+        *("depends_on", "jobs"),
     }
 )
 # Only below these keys is a value certain not to be confidential, so that warnings may quote it.

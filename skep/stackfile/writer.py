@@ -37,8 +37,9 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.stackfile import nodes
 from skep.stackfile.files import TEMPLATE_DRIVER, Origin
+from skep.stackfile.jobs import write_job
 from skep.stackfile.networks import DEFAULT, ENCRYPTED
-from skep.stackfile.order import awaited_jobs, dependency_values, write_job
+from skep.stackfile.order import awaited_jobs, dependency_values, write_awaited
 from skep.stackfile.plaintexts import unescape_braces
 
 Undefined = Set[tuple[str, str]]
@@ -99,19 +100,6 @@ def stack_values(
     engines = {service.task.engine for service in spec.services}
     # Without an engine, a service with an image is a container.
     is_engine_named = engines != {PROCESS} or any(run.image for run in runs)
-    awaited = awaited_jobs(spec.dependencies)
-    services: Values = {}
-    for service in spec.services:
-        short_name = service.name.removeprefix(prefix)
-        services[short_name] = _service(service, short_name, names)
-        if service.name in spec.preserve_replicas:
-            services[short_name]["deploy"].pop("replicas", None)
-        if len(engines) > 1:
-            services[short_name]["x-engine"] = service.task.engine
-        if service.name in awaited:
-            write_job(services[short_name], service)
-        if order := dependency_values(spec.dependencies, service.name, prefix):
-            services[short_name]["depends_on"] = order
 
     def defined(kind: str, keys: Keys) -> Keys:
         return {name: key for name, key in keys.items() if (kind, name) not in undefined}
@@ -122,7 +110,7 @@ def stack_values(
             "x-engine": engines.pop() if len(engines) == 1 and is_engine_named else None,
             "x-previews": _omit_empty({"allow": list(spec.preview_allow)}),
             "x-release-watch": None if spec.watch_ns is None else duration_text(spec.watch_ns),
-            "services": services,
+            **_workloads(spec, names),
             "networks": _networks(spec, defined("network", names.networks)),
             "volumes": {
                 key: _external(name, key)
@@ -135,6 +123,29 @@ def stack_values(
         }
     )
     return {key: escape_dollars(value) for key, value in sections.items()}
+
+
+def _workloads(spec: StackSpec, names: Names) -> Values:
+    """Return the sections `services` and `jobs`."""
+    prefix, awaited = f"{spec.name}_", awaited_jobs(spec.dependencies)
+    engines = {service.task.engine for service in spec.services}
+    sections: Values = {"services": {}, "jobs": {}}
+    for service in spec.services:
+        short_name = service.name.removeprefix(prefix)
+        values = _service(service, short_name, names)
+        if service.name in spec.preserve_replicas:
+            values["deploy"].pop("replicas", None)
+        if len(engines) > 1:
+            values["x-engine"] = service.task.engine
+        if service.name in awaited and service.schedule is None:
+            write_awaited(values, service)
+        if order := dependency_values(spec.dependencies, service.name, prefix):
+            values["depends_on"] = order
+        if service.schedule is None:
+            sections["services"][short_name] = values
+        else:
+            sections["jobs"][short_name] = write_job(values, service)
+    return sections
 
 
 def escape_dollars(data: Any) -> Any:

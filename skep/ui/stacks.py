@@ -165,9 +165,8 @@ def write(spec: StackSpec) -> str:
 
 def settings(spec: ServiceSpec) -> str:
     """Render a service spec in stack file format."""
-    return _dump_yaml(
-        stackfile.stack_values(StackSpec(name=spec.name, services=(spec,)))["services"]
-    )
+    values = stackfile.stack_values(StackSpec(name=spec.name, services=(spec,)))
+    return _dump_yaml(values["services" if spec.schedule is None else "jobs"])
 
 
 def _dump_yaml(values: object) -> str:

@@ -46,8 +46,8 @@ STACK = {
         "reports": {"command": "sleep infinity", "depends_on": ["scratch"]},
         "seed": {"command": "true", "restart": "no"},
         "migrate": {"command": "true", "deploy": {"mode": "replicated-job"}},
-        "nightly": {"command": "true", "x-schedule": {"cron": "0 0 1 1 *"}},
     },
+    "jobs": {"nightly": {"command": "true", "triggers": {"schedule": ["0 0 1 1 *"]}}},
     "volumes": {
         **{name: {} for name in ("db", "files", "agent", "scratch")},
         "shard": {"name": "shop_shard{{.Task.Slot}}"},

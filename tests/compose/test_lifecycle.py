@@ -12,10 +12,11 @@ services:
   init: {{image: {BUSYBOX}, command: ["true"]}}
   db: {{image: {BUSYBOX}, command: {SERVE}, volumes: ["data:/data"]}}
   web: {{image: {BUSYBOX}, command: {SERVE}, depends_on: [db, init]}}
+jobs:
   hung:
     image: {BUSYBOX}
     command: {SERVE}
-    x-schedule: {{cron: "0 0 1 1 *"}}
+    triggers: {{schedule: ["0 0 1 1 *"]}}
     x-time-limit: 3s
 volumes: {{data: {{}}}}
 """

@@ -95,6 +95,26 @@ def test_overlap(stage: Stage, overlap: Overlap, active: list[str], states: list
     assert gaps == ([(GapReason.SKIPPED, "22:15", "22:16")] if is_forbidden else [])
 
 
+def test_queue_starts_a_single_run_after_the_active_run(stage: Stage) -> None:
+    stage.create(job(overlap=Overlap.QUEUE))
+    pass_time(stage, 180, completes=False)
+    assert [run.status for run in status(stage).runs] == ["running", "waiting"]
+    assert [gap.message for gap in status(stage).gaps] == ["run 2 was already queued"]
+    assert stage.run_job() == 2
+    assert len(stage.tasks()) == 1
+    pass_time(stage, 30)
+    assert [run.status for run in status(stage).runs] == ["complete", "complete"]
+
+
+def test_manual_job_runs_only_on_request(stage: Stage) -> None:
+    stage.create(job("", manual=True))
+    pass_time(stage, 120)
+    assert status(stage) == JobStatus()
+    assert stage.run_job() == 1
+    pass_time(stage, 20)
+    assert [run.status for run in status(stage).runs] == ["complete"]
+
+
 def test_a_new_leader_neither_misses_nor_repeats_a_run(stage: Stage) -> None:
     stage.create(job(history=100))
     for _ in range(60):

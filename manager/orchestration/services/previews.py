@@ -42,8 +42,8 @@ def pause_new_schedule(view: View, old: Service | None, service: Service) -> Ser
     Otherwise, the preview's copy of a nightly job could send duplicate emails or overwrite a
     backup.
     """
-    had_schedule = old is not None and old.spec.schedule is not None
-    if service.job is None or service.spec.schedule is None or had_schedule:
+    had_schedule = old is not None and old.spec.is_scheduled
+    if service.job is None or not service.spec.is_scheduled or had_schedule:
         return service
     stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
     if stack is None or stack.expires_at_ns is None:

@@ -12,6 +12,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import JobStatus, Overlap, Run, RunState
+from skep.errors import CallError, Code
 
 # How long a run waits for a lost node to return.
 NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
@@ -20,12 +21,29 @@ NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
 def add_run(service: Service, now_ns: int, planned_at_ns: int | None = None) -> Service:
     """Return the job with a new run that uses the current spec.
 
-    An exclusive run waits for its turn (see
+    An exclusive or queued run waits for its turn (see
     `skep.manager.orchestration.orchestrator.core.concurrency`).
     """
     job = service.job or JobStatus()
     run = replace(_build_next_run(service, now_ns), planned_at_ns=planned_at_ns)
+    if job.active and has_queue(service):
+        run = replace(run, is_waiting=True)
     return replace(service, job=replace(job, runs=(*job.runs, run)))
+
+
+def has_queue(service: Service) -> bool:
+    """Return whether a new run of a job waits for the active run to finish."""
+    return service.spec.schedule is not None and service.spec.schedule.overlap is Overlap.QUEUE
+
+
+def check_manual_run(service: Service) -> None:
+    """Raise CallError if a job must not be run on request."""
+    if service.spec.schedule is not None and service.spec.schedule.manual is False:
+        raise CallError(
+            Code.FAILED_PRECONDITION,
+            f"job {service.name!r} cannot be run manually, because its triggers have "
+            "'manual: false'; remove that key, and deploy again",
+        )
 
 
 def _build_next_run(service: Service, now_ns: int) -> Run:
@@ -54,7 +72,7 @@ def supersede_runs(service: Service, now_ns: int) -> Service:
     """
     job = service.job or JobStatus()
     waiting, next_run = job.waiting, _build_next_run(service, now_ns)
-    if waiting is not None:
+    if waiting is not None and (next_run.is_waiting or not has_queue(service)):
         next_run = replace(next_run, number=waiting.number, planned_at_ns=waiting.planned_at_ns)
         return with_run(service, replace(next_run, is_waiting=True, message=waiting.message))
     return add_run(service if next_run.is_waiting else replace_active_runs(service, now_ns), now_ns)

@@ -52,6 +52,15 @@ def _last_run(view: ServiceView) -> str:
     return f"{run.number} {run.status}{counts}"
 
 
+def _triggers(view: ServiceView) -> str:
+    schedule = view.service.spec.schedule
+    if schedule is None:
+        return "on deploy"
+    if not schedule.cron:
+        return "manual" if schedule.manual else "never"
+    return f"{schedule.cron} {schedule.zone}"
+
+
 def _next_run(view: ServiceView) -> str:
     job = _job(view)
     return (
@@ -68,12 +77,8 @@ _JOBS: Fields[ServiceView] = (
     Field("id", "ID", lambda view: view.service.id),
     Field("name", "NAME", lambda view: view.service.name),
     Field("schedule", "", lambda view: getattr(view.service.spec.schedule, "cron", "")),
-    Field("zone", "", lambda view: getattr(view.service.spec.schedule, "zone", "")),
-    Field(
-        "",
-        "SCHEDULE",
-        lambda view: f"{s.cron} {s.zone}" if (s := view.service.spec.schedule) else "-",
-    ),
+    Field("timezone", "", lambda view: getattr(view.service.spec.schedule, "zone", "")),
+    Field("", "SCHEDULE", _triggers),
     Field("", "LAST RUN", _last_run),
     Field("", "NEXT RUN", _next_run),
     Field("paused", "", lambda view: _job(view).is_paused),

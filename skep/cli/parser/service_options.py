@@ -90,9 +90,9 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     max_concurrent: str | None
     time_limit: str | None
     schedule: str | None
-    schedule_zone: str | None
-    schedule_overlap: str | None
-    schedule_deadline: str | None
+    schedule_timezone: str | None
+    schedule_concurrency: str | None
+    schedule_missed_fires: str | None
     schedule_history: str | None
     max_unavailable: str | None
     disruption_group: str | None

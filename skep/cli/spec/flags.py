@@ -338,9 +338,10 @@ def _with_schedule(spec: ServiceSpec, cron: str | None) -> ServiceSpec:
     """Ensure that the spec has a schedule for the flags to modify. An empty `cron` removes it."""
     if cron == "":
         return replace(spec, schedule=None)
-    if spec.schedule is None and cron is None:
+    if not spec.is_scheduled and cron is None:
         raise Failure("the service has no schedule to modify; add --schedule", Exit.USAGE)
-    return replace(spec, schedule=spec.schedule or Schedule(cron=""))
+    schedule = spec.schedule or Schedule(cron="")
+    return replace(spec, schedule=replace(schedule, manual=None) if schedule.manual else schedule)
 
 
 def _with_log(task: TaskSpec, driver: str | None, texts: Sequence[str]) -> RunSpec:

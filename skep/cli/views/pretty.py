@@ -125,9 +125,9 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
 def _job(service: Service, job: JobStatus) -> Iterator[Line]:
     spec = service.spec
     yield 1, "Max concurrent", None if spec.max_concurrent is None else str(spec.max_concurrent)
-    if spec.schedule is not None:
+    if spec.schedule is not None and spec.is_scheduled:
         yield 1, "Schedule", f"{spec.schedule.cron} {spec.schedule.zone}"
-        yield 1, "Overlap", spec.schedule.overlap.value
+        yield 1, "Concurrency", spec.schedule.overlap.value
     yield 1, "Next", jobs.next_text(service)
     run = service.latest_run
     yield 1, "Last", jobs.state_text(run) if run else None

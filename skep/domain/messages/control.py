@@ -778,6 +778,8 @@ class RunJobRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     ref: str
+    cancel: int = 0
+    """If set, no run starts. The run with this number is stopped instead, if it is active."""
 
 
 class RunJobResponse(Struct, frozen=True, kw_only=True):

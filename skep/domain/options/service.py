@@ -36,16 +36,15 @@ from skep.domain.options.members import LEADER_DEFAULTS, MEMBERS
 from skep.domain.options.option import Option, iter_admin_only, within
 from skep.domain.options.ports import EXPOSED, PORTS
 from skep.domain.options.routes import ROUTES
+from skep.domain.options.schedules import TRIGGERS
 from skep.domain.options.servicetypes import (
     CONSTRAINTS,
-    CRON,
     DRAIN_TIMEOUT,
     LOG_SIZE,
     MONITOR,
     ON_DISCONNECT,
     PLATFORMS,
     PREFERENCES,
-    ZONE,
 )
 from skep.domain.options.types import (
     BOOLEAN,
@@ -63,7 +62,7 @@ from skep.domain.options.types import (
     memory,
     number,
 )
-from skep.domain.spec.jobs import Overlap, Schedule
+from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.modes import REPLICAS_LIMIT
 from skep.domain.spec.service import (
     EndpointMode,
@@ -77,33 +76,6 @@ from skep.domain.spec.service import (
     UpdateOrder,
 )
 
-SCHEDULE = (
-    Option("cron", CRON, "cron")
-    .with_flag(
-        "schedule",
-        "CRON",
-        "cron schedule for the job, such as '0 3 * * *' ('' removes the schedule)",
-    )
-    .allow_deployers(),
-    Option("zone", ZONE, "zone")
-    .with_flag("schedule-zone", "ZONE", "time zone of the schedule")
-    .allow_deployers(),
-    Option("overlap", choice(*Overlap), "overlap")
-    .with_flag(
-        "schedule-overlap", help="action when a run is due while an earlier one is still active"
-    )
-    .allow_deployers(),
-    Option("deadline_ns", duration(1, zero_is_default=True), "deadline")
-    .with_flag(
-        "schedule-deadline",
-        help="maximum delay after which a run may still start",
-        default="until the next run is due",
-    )
-    .allow_deployers(),
-    Option("history", number(1, 100), "history")
-    .with_flag("schedule-history", help="number of finished runs to retain")
-    .allow_deployers(),
-)
 _RUN = (
     Option("image", TEXT, "image", "Image")
     .with_flag("image", "NAME", "container image (informational only with the 'process' engine)")
@@ -407,7 +379,7 @@ SERVICE = (
         "time-limit", help="maximum duration of a job's run (0 for unlimited)", default="unlimited"
     )
     .allow_deployers(),
-    *within("schedule", "x-schedule.", "", SCHEDULE),
+    *TRIGGERS,
     *within("disruption_budget", "x-disruption-budget.", "", BUDGET),
     *within("backup", "x-backup.", "", BACKUP),
     *within("autoscale", "x-autoscale.", "", AUTOSCALE, "autoscale-"),

@@ -15,18 +15,21 @@ from skep.domain.tasktext import Text
 class Overlap(enum.Enum):
     """The concurrency policy for a run that is due while an earlier run is still active.
 
-    FORBID skips the new run, ALLOW runs both concurrently, and REPLACE stops the earlier run.
+    FORBID skips the new run, ALLOW runs both concurrently, and REPLACE stops the earlier run. QUEUE
+    starts a single new run once the earlier run has finished.
     """
 
     FORBID = "forbid"
     ALLOW = "allow"
     REPLACE = "replace"
+    QUEUE = "queue"
 
 
 class Schedule(Struct, frozen=True, kw_only=True):
-    """The schedule of a job: a cron expression in a time zone."""
+    """The triggers of a job that a deploy does not run: a cron expression, requests, or both."""
 
     cron: str
+    """Empty if the job has no scheduled times. `manual` must then be set."""
     zone: str = "UTC"
     overlap: Overlap = Overlap.FORBID
     deadline_ns: int | None = None
@@ -35,6 +38,8 @@ class Schedule(Struct, frozen=True, kw_only=True):
     """
     history: int = 10
     """Number of finished runs to retain."""
+    manual: bool | None = None
+    """True if the job runs only on request, and false if it never does."""
 
 
 class RunState(enum.Enum):
@@ -68,7 +73,7 @@ class Run(Struct, frozen=True, kw_only=True):
     is_exclusive: bool = False
     """The run must not overlap with another run of the job."""
     is_waiting: bool = False
-    """An exclusive run is waiting for the tasks of earlier runs to exit."""
+    """An exclusive or queued run is waiting for the tasks of earlier runs to exit."""
     is_timed_out: bool = False
     """The run failed because it exceeded the job's time limit."""
 

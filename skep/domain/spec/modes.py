@@ -13,7 +13,7 @@ NO_JOB = "only supported for jobs; use mode 'replicated-job' or remove it"
 NO_UPDATES = "not supported for jobs, where each new spec starts a new run; remove it"
 ONE_RUN_AT_A_TIME = (
     "runs of this job must not overlap, because it stops when its node is disconnected; use "
-    "'forbid' or 'replace'"
+    "'forbid', 'queue' or 'replace'"
 )
 
 
@@ -55,7 +55,9 @@ def check_mode(spec: ServiceSpec, field: str) -> None:
         raise invalid_field(f"{field}.time_limit_ns", NO_JOB)
     if spec.schedule is not None and not spec.mode.is_job:
         raise invalid_field(f"{field}.schedule", NO_JOB)
-    if spec.schedule is not None and not spec.schedule.cron:
+    if spec.is_scheduled and spec.schedule is not None and spec.schedule.manual:
+        raise invalid_field(f"{field}.schedule.manual", "cannot be true if there is a schedule")
+    if spec.schedule is not None and not spec.schedule.cron and spec.schedule.manual is None:
         raise invalid_field(f"{field}.schedule.cron", "a schedule must have five fields, not 0")
     is_overlapping = spec.schedule is not None and spec.schedule.overlap is Overlap.ALLOW
     if is_overlapping and spec.task.is_exclusive:

@@ -19,7 +19,7 @@ KINDS = (
     *("alias", "bind", "config", "driver", "host", "image", "label"),
     *("name", "network", "option", "port", "secret", "volume"),
 )
-SCHEDULES = "option:x-schedule"
+SCHEDULES = "option:schedule"
 # Allowances are stored with every revision of a stack.
 ALLOWANCES_LIMIT, ALLOWANCE_LENGTH_LIMIT = 256, 1024
 

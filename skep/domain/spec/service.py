@@ -441,7 +441,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     max_concurrent: int | None = None
     """For a job, the maximum number of tasks that run at once. Unlimited if absent."""
     schedule: Schedule | None = None
-    """When a job runs. Without a schedule, each new spec starts a run."""
+    """When a job runs. If absent, each new spec starts a run."""
     routes: tuple[HttpRoute, ...] = ()
     """Requests that the ingress router forwards to the service, in addition to those in its Traefik
     labels.
@@ -471,6 +471,11 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
         return self.autoscale is not None and self.autoscale.min_replicas == 0
 
     @property
+    def is_scheduled(self) -> bool:
+        """Whether this is a job that runs at the times of a cron expression."""
+        return self.schedule is not None and bool(self.schedule.cron)
+
+    @property
     def restart(self) -> RestartPolicy:
         """The restart policy, adjusted for the service's mode.
 
@@ -493,7 +498,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     @property
     def is_continuous(self) -> bool:
         """Whether the service keeps creating tasks, unlike a job without a schedule."""
-        return not self.mode.is_job or self.schedule is not None
+        return not self.mode.is_job or self.is_scheduled
 
     @property
     def may_complete(self) -> bool:

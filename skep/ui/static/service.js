@@ -118,7 +118,7 @@ function showActions(actions, doc, { name: ref, may, spec }) {
     action(may, "Edit", "edit", () => edit("Update service", "edit", { ref }, fieldsOf(spec))),
     isPaused ? actionButton("Resume update", "resume") : null,
     isJob ? null : [actionButton("Roll back", "rollback"), actionButton("Restart", "restart-service")],
-    isJob ? [actionButton("Run now", "start"), spec.schedule ? [actionButton("Pause", "pause"), actionButton("Resume", "resume")] : null] : null,
+    isJob ? [actionButton("Run now", "start"), spec.schedule?.cron ? [actionButton("Pause", "pause"), actionButton("Resume", "resume")] : null] : null,
     actionButton("Remove", "remove"),
   );
 }

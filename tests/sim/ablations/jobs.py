@@ -35,6 +35,11 @@ def _keep_outdated_runs(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(jobs, "replace_outdated_runs", lambda service, *_: service)
 
 
+def _start_queued_runs(patch: pytest.MonkeyPatch) -> None:
+    """Start a run at once, although its job queues runs."""
+    patch.setattr(runs, "has_queue", lambda _: False)
+
+
 def _evict_job_tasks(patch: pytest.MonkeyPatch) -> None:
     """Evict a job's tasks from a drained node, like a service's tasks."""
     patch.setattr(jobs._RunReconciler, "_may_finish_in_place", lambda *_: False)
@@ -94,6 +99,9 @@ JOBS = {
     # lost when a clock was ahead.
     "one run per scheduled time": Ablation(
         _repeat_scheduled_times, "clocks-set-back", range(5), ("two runs for one scheduled time",)
+    ),
+    "a queued run waits for the active run": Ablation(
+        _start_queued_runs, "few-jobs-on-time", range(3, 8), ("alongside",)
     ),
     "a new run does not stop running tasks": Ablation(
         _interrupt_runs, "taking-turns", range(3), ("while it is running",)

@@ -267,6 +267,6 @@ def _check_times(world: World, service: Service, job: JobStatus, span: tuple[int
 
 
 def _check_overlap(world: World, service: Service, runs: tuple[Run, ...]) -> None:
-    for before, after in itertools.pairwise(runs):
+    for before, after in itertools.pairwise(run for run in runs if not run.is_waiting):
         if before.finished_at_ns is None or before.finished_at_ns > after.started_at_ns:
             world.problem(f"violation: {service.name} runs {before} alongside {after}")

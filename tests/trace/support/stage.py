@@ -53,7 +53,7 @@ from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import ENGINES, NetworkSpec, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES
 from skep.domain.tasktext import reveal
-from skep.manager.api.control.core import services, stacks
+from skep.manager.api.control.core import jobs, services, stacks
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.reconciler.loop import Reconciler, key_queue
@@ -264,11 +264,11 @@ class Stage:
 
     def run_job(self, ref: str = "web") -> int:
         request = RunJobRequest(request_id="r", ref=ref)
-        return self.store.commit(lambda tx: services.run_job(tx, request)).run
+        return self.store.commit(lambda tx: jobs.run_job(tx, request)).run
 
     def pause_job(self, ref: str = "web", *, is_paused: bool = True) -> None:
         request = PauseJobRequest(request_id="r", ref=ref, pause=is_paused)
-        self.store.commit(lambda tx: services.pause_job(tx, request))
+        self.store.commit(lambda tx: jobs.pause_job(tx, request))
 
     def remove(self, ref: str) -> None:
         request = RemoveRequest(request_id="r", ref=ref)

@@ -16,7 +16,9 @@ from tests.support import inprocess
 from tests.support.inprocess import Exit
 from tests.support.inprocess.shell import Shell, columns
 
-NIGHTLY = "service create --name backup --schedule @daily --schedule-zone Europe/Berlin -- backup"
+NIGHTLY = (
+    "service create --name backup --schedule @daily --schedule-timezone Europe/Berlin -- backup"
+)
 # 2027-01-14 08:00:00 UTC
 START_NS = 1_799_913_600 * SECOND_NS
 
@@ -96,21 +98,23 @@ def test_drain_waits_for_jobs_until_their_deadline(
 
 
 def test_schedule_flags(shell: Shell) -> None:
-    assert shell.skep(f"{NIGHTLY.partition(' -- ')[0]} --schedule-deadline 10m -d -- backup") == 0
+    assert (
+        shell.skep(f"{NIGHTLY.partition(' -- ')[0]} --schedule-missed-fires 10m -d -- backup") == 0
+    )
     assert only_service(shell).spec.schedule == Schedule(
         cron="@daily", zone="Europe/Berlin", deadline_ns=600 * SECOND_NS
     )
     assert only_service(shell).spec.mode is ServiceMode.REPLICATED_JOB
-    assert shell.skep("service update backup --schedule-overlap replace --detach") == 0
+    assert shell.skep("service update backup --schedule-concurrency replace --detach") == 0
     schedule = only_service(shell).spec.schedule
     assert schedule is not None
     assert (schedule.overlap, schedule.zone) == (Overlap.REPLACE, "Europe/Berlin")
     assert shell.skep("service update backup --detach --schedule", "") == 0
     assert only_service(shell).spec.schedule is None
-    assert shell.skep("service update backup --schedule-zone UTC") == 2
+    assert shell.skep("service update backup --schedule-timezone UTC") == 2
     assert "the service has no schedule to modify; add --schedule" in shell.err
-    assert shell.skep("service update backup --schedule-overlap skip") == 2
-    assert "invalid value 'skip': must be forbid, allow or replace" in shell.err
+    assert shell.skep("service update backup --schedule-concurrency skip") == 2
+    assert "invalid value 'skip': must be forbid, allow, replace or queue" in shell.err
 
 
 def test_job_run_wait_passes_through_output_and_exit_code(shell: Shell) -> None:

@@ -158,7 +158,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
         B.PACED: "cron",
         B.TASKS: "overlap",
         B.RECLAIMED: "history",
-        B.SPEC: "zone deadline_ns",
+        B.SPEC: "zone deadline_ns manual",
     },
     "DisruptionBudget": {B.SPEC: "max_unavailable group"},
     "Dependency": {B.SPEC: "service on condition is_required is_restarted"},

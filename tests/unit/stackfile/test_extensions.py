@@ -13,14 +13,16 @@ from tests.unit.stackfile.files import container, load, load_errors, service
         ("healthcheck: {x-http: 80/up}", "use 'x-probe: {http: PORT/PATH}'"),
         ("healthcheck: {x-tcp: 80}", "use 'x-probe: {tcp: PORT}'"),
         ("x-members: {max_unavailable: 2}", "use 'x-disruption-budget: {max_unavailable: N}'"),
-        ("deploy: {x-on-disconnect: keep}", "move it to the service itself"),
-        ("deploy: {x-http: a.org}", "move it to the service itself"),
+        ("deploy: {x-on-disconnect: keep}", "move it to the service or job itself"),
+        ("deploy: {x-http: a.org}", "move it to the service or job itself"),
         ("x-healthy-deadline: 1m", "move it to deploy.update_config"),
         ("deploy: {rollback_config: {x-strategy: canary}}", "move it to deploy.update_config"),
         ("x-movable: true", "move it to a volume or a mount"),
         ("x-probe: {tcp: 80}", "move it to healthcheck"),
         ("x-release-watch: 1m", "move it to the top level of the file"),
         ("x-proxy-protocol: v2", "move it to a port in the long syntax"),
+        ("x-schedule: {cron: '@daily'}", "'triggers: {schedule: [{cron: CRON, timezone: ZONE}]}'"),
+        ("x-shedule: {cron: '@daily'}", "'triggers: {schedule: [{cron: CRON, timezone: ZONE}]}'"),
         ("x-backups: false", "did you mean 'x-backup'?"),
         ("x-blue_green: true", "use 'x-strategy: blue-green' in deploy.update_config"),
     ],
@@ -33,7 +35,7 @@ def test_key_that_would_be_ignored_names_its_replacement(line: str, advice: str)
 
 def test_service_key_on_a_volume_is_rejected() -> None:
     [error] = load_errors(container("volumes: [d:/d]", top="volumes: {d: {x-backup: false}}"))
-    assert error.endswith("'x-backup' has no effect in a volume; move it to the service itself")
+    assert "'x-backup' has no effect in a volume; move it to the service" in error
 
 
 @pytest.mark.parametrize(
@@ -53,4 +55,4 @@ def test_misspelled_top_level_setting_is_rejected(line: str) -> None:
 
 
 def test_keys_of_other_tools_are_ignored() -> None:
-    assert load(service("x-caddy: a", "x-machines: [a]", "x-ports: [80]")) == load(service())
+    assert load(service("x-caddy: a", "x-machines: [a]", "x-pre_deploy: {}")) == load(service())

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 import pytest
 
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.jobs import Overlap, Schedule
-from skep.domain.spec.service import ServiceMode
+from skep.domain.spec.service import RestartCondition, ServiceMode
 from skep.stackfile import stack_values
-from tests.unit.stackfile.files import load, load_errors, service
+from tests.unit.stackfile.files import REFERENCED_FILES, load, load_errors, service
 
-EVERY_NIGHT = (
-    "x-schedule: {cron: '0 3 * * *', zone: Europe/Berlin, overlap: replace, deadline: 10m, "
-    "history: 5}"
-)
+NIGHTLY = "triggers: {schedule: ['0 3 * * *']}"
+MANUAL = "triggers: {manual: true}"
+
+
+def job(*lines: str, name: str = "a") -> str:
+    """Return a file with one job. `lines` start at line 4, column 5."""
+    return service(*lines, name=name).replace("services:", "jobs:", 1) + "\n"
+
+
+def scheduled(settings: str) -> str:
+    return f"triggers: {{schedule: [{{cron: '0 3 * * *', {settings}}}]}}"
 
 
 def test_replicated_job() -> None:
@@ -29,44 +40,134 @@ def test_global_job() -> None:
     assert (stack.only.mode, stack.only.replicas) == (ServiceMode.GLOBAL_JOB, 1)
 
 
-@pytest.mark.parametrize("lines", [[], ["deploy: {mode: replicated-job}"]])
-def test_schedule_implies_replicated_job(lines: list[str]) -> None:
-    stack = load(service(EVERY_NIGHT, *lines))
-    assert stack.only.mode is ServiceMode.REPLICATED_JOB
-    assert stack.only.schedule == Schedule(
-        cron="0 3 * * *",
-        zone="Europe/Berlin",
-        overlap=Overlap.REPLACE,
-        deadline_ns=600_000_000_000,
-        history=5,
-    )
-
-
 @pytest.mark.parametrize(
-    ("line", "problem"),
+    ("triggers", "changes"),
     [
-        (
-            "x-schedule: {cron: 0 22-2 * * *}",
-            "a.yml:4:24: cron: range 22-2 is reversed; use 22-23,",
-        ),
-        ("x-schedule: {cron: '@daily', zone: Berlin}", "zone: unknown time zone 'Berlin'"),
-        ("x-schedule: {cron: '@daily', overlap: skip}", "overlap must be 'forbid' or 'allow' or"),
-        ("x-schedule: {cron: '@daily', deadline: 0s}", "deadline: must be"),
-        ("x-schedule: {cron: '@daily', history: 0}", "history"),
-        ("x-schedule: {zone: UTC}", "'cron' is required, for example"),
-        ("x-schedule: {cron: '@daily', tz: UTC}", "unknown key 'tz' in x-schedule"),
-        ("x-shedule: {cron: '@daily'}", "did you mean 'x-schedule'?"),
+        (NIGHTLY, {}),
+        (scheduled("timezone: UTC, concurrency: forbid, missed_fires: one"), {}),
+        (scheduled("timezone: Europe/Paris"), {"zone": "Europe/Paris"}),
+        (scheduled("concurrency: queue"), {"overlap": Overlap.QUEUE}),
+        (scheduled("missed_fires: skip"), {"deadline_ns": 30 * SECOND_NS}),
+        (scheduled("missed_fires: 10m"), {"deadline_ns": 600 * SECOND_NS}),
+        (scheduled("x-history: '${KEEP:-5}'"), {"history": 5}),
+        ("triggers: {manual: false, schedule: ['0 3 * * *']}", {"manual": False}),
+        (MANUAL, {"cron": "", "manual": True}),
     ],
 )
-def test_invalid_schedule_is_rejected(line: str, problem: str) -> None:
-    [error] = load_errors(service(line))
-    assert problem in error
+def test_triggers(triggers: str, changes: dict[str, Any]) -> None:
+    stack = load(job(triggers))
+    assert stack.only.schedule == replace(Schedule(cron="0 3 * * *"), **changes)
+    assert stack.only.mode is ServiceMode.REPLICATED_JOB
+    assert stack.only.restart.condition is RestartCondition.NONE
+    assert stack.warnings == ()
+    values = stack_values(stack.spec)
+    assert values["jobs"]["a"].keys() == {"command", "triggers"}
+    assert load(json.dumps(values)).spec == stack.spec
+
+
+def test_job_without_any_trigger_causes_a_warning() -> None:
+    [warning] = load(job("triggers: {manual: false}")).warnings
+    assert "this job never runs" in warning
 
 
 @pytest.mark.parametrize(
     ("lines", "problem"),
     [
-        (["x-schedule: {cron: '@daily'}", "deploy: {mode: replicated}"], "only supported for jobs"),
+        ([], "a job requires 'triggers'"),
+        (["triggers: {}"], "triggers requires 'manual: true', or a schedule"),
+        (["triggers: {schedule: []}"], "triggers requires 'manual: true', or a schedule"),
+        (["triggers: {schedule: '0 3 * * *'}"], "schedule must be a list"),
+        (["triggers: {schedule: ['']}"], "'cron' is required"),
+        (["triggers: {schedule: [{timezone: UTC}]}"], "'cron' is required"),
+        (["triggers: {schedule: ['@daily', '@hourly']}"], "only one schedule"),
+        (["triggers: {manual: true, schedule: ['@daily']}"], "cannot be combined"),
+        (["triggers: {webhook: a}"], "unknown key 'webhook' in triggers"),
+        (["triggers: {schedule: [0 22-2 * * *]}"], "a.yml:4:27: schedule: range 22-2 is reversed"),
+        ([scheduled("timezone: Berlin")], "unknown time zone 'Berlin'"),
+        ([scheduled("zone: UTC")], "use 'timezone'"),
+        ([scheduled("concurrency: skip")], "concurrency must be 'forbid' or"),
+        ([scheduled("missed_fires: 0s")], "must be 'one', 'skip' or a duration"),
+        ([scheduled("x-history: 0")], "x-history"),
+        ([scheduled("concurrency: allow"), "x-on-disconnect: stop-after 30s"], "must not overlap"),
+        ([MANUAL, "x-deplyo: {}"], "did you mean 'x-deploy'?"),
+        ([MANUAL, "x-deploy: {mode: replicated}"], "only supported for jobs"),
+    ],
+)
+def test_invalid_job_is_rejected(lines: list[str], problem: str) -> None:
+    [error] = load_errors(job(*lines))
+    assert problem in error
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        *("deploy", "scale", "restart", "post_start", "pre_start", "pre_stop", "container_name"),
+        *("attach", "develop", "extends", "provider", "links", "external_links"),
+    ],
+)
+def test_key_of_long_running_services_is_rejected(key: str) -> None:
+    [error] = load_errors(job(MANUAL, f"{key}: a"))
+    assert error.startswith(f"a.yml:5:5: '{key}' is not supported in a job; ")
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        (service(MANUAL), "move the definition to the top-level 'jobs' section"),
+        (job(MANUAL) + service(), "job 'a' has the same name as a service"),
+        (job(MANUAL) + service("depends_on: [a]", name="b"), "a service cannot depend on a job"),
+        (job(MANUAL) + service("extends: a", name="b"), "cannot extend service 'a'"),
+    ],
+)
+def test_service_cannot_be_or_use_a_job(text: str, problem: str) -> None:
+    assert problem in load_errors(text)[0]
+
+
+def test_job_depends_on_services_and_jobs() -> None:
+    stack = load(
+        """
+        services:
+          db: {command: x}
+        jobs:
+          migrate: {command: x, triggers: {manual: true}, depends_on: [db]}
+          seed:
+            command: x
+            triggers: {manual: true}
+            depends_on: {migrate: {condition: service_completed_successfully}}
+        """
+    )
+    edges = [(item.service, item.on) for item in stack.spec.dependencies]
+    assert edges == [("shop_migrate", "shop_db"), ("shop_seed", "shop_migrate")]
+    assert load(json.dumps(stack_values(stack.spec))).spec == stack.spec
+
+
+def test_jobs_are_merged_like_services() -> None:
+    base = job(NIGHTLY, "environment: [A=1, B=2]", "x-deploy: {replicas: 3}")
+    override = """
+        jobs:
+          a:
+            command: [y]
+            environment: {B: "${B}"}
+            x-deploy: {restart_policy: {max_attempts: "${B}"}}
+            triggers: {schedule: !override ["@hourly"]}
+        """
+    spec = load(base, override, B="4").only
+    assert (spec.task.run.args, spec.task.run.env) == (("y",), (("A", "1"), ("B", "4")))
+    assert (spec.replicas, spec.restart.max_attempts) == (3, 4)
+    assert spec.restart.condition is RestartCondition.ON_FAILURE
+    assert spec.schedule == Schedule(cron="@hourly")
+
+
+def test_included_job_has_profiles(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(REFERENCED_FILES, "/srv/j.yml", job(MANUAL, "profiles: [ops]").encode())
+    text = "include: [j.yml]\n" + service(name="web")
+    assert load(text).spec.omitted == ("shop_a",)
+    assert len(load(text, COMPOSE_PROFILES="ops").spec.services) == 2
+
+
+@pytest.mark.parametrize(
+    ("lines", "problem"),
+    [
         (["x-max-concurrent: 2"], "x-max-concurrent: only supported for jobs"),
         (
             ["x-max-concurrent: 2", "deploy: {mode: global-job}"],
@@ -77,10 +178,6 @@ def test_invalid_schedule_is_rejected(line: str, problem: str) -> None:
             "deploy.update_config: not supported for jobs",
         ),
         (["deploy: {mode: global-job, replicas: 2}"], "one task on each eligible node"),
-        (
-            ["x-schedule: {cron: '@daily', overlap: allow}", "x-on-disconnect: stop-after 30s"],
-            "a.yml:4:43: x-schedule.overlap: runs of this job must not overlap",
-        ),
     ],
 )
 def test_setting_incompatible_with_mode_is_rejected(lines: list[str], problem: str) -> None:

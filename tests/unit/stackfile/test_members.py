@@ -94,7 +94,7 @@ def test_only_writable_volumes_with_default_names_are_split(
     ("lines", "top", "error"),
     [
         (("deploy: {mode: global}",), "", "x-members: not supported in mode 'global'"),
-        (("x-schedule: {cron: '0 0 * * *'}",), "", "not supported in mode 'replicated-job'"),
+        (("deploy: {mode: replicated-job}",), "", "not supported in mode 'replicated-job'"),
         (("volumes: [/data]",), "", "would lose the anonymous volume /data"),
         (("volumes: [./data:/data]",), "", "cannot write to the relative mount ./data"),
         (

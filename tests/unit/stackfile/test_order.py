@@ -217,11 +217,6 @@ def test_waiting_for_completion_of_always_restarting_service_is_rejected(word: s
     )
 
 
-def test_waiting_for_completion_of_scheduled_job_is_rejected() -> None:
-    [error] = load_errors(file(COMPLETED, job="x-schedule: {cron: '@daily'}"))
-    assert "a scheduled job does not run on deploy" in error
-
-
 def test_update_config_of_implicit_job_is_ignored() -> None:
     stack = load(file(COMPLETED, job="deploy: {update_config: {order: start-first, delay: 5s}}"))
     assert job_of(stack).update == UpdatePolicy()

@@ -79,7 +79,6 @@ LISTS = (
     "deploy.placement.preferences",
 )
 MAPS = (
-    "x-schedule",
     "healthcheck",
     "logging",
     "logging.options",
@@ -136,7 +135,7 @@ def test_every_key_is_covered() -> None:
     # Networks, containers, jobs, routes, hooks, backups, dependencies and env files have separate
     # tests.
     covered |= {"env_file", "depends_on", "x-max-concurrent", "x-time-limit", "x-http", "x-backup"}
-    covered |= {"x-disruption-budget", "x-autoscale"}
+    covered |= {"x-disruption-budget", "x-autoscale", "triggers"}
     covered |= {"steps", "test_host", "keep_old", "latency"}
     covered |= {"pre_start", "post_start", "pre_stop"}
     covered |= {"x-members", "x-ready", "x-safe-to-stop", "x-probe"}

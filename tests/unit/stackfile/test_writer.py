@@ -115,7 +115,8 @@ schedules = st.builds(
     overlap=st.sampled_from(Overlap),
     deadline_ns=st.none() | st.integers(1, 500).map(lambda s: s * SECOND_NS),
     history=st.integers(1, 100),
-)
+    manual=st.sampled_from([None, False]),
+) | st.just(Schedule(cron="", manual=True))
 
 NETWORKS = ["default", "s_default", "front", "s_front", "s_s_front", "null", "x-a"]
 exposed = st.builds(
@@ -185,7 +186,8 @@ def stacks(draw: st.DrawFn) -> StackSpec:
     used = {use.network for service in services for use in service.task.networks}
     return StackSpec(
         name="s",
-        services=tuple(services),
+        # Jobs are written after the services.
+        services=tuple(sorted(services, key=lambda service: service.schedule is not None)),
         networks=tuple(draw(network(name)) for name in sorted(created & used)),
     )
 

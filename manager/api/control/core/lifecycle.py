@@ -101,7 +101,7 @@ def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServices
         CallError: A service does not exist, or is a job without a schedule.
     """
     stack, services = _select(tx, request)
-    _reject_jobs(service for service in services if request.services and not service.spec.schedule)
+    _reject_jobs(row for row in services if request.services and not row.spec.is_scheduled)
     needs: dict[str, list[str]] = {}
     for dependency in stack.spec.dependencies:
         if dependency.is_required:

@@ -9,13 +9,10 @@ from skep.domain.checks.service import check_service
 from skep.domain.fencing import with_default_fencing, with_fencing_of, without_default_fencing
 from skep.domain.messages.control import (
     CreateServiceRequest,
-    PauseJobRequest,
     RemoveRequest,
     RemoveResponse,
     RestartTaskRequest,
     RollbackServiceRequest,
-    RunJobRequest,
-    RunJobResponse,
     UpdateServiceRequest,
 )
 from skep.domain.releases import with_preserved_fields
@@ -23,7 +20,6 @@ from skep.domain.revisions import is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
-from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
@@ -42,10 +38,7 @@ from skep.manager.orchestration.services.canary import abort_for_user, resume
 from skep.manager.orchestration.services.canary_status import select_track
 from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.orchestration.services.runs import (
-    add_run,
-    is_making_progress,
-    replace_active_runs,
-    supersede_runs,
+    check_manual_run,
 )
 from skep.manager.orchestration.services.scaling import with_count_of
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
@@ -116,6 +109,8 @@ def update_service(
     check_network_refs(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
     spec = with_preserved_fields(request.spec, service.spec)
+    if spec.task.force_update != service.spec.task.force_update:
+        check_manual_run(replace(service, spec=spec))
     spec = autoscale.with_requested_count(spec, service.spec, request.spec.replicas)
     stack = revisions.stack_name(tx, service)
     _check_group(spec, request.stack or revisions.stack_name(tx, replace(service, spec=spec)))
@@ -398,62 +393,3 @@ def check_published(
         if conflict is not None:
             path = f"{field}.ports[{conflict[0]}].published"
             raise already_exists(f"{path}: {conflict[1]}", path)
-
-
-def run_job(tx: Transaction, request: RunJobRequest) -> RunJobResponse:
-    """Start a run of a job now.
-
-    If the job forbids concurrent runs, the new run replaces a stuck run. If an active run is making
-    progress, an exclusive job queues the new run, and any other job rejects it.
-
-    Raises:
-        CallError: The service is not a job, is being removed, or has a conflicting active run.
-    """
-    service, job = _find_job(tx, request.ref)
-    schedule = service.spec.schedule
-    overlap = schedule.overlap if schedule is not None else Overlap.FORBID
-    if service.spec.task.is_exclusive and overlap is not Overlap.REPLACE:
-        return _store_run(tx, supersede_runs(service, tx.now_ns))
-    tasks = list(tx.tasks_of_service(service.id))
-    for run in job.active if overlap is Overlap.FORBID else ():
-        if is_making_progress(run, [task for task in tasks if task.run == run.number], tx.now_ns):
-            raise failed_precondition(
-                f"run {run.number} of job {service.name!r} is still active; wait for it to "
-                f"finish, or replace it: skep service update --force {service.name}"
-            )
-    if overlap is not Overlap.ALLOW:
-        service = replace_active_runs(service, tx.now_ns)
-    return _store_run(tx, add_run(service, tx.now_ns))
-
-
-def _store_run(tx: Transaction, service: Service) -> RunJobResponse:
-    """Store a job with its new run and return the response."""
-    assert service.job is not None
-    tx.update(service)
-    return RunJobResponse(service_id=service.id, name=service.name, run=service.job.runs[-1].number)
-
-
-def pause_job(tx: Transaction, request: PauseJobRequest) -> Service:
-    """Pause or resume a job's schedule without affecting active runs.
-
-    Raises:
-        CallError: The service is not a scheduled job.
-    """
-    service, job = _find_job(tx, request.ref)
-    if service.spec.schedule is None:
-        raise failed_precondition(f"job {service.name!r} has no schedule")
-    changed = replace(service, job=replace(job, is_paused=request.pause, next_at_ns=None))
-    if job.is_paused is not request.pause:
-        tx.update(changed)
-    return changed
-
-
-def _find_job(tx: Transaction, ref: str) -> tuple[Service, JobStatus]:
-    service = find(tx, Service, ref)
-    if not service.spec.mode.is_job:
-        raise failed_precondition(
-            f"service {service.name!r} is not a job: its mode is '{service.spec.mode.value}'"
-        )
-    if service.is_removing:
-        raise failed_precondition(f"job {service.name!r} is being removed")
-    return service, service.job or JobStatus()

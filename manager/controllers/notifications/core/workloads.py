@@ -59,7 +59,7 @@ class Workloads:
             owner = self._view.get(Stack, service.stack_id or "")
             if not _is_monitored(owner, service):
                 continue
-            if service.spec.schedule is not None:
+            if service.spec.is_scheduled:
                 yield self._check_job(service, owner)
             elif not service.spec.mode.is_job:
                 yield self._check_update(service, owner)

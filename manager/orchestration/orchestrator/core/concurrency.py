@@ -13,7 +13,13 @@ from skep.domain.base import replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
-from skep.manager.orchestration.services.runs import is_running, mark_runs_replaced, with_run
+from skep.manager.orchestration.services.runs import (
+    has_queue,
+    is_making_progress,
+    is_running,
+    mark_runs_replaced,
+    with_run,
+)
 
 
 def start_waiting_run(
@@ -27,8 +33,10 @@ def start_waiting_run(
     if job.waiting is None:
         return service
     earlier = [run for run in job.active if run.number < job.waiting.number]
+    # A queued run has the same purpose as the earlier one, so it lets that run pull its image.
+    is_protected = is_making_progress if has_queue(service) else is_running
     stuck = [
-        run for run in earlier if not is_running(run, tasks.get(run.number, ()), snapshot.now_ns)
+        run for run in earlier if not is_protected(run, tasks.get(run.number, ()), snapshot.now_ns)
     ]
     service = mark_runs_replaced(
         service, stuck, snapshot.now_ns, f"replaced by run {job.waiting.number}"

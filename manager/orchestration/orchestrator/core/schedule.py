@@ -42,7 +42,7 @@ def start_due_runs(service: Service, tasks: TasksByRun, clock_ns: int, now_ns: i
         now_ns: The store's time, which never decreases. Used as the start time of new runs.
     """
     schedule, job = service.spec.schedule, service.job or JobStatus()
-    if schedule is None or job.is_paused or service.is_stopped:
+    if schedule is None or not schedule.cron or job.is_paused or service.is_stopped:
         return service if job.next_at_ns is None else _with_job_status(service, next_at_ns=None)
     service = replace(service, job=_adjust_for_clock(schedule, job, clock_ns))
     stuck = _stuck_runs(service, tasks, now_ns)
@@ -180,6 +180,8 @@ def _skip_reason(schedule: Schedule, active: tuple[Run, ...]) -> str:
     """Return why a run cannot start now, or "" if it can."""
     if active and schedule.overlap is Overlap.FORBID:
         return f"run {active[-1].number} had not finished"
+    if active and schedule.overlap is Overlap.QUEUE and active[-1].is_waiting:
+        return f"run {active[-1].number} was already queued"
     return f"{len(active)} runs had not finished" if len(active) >= ACTIVE_LIMIT else ""
 
 

@@ -459,7 +459,8 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
         # A rollback has restored a spec without a run.
         is_finished = True
     if service.spec.schedule is not None:
-        is_finished = job.is_paused or service.is_stopped or job.next_at_ns is not None
+        is_idle = job.is_paused or service.is_stopped or not service.spec.is_scheduled
+        is_finished = is_idle or job.next_at_ns is not None
     waiting = _waiting_for_capacity(run, tasks)
     missing = _group_errors_by_node(
         (view.get(Node, task.pinned_node_id or ""), task) for task in waiting

@@ -316,6 +316,8 @@ class DependencyChecker:
         return "" if has_failed and not dependency.is_required else message
 
     def _is_met(self, status: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
+        if status.service.spec.schedule is not None:
+            return True  # A deploy does not run this job, so there is nothing to wait for.
         if status.service.spec.mode.is_job:
             if condition is Condition.COMPLETED:
                 return status.phase is Phase.COMPLETED

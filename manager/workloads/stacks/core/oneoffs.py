@@ -42,6 +42,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.oneoffs import find_excluding_runs, runs_of
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
+from skep.manager.orchestration.services.runs import check_manual_run
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service, volumes_of_slot
 from skep.manager.orchestration.volumes.writers import previous_writers
 from skep.manager.workloads.resources.core.checks import check_name_free, mark_removed
@@ -62,9 +63,10 @@ def start_one_off(
 
     Raises:
         Rejected: The request is invalid.
-        CallError: The service does not exist or is being removed, or its default command must not
-            run now.
+        CallError: The service does not exist or is being removed, it is a job that forbids manual
+            runs, or its default command must not run now.
     """
+    check_manual_run(_find_parent(tx, request.ref))
     return create_run(tx, request, new_id, is_recorded=True)
 
 

@@ -93,7 +93,7 @@ class _Isolator:
         if spec.task.reservations != Resources() and not self._boundary.allows(RESERVATIONS):
             self._note("resource reservations are ignored", "keep them", RESERVATIONS)
             spec = with_value(spec, "task.reservations", Resources())
-        if spec.schedule is not None and not self._boundary.allows(SCHEDULES):
+        if spec.is_scheduled and not self._boundary.allows(SCHEDULES):
             note = f"the schedule of {spec.name} starts paused; run 'skep job resume' to enable it"
             self.notes[f"{note} {spec.name}"] = None
         if spec.task.engine == PROCESS:

@@ -205,14 +205,14 @@ def test_traefik_objects_get_the_previews_name() -> None:
     }
 
 
-@pytest.mark.parametrize(("allow", "is_paused"), [((), True), (("option:x-schedule",), False)])
+@pytest.mark.parametrize(("allow", "is_paused"), [((), True), (("option:schedule",), False)])
 def test_schedules_start_paused(allow: tuple[str, ...], is_paused: bool) -> None:
-    job = "deploy: {mode: replicated-job}"
-    scheduled = stack_file(f"{job}, x-schedule: {{cron: '0 3 * * *'}}")
+    manual = "jobs: {web: {image: app, triggers: {manual: true}}}"
+    scheduled = "jobs: {web: {image: app, triggers: {schedule: ['0 3 * * *']}}}"
     shop = Shop()
     shop.deploy_production(scheduled)
     shop.deploy_preview(scheduled, *allow)
-    shop.deploy_preview(stack_file(job), *allow, name="later")
+    shop.deploy_preview(manual, *allow, name="later")
     shop.deploy_preview(scheduled, *allow, name="later")
     jobs = [shop.service(name).job for name in ("shop_web", WEB, "shop-later_web")]
     assert [job and job.is_paused for job in jobs] == [False, is_paused, is_paused]
