@@ -204,7 +204,7 @@ def _network(spec: NetworkSpec) -> str:
     for name, is_set in (
         ("internal", spec.is_internal),
         ("attachable", spec.is_attachable),
-        ("encrypted", spec.is_encrypted),
+        ("opt=encrypted", spec.is_encrypted),
     ):
         flags += [f"--{name}"] if is_set else []
     flags += [f"--opt={key}={value}" for key, value in spec.options]

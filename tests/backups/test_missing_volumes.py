@@ -209,7 +209,7 @@ def test_a_moved_data_root_loses_no_commits(cluster: Cluster) -> None:
     assert stack.directory in finding
     stack.query("insert into orders values (2)")
     assert "must keep running" in stack.fail("service", "restart", "moved_app")
-    assert "stale copy" in stack.fail("volume", "export", "moved_data", "-", "--files")
+    assert "stale copy" in stack.fail("volume", "export", "moved_data", "-", "--raw")
     stack.project.skep("backup", "run", "moved")
     steps = re.findall(r"^    (\S.*)$", stack.fail(*suggestion(finding)), re.MULTILINE)
     assert "stop it first" in stack.fail(*shlex.split(steps[-1])[1:])

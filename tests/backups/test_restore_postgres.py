@@ -41,7 +41,7 @@ def load_image(machines: Cluster) -> None:
 
 def test_postgres_in_an_anonymous_volume(machines: Cluster) -> None:
     load_image(machines)
-    machines.add_user("anna", "--role", "deployer", "--stacks", "shop")
+    machines.add_user("anna", "--role", "deployer", "--stack", "shop")
     project = machines.project("shop", {"compose.yml": json.dumps({"services": {"db": DATABASE}})})
     project.skep("context", "use", "anna")
     project.skep("deploy")

@@ -43,7 +43,7 @@ def test_backups_and_notifications(window: Browser, tmp_path: Path) -> None:
             window.sees("Last good backup: none", within="dialog")
             assert "canary" not in window.text()
             assert window.errors() == []
-        anna = create_user(cluster, tmp_path, "anna", "--role", "deployer", "--stacks", "shop")
+        anna = create_user(cluster, tmp_path, "anna", "--role", "deployer", "--stack", "shop")
         with running_ui(anna) as address:
             window.open(address)
             window.click("Backups")
@@ -58,7 +58,7 @@ def test_backups_and_notifications(window: Browser, tmp_path: Path) -> None:
 def test_a_move_is_listed_and_canceled(window: Browser, tmp_path: Path) -> None:
     with local_cluster(tmp_path, "--managers=1", "--workers=2", stack=None) as cluster:
         db = StatefulService(cluster, "db")
-        anna = create_user(cluster, tmp_path, "anna", "--role", "deployer", "--stacks", "shop")
+        anna = create_user(cluster, tmp_path, "anna", "--role", "deployer", "--stack", "shop")
         with db.delay_exit():
             cluster.skep("volume", "move", db.volume, db.target, "--detach")
             with running_ui(anna) as address:

@@ -166,7 +166,7 @@ def test_viewers_have_no_buttons(window: Browser, shared: LocalCluster, tmp_path
 def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
     window: Browser, shared: LocalCluster, tmp_path: Path
 ) -> None:
-    anna = create_user(shared, tmp_path, "anna", "--role", "deployer", "--stacks", "shop*")
+    anna = create_user(shared, tmp_path, "anna", "--role", "deployer", "--stack", "shop*")
     file = "name: {}\nservices:\nweb:\ncommand: sh -c 'echo it runs; sleep 1000'\nuser: nobody"
     with running_ui(anna) as address:
         window.open("about:blank")

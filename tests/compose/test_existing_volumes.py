@@ -134,7 +134,7 @@ def test_external_volume_must_exist_and_outlives_the_stack(cluster: Cluster) -> 
 
 
 def test_deployer_uses_a_volume_only_after_an_admin_has_adopted_it(cluster: Cluster) -> None:
-    cluster.add_user("exanna", "--role", "deployer", "--stacks", "exdep")
+    cluster.add_user("exanna", "--role", "deployer", "--stack", "exdep")
     project, as_anna = cluster.project("exdep"), ("--context", "exanna")
     leave_volume(cluster.nodes[2], "exdep_db")
     write(project, db=service("db"))

@@ -128,7 +128,7 @@ def test_steps_in_the_error_keep_a_volume_from_compose(cluster: Cluster) -> None
         "-c",
         script,
     )
-    cluster.add_user("mover", "--role", "deployer", "--stacks", "moved")
+    cluster.add_user("mover", "--role", "deployer", "--stack", "moved")
     for volume, flags in (("", ()), (kept, ()), ("", ("--context", "mover"))):
         write_stack(project, MEMBERS, THREE, volume=volume)
         assert "volume moved_data on n3" in project.skep("deploy", "moved", *flags, codes=REFUSED)

@@ -192,7 +192,7 @@ def test_a_writable_bind_mount_pins_its_task(site: Site, tmp_path: Path) -> None
     (tmp_path / "file").write_text("kept")
     site.remove("pg")
     assert site.skep("volume", "ls", "-q") == ""
-    assert site.skep("volume", "ls", "-q", "--bind-mounts") == f"{tmp_path}\n"
+    assert site.skep("volume", "ls", "-q", "--all") == f"{tmp_path}\n"
     site.skep("volume", "rm", str(tmp_path))
     assert (tmp_path / "file").read_text() == "kept"
 

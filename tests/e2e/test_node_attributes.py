@@ -16,7 +16,7 @@ def test_encrypted_network_is_rejected_if_no_node_supports_it(
         assert notes["network.encryption"] == "none"
         assert notes["network.encryption.reason"]
         assert "doesn't isolate networks" in notes["network.plane"]
-    rejected = cluster.run("network", "create", "secret", "--encrypted")
+    rejected = cluster.run("network", "create", "secret", "--opt=encrypted")
     assert rejected.returncode != 0
     assert "no node supports encryption" in rejected.stderr
 

@@ -30,7 +30,7 @@ REMEDIES = {
     ),
     "backups/test_remedies_containers.py::test_data_is_carried_to_another_engine": (
         "service scale",
-        "volume export --files",
+        "volume export --raw",
     ),
     "backups/test_remedies_containers.py::test_local_content_is_copied_or_seeded_again": ("cp",),
     "backups/test_remedies_missing.py::test_a_removed_stack_is_deployed_again_or_discarded": (

@@ -77,7 +77,7 @@ def _spec(options: NetworkCreateOptions) -> NetworkSpec:
         gateway=options.gateway,
         is_internal=options.internal,
         is_attachable=options.attachable,
-        is_encrypted=options.encrypted or is_encrypted,
+        is_encrypted=is_encrypted,
         labels=named_values("--label", options.label, expected="KEY=VALUE"),
         options=pairs((key, value) for key, value in opts if key != ENCRYPTED),
     )

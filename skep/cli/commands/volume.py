@@ -54,7 +54,7 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     """List volumes and the nodes that store them."""
     nodes = await cluster.nodes.list(allow_stale=options.stale)
     names = {str(node.id): node.name for node in nodes}
-    views = await cluster.volumes.list(allow_stale=options.stale, bind_mounts=options.bind_mounts)
+    views = await cluster.volumes.list(allow_stale=options.stale, bind_mounts=options.all)
     services = [view.service for view in await cluster.services.list(allow_stale=options.stale)]
     existing = {service.name for service in services}
     on_each_node = {service.name for service in services if not service.spec.mode.is_counted}

@@ -69,7 +69,7 @@ def export(options: VolumeExportOptions) -> None:
         chunks = cluster.volumes.export(
             options.name,
             node=options.node or "",
-            files=options.files,
+            files=options.raw,
             retained=options.retained or "",
             progress=reporter.update,
         )

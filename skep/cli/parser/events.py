@@ -69,5 +69,5 @@ def ui(ui: Parser) -> None:
 def _add_stop_flags(command: Parser) -> None:
     """Add the flags that stop the event stream."""
     text = "stop after printing all changes up to this version"
-    command.value("--until --until-version", "VERSION", text, type=count)
-    command.value("--for", "DURATION", "stop after this duration", dest="span_s", type=seconds)
+    command.value("--until", "VERSION", text, type=count)
+    command.value("--timeout", "DURATION", "stop after this duration", dest="span_s", type=seconds)

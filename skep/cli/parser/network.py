@@ -100,7 +100,6 @@ class NetworkCreateOptions(ClusterOptions):
     gateway: str
     internal: bool
     attachable: bool
-    encrypted: bool
     label: list[str]
     opt: list[str]
 
@@ -125,12 +124,11 @@ def _add_create(network: Subparsers) -> None:
     create.switch(
         "--attachable", "accepted for compatibility with Docker clients; stored, but has no effect"
     )
-    create.switch("--encrypted", "encrypt traffic between nodes")
     create.values("--label", "KEY=VALUE", "set a label on the network")
     create.values(
         "-o --opt",
         "KEY=VALUE",
-        "set a driver option; options other than 'encrypted' are stored but have no effect",
+        "set a driver option: 'encrypted' encrypts traffic between nodes; others have no effect",
     )
 
 

@@ -29,6 +29,20 @@ REMOVED: dict[str, str] = {
     "backup destination usage": "'skep backup destination ls --size'",
     "network why": "'skep network doctor NAME --from TASK'",
     "context docker-host": "'skep context show --format docker-host'",
+    "user create --stacks": "--stack",
+    "user create --images": "--image",
+    "backup restore --slot": "--index",
+    "backup verify --slot": "--index",
+    "volume export --files": "--raw",
+    "volume ls --bind-mounts": "--all",
+    "network create --encrypted": "--opt encrypted",
+    "events --for": "--timeout",
+    "init --passphrase-file": "--key-file",
+    "cluster export --passphrase-file": "--key-file",
+    "cluster restore --passphrase-file": "--key-file",
+    "init --recovery-key-file": "--key-file",
+    "cluster restore --recovery-key-file": "--key-file",
+    "unlock --unlock-key-file": "--key-file",
 }
 
 

@@ -198,7 +198,7 @@ class VolumeListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions
     """Options for `skep volume ls`."""
 
     size: bool
-    bind_mounts: bool
+    all: bool
 
 
 class VolumeInspectOptions(ClusterOptions):
@@ -234,7 +234,7 @@ class VolumeExportOptions(ClusterOptions):
     name: str
     file: str
     node: str | None
-    files: bool
+    raw: bool
     retained: str | None
     overwrite: bool
 
@@ -275,7 +275,7 @@ def volume(volume: Subparsers) -> None:
     text = "list volumes and their nodes"
     ls = command(volume, "ls", "volume.ls", VolumeListOptions, text, listing, target, stale)
     ls.switch("-s --size", "display volume sizes, which can be slow")
-    ls.switch("--bind-mounts", "also list host paths that pin services to nodes")
+    ls.switch("-a --all", "also list host paths that pin services to nodes")
     filtered(ls, "name= node= dangling=true|false")
     command(
         volume,
@@ -322,7 +322,7 @@ def _add_archives(volume: Subparsers) -> None:
         parser.value("--node", "NODE", "node to use, if the volume exists on several nodes")
     export.argument("file", "FILE", "file to write, or '-' for stdout")
     import_.argument("file", "FILE", "file to read, or '-' for stdin")
-    export.switch("--files", "export the files even if there is a dump command")
+    export.switch("--raw", "export the files even if there is a dump command")
     retained_copy(export, "export this retained copy instead of the current data")
     retention_waiver(import_)
     export.switch("--overwrite", "overwrite FILE if it exists")

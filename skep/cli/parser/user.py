@@ -70,9 +70,9 @@ def user(user: Subparsers) -> None:
     text = "viewers have read-only access, deployers can change stacks, and admins have full access"
     create.choice("--role", "viewer|deployer|admin", text, required=True)
     text = "restrict the user to matching stacks, such as 'shop-*' (default: all)"
-    create.values("--stacks", "PATTERN", text)
+    create.values("--stack", "PATTERN", text, dest="stacks")
     text = "restrict which of these stacks' images a deployer can push, such as 'shop/*'"
-    create.values("--images", "PATTERN", text)
+    create.values("--image", "PATTERN", text, dest="images")
     command(user, "ls", "user.ls", UserListOptions, "list users", listing, target, stale)
     rm = command(
         user,

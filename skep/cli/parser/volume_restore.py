@@ -75,7 +75,8 @@ def add_backup_commands(backup: Subparsers) -> None:
     for parser in (restore, verify):
         parser.argument("volume", "VOLUME")
         _selection(parser)
-        parser.value("--slot", "N", "replica whose backup to use, if each has a copy", type=int)
+        text = "replica whose backup to use, if each has a copy"
+        parser.value("--index", "N", text, type=int, dest="slot")
     restore.value("--to", "NAME", "restore into a new volume", type=nonempty)
     restore.value("--preview", "NAME", "restore into a preview of the stack", type=nonempty)
     retained_copy(restore, "bring back this retained copy instead of a backup")

@@ -90,7 +90,7 @@ def watchers(shell: Shell) -> list[Service]:
 
 def add_deployer(shell: Shell, name: str, stack: str) -> None:
     path = shell.directory / name
-    succeed(shell, f"user create {name} --role deployer --stacks {stack} --file {path}")
+    succeed(shell, f"user create {name} --role deployer --stack {stack} --file {path}")
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ volumes: {data: {external: true, name: %s}}
 
 @pytest.fixture(autouse=True)
 def _users(shell: Shell) -> None:
-    options = f"--role deployer --stacks shop --stacks files --file {shell.directory / 'anna'}"
+    options = f"--role deployer --stack shop --stack files --file {shell.directory / 'anna'}"
     succeed(shell, f"user create anna {options}")
     succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
 

@@ -188,7 +188,7 @@ def test_abandoned_restore_stops_the_task_on_a_lost_node(shell: Shell) -> None:
 
 def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> None:
     for name, stack, tasks in (("anna", "shop", 1), ("ben", "blog", 1)):
-        options = f"--role deployer --stacks {stack} --file {shell.directory / name}"
+        options = f"--role deployer --stack {stack} --file {shell.directory / name}"
         succeed(shell, f"user create {name} {options}")
         succeed(shell, f"user limit {name} --tasks {tasks}")
     shell.cluster.agents.script(None, Hold(), command="/bin/sh")
@@ -303,8 +303,8 @@ def test_replica_without_a_copy_does_not_overwrite_another_replica(shell: Shell)
         shell.cluster.write(partial(add_backup, name="kv", backup_id=f"kv{copy}", copy=copy))
     succeed(shell, "service rm kv")
     shell.cluster.write(partial(remove_volume, name="kv"))
-    succeed(shell, "backup restore kv -y --slot 1")
-    assert "another replica" in fail(shell, "backup restore kv -y --slot 2")
+    succeed(shell, "backup restore kv -y --index 1")
+    assert "another replica" in fail(shell, "backup restore kv -y --index 2")
 
 
 def test_recover_mentions_the_copy_that_a_move_has_left(shell: Shell) -> None:

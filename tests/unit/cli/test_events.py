@@ -389,7 +389,7 @@ def test_events_stops_at_until_version(shell: Shell) -> None:
 
 def test_events_after_until_version_are_not_shown(shell: Shell) -> None:
     send_events(shell, [event(11, FAILED), event(13, TASK)])
-    assert shell.skep("events --until 12 --for 10s") == 0
+    assert shell.skep("events --until 12 --timeout 10s") == 0
     assert len(shell.out.splitlines()) == 1
     assert "the last version is 12;" in shell.err
 
@@ -397,7 +397,7 @@ def test_events_after_until_version_are_not_shown(shell: Shell) -> None:
 def test_resume_version_excludes_a_partially_received_commit(shell: Shell) -> None:
     version = shell.cluster.version + 10
     send_events(shell, [event(version + 1, W1), event(version + 2, FAILED)])
-    assert shell.skep("events --for 0.2s") == 0
+    assert shell.skep("events --timeout 0.2s") == 0
     assert f"the last version is {version + 1};" in shell.err
 
 

@@ -118,7 +118,7 @@ def test_network_update_adds_a_subnet(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("flags", "is_encrypted"),
     [
-        ("--encrypted", True),
+        ("--opt encrypted", True),
         ("--opt encrypted=true", True),
         ("-o encrypted=", True),
         ("-o encrypted=yes", True),
@@ -126,9 +126,7 @@ def test_network_update_adds_a_subnet(shell: Shell) -> None:
         ("", False),
     ],
 )
-def test_encryption_is_enabled_by_flag_or_option(
-    shell: Shell, flags: str, is_encrypted: bool
-) -> None:
+def test_encryption_is_enabled_by_an_option(shell: Shell, flags: str, is_encrypted: bool) -> None:
     assert shell.skep(f"network create {flags} x") == 0
     row = shell.cluster.network("x")
     assert (row.spec.is_encrypted, row.spec.options) == (is_encrypted, ())

@@ -73,7 +73,7 @@ def test_a_drain_is_listed_until_its_tasks_have_left(shell: Shell) -> None:
 def test_a_user_sees_only_the_releases_of_their_stacks(shell: Shell) -> None:
     start_release(shell)
     for name, stack in (("anna", "shop"), ("bob", "bank")):
-        line = f"user create {name} --role viewer --stacks {stack} --file"
+        line = f"user create {name} --role viewer --stack {stack} --file"
         assert shell.skep(line, str(shell.directory / name)) == 0, shell.err
     shell.cluster.act_as("anna")
     assert [row["id"] for row in shell.rows("operation ls")] == [RELEASE]

@@ -31,7 +31,7 @@ __all__ = ["nodes"]
 
 
 def act_as_deployer(shell: Shell) -> None:
-    succeed(shell, f"user create anna --role deployer --stacks shop --file {shell.directory}/anna")
+    succeed(shell, f"user create anna --role deployer --stack shop --file {shell.directory}/anna")
     shell.cluster.act_as("anna")
 
 

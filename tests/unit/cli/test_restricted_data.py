@@ -56,9 +56,9 @@ OFFER = 'x-previews: {allow: ["volume:%s:ro"]}\n'
 
 @pytest.fixture(autouse=True)
 def backend(shell: Shell) -> Iterator[FakeBackend]:
-    for name, stacks in (("anna", "files*"), ("bert", "files* --stacks bank")):
+    for name, stacks in (("anna", "files*"), ("bert", "files* --stack bank")):
         file = shell.directory / name
-        succeed(shell, f"user create {name} --role deployer --stacks {stacks} --file {file}")
+        succeed(shell, f"user create {name} --role deployer --stack {stacks} --file {file}")
     succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
     shell.cluster.act_as("olga")
     fake = FakeBackend()

@@ -65,7 +65,7 @@ def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell
     text = "services: {web: {image: x}, vpn: {image: x, privileged: true}, app: {command: serve}}"
     assert shell.skep("deploy shop -c", shell.file(text)) == 0, shell.err
     for name, stacks in (("anna", "shop"), ("ben", "blog")):
-        options = f"--role deployer --stacks {stacks} --file {shell.directory / name}"
+        options = f"--role deployer --stack {stacks} --file {shell.directory / name}"
         assert shell.skep(f"user create {name} {options}") == 0, shell.err
     assert shell.skep("user limit anna --tasks 1") == 0, shell.err
     shell.cluster.act_as("anna")

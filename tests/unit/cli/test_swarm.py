@@ -194,7 +194,7 @@ def test_docker_specific_settings_are_translated(shell: Shell, swarm: FakeSwarm)
     config = json.loads(shell.out)
     assert config["services"]["web"]["logging"] == {"driver": "json-file", "options": options}
     assert config["volumes"] == {"data": {"driver_opts": {"size": "1"}}}
-    assert "--encrypted front" in (out / "prepare.sh").read_text()
+    assert "--opt=encrypted front" in (out / "prepare.sh").read_text()
 
 
 def test_shared_resources_are_created_by_the_prepare_script(shell: Shell, swarm: FakeSwarm) -> None:

@@ -28,7 +28,7 @@ def desk(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
 def test_credentials_file_can_be_imported_as_a_context(
     desk: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert desk.skep("user create anna --role deployer --stacks shop* --stacks test") == 0, desk.err
+    assert desk.skep("user create anna --role deployer --stack shop* --stack test") == 0, desk.err
     assert desk.out == "anna.skep\n"
     path = desk.directory / "anna.skep"
     assert path.stat().st_mode & 0o777 == 0o600
@@ -122,8 +122,8 @@ def test_rotate_overwrites_only_the_same_users_file(desk: Shell) -> None:
             "there already exists; choose another file",
         ),
         ("user create a/b --role viewer", 2, "invalid user name 'a/b'"),
-        ("user create eve --role admin --stacks x", 2, "has access to all stacks"),
-        ("user create eve --role deployer --stacks a,b", 2, "invalid pattern 'a,b'"),
+        ("user create eve --role admin --stack x", 2, "has access to all stacks"),
+        ("user create eve --role deployer --stack a,b", 2, "invalid pattern 'a,b'"),
         ("user create admin --role admin", 5, "`skep user rotate admin` to issue a new"),
         ("user rotate nobody", 1, "user 'nobody' not found"),
         ("user rm admin", 5, "'admin' is the only admin"),

@@ -46,7 +46,7 @@ from skep.manager.workloads.resources.core.retained import (
 from skep.manager.workloads.resources.core.volume_access import choose_node
 
 PHASES = tuple(phase for phase in steps.PHASES if phase is not OperationPhase.CHECKING)
-USE_FILES = "to export the files instead of a dump, use --files"
+USE_FILES = "to export the files instead of a dump, use --raw"
 
 IsConnected = Callable[[NodeId], bool]
 

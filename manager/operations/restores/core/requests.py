@@ -323,5 +323,5 @@ def _check_same_replica(view: View, volume: Volume, series: BackupSeries) -> Non
             raise failed_precondition(
                 f"the backup is of {series.service}.{series.slot}, but volume {volume.name} has "
                 f"only the data of another replica; start replica {series.slot} first, select "
-                f"--slot {other.slot}, or use --node to replace that data"
+                f"--index {other.slot}, or use --node to replace that data"
             )

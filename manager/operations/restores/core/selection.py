@@ -73,7 +73,7 @@ def select_backup(
     if not request.backup and len(copies) > 1 and (volume is None or count_copies(volume) > 1):
         raise failed_precondition(
             f"several replicas have separate copies of volume {request.volume}; select one with "
-            "--slot or --backup"
+            "--index or --backup"
         )
     # Falling back to an older backup would lose more data than the user expects.
     check_usable(view, backups[0])

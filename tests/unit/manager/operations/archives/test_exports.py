@@ -184,7 +184,7 @@ def test_files_of_a_service_with_a_dump_need_no_task() -> None:
         backup = BackupSpec(dump="dump", restore="load")
         await shop.deploy((1, "before"), backup=backup)
         await shop.store.update(lambda tx: tx.remove(Task, "db"))
-        with pytest.raises(FailedPrecondition, match=r"no running task.*--files"):
+        with pytest.raises(FailedPrecondition, match=r"no running task.*--raw"):
             await (await shop.start())
         assert not (await shop.export(files=True)).warning
 
