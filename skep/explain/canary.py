@@ -81,13 +81,13 @@ def describe_change(old: Service | None, new: Service) -> Iterator[str]:
 def list_next_steps(service: Service) -> list[Advice | str]:
     """Return what a user can do with a release that can still be aborted."""
     name, host = service.name, service.spec.canary.test_host
-    abort = "to roll back: " + command(f"skep service abort {name}", "abort", name)
+    abort = "to roll back: " + command(f"skep service rollback {name}", "abort", name)
     if service.canary is None or not service.canary.phase.is_undecided:
         return [abort]
     addresses = [host] if host else []
     if service.spec.task.networks:
         addresses.append(f"{CANARY_PREFIX}{name} on its networks")
     test = [f"to test it: {', or '.join(addresses)}"] if addresses else []
-    promote = "to release it: " + command(f"skep service promote {name}", "promote", name)
+    promote = "to release it: " + command(f"skep service approve {name}", "promote", name)
     resume = [f"to try it again: skep service update {name}"] * service.canary.is_withdrawn
     return [*test, promote, abort, *resume]

@@ -16,7 +16,7 @@ async def promote(cluster: Cluster, params: Params) -> Plan:
         effects.append(f"its release is paused: {service.canary.verdict}")
     return Plan(
         effects=tuple(effects),
-        command=f"skep service promote {service.name}",
+        command=f"skep service approve {service.name}",
         apply=lambda: cluster.services.promote(service.id, revision=number),
     )
 
@@ -29,7 +29,7 @@ async def abort(cluster: Cluster, params: Params) -> Plan:
         effects.append("other services of the same deploy will be rolled back too")
     return Plan(
         effects=tuple(effects),
-        command=f"skep service abort {service.name}",
+        command=f"skep service rollback {service.name}",
         apply=lambda: cluster.services.abort(service.id, revision=number),
     )
 

@@ -55,7 +55,7 @@ def test_blue_green_release_is_promoted(page: Browser, shared: LocalCluster) -> 
         shared.skep("service", "update", "store", "--env-add", "VERSION=2")
         page.click("store")
         page.click("Promote")
-        page.sees("skep service promote", within="dialog")
+        page.sees("skep service approve", within="dialog")
         page.click("Promote", "dialog button")
         eventually(lambda: shared.sdk.services.get("store").is_converged, 60)
         assert shared.sdk.services.get("store").service.revision == 2

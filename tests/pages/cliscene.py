@@ -42,8 +42,7 @@ USER = Scene(
             sed -i 's/nginx:1.27/nginx:1.29/' shop.yaml
             skep deploy -c shop.yaml
         """,
-        "skep service promote *": f"{RELEASE} VERSION=2",
-        "skep service abort *": f"{RELEASE} VERSION=3",
+        "skep service approve *": f"{RELEASE} VERSION=2",
         "skep service restart *": "skep service update demo_web --update-strategy rolling",
         "skep stack rm --volumes shop": "skep deploy -c shop.yaml",
         "skep service create --name shop *": """

@@ -229,9 +229,9 @@ def test_stack_deploy_cannot_continue_without_its_canary() -> None:
             promote(stage)
             wait(stage)
     for reverted in (web(2), web(1, NO_CANARY)):
-        with pytest.raises(CallError, match="skep service abort web"):
+        with pytest.raises(CallError, match="skep service rollback web"):
             stage.update(reverted)
-    with pytest.raises(CallError, match="skep service abort web"):
+    with pytest.raises(CallError, match="skep service rollback web"):
         stage.roll_back("web", 1)
     stage.update(web(4))
     wait(stage)

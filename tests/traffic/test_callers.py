@@ -176,7 +176,7 @@ def test_callers_follow_a_promotion_and_an_abort(site: Site) -> None:
     shop.deploy("green", replicas=2)
     assert shop.sample().keys() == {"blue"}
     versions = []
-    for command in ("promote", "abort"):
+    for command in ("approve", "rollback"):
         run(site, "service", command, "--detach", shop.api)
         site.net.settle()
         # Each pooled connection carries one more request.
@@ -213,7 +213,7 @@ def test_task_without_traffic_delivers_stored_responses_unchanged(site: Site) ->
         for worker in site.net.workers if site.net.is_kernel else ():
             site.cluster.kill(f"{worker}.netproxy")
             site.cluster.start(f"{worker}.netproxy")
-        run(site, "service", "promote", "--detach", f"{name}_api")
+        run(site, "service", "approve", "--detach", f"{name}_api")
         site.net.settle()
         # The server sends the first body when the next request arrives.
         client.sendall(b"GET /next HTTP/1.1\r\n\r\n")

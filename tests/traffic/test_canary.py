@@ -100,7 +100,7 @@ def test_browser_stays_on_one_revision_on_every_node_until_the_abort(site: Site)
     first = find_on_canary()
     site.cluster.skep("service", "update", "--canary-share", "75", "sticky_web")
     assert set() < first < find_on_canary() < set(browsers)
-    site.cluster.skep("service", "abort", "sticky_web")
+    site.cluster.skep("service", "rollback", "sticky_web")
     assert find_on_canary() == set()
 
 
@@ -121,13 +121,13 @@ def test_rollbacks_keep_hotfixes_and_skip_unpromoted_canaries(site: Site) -> Non
 
     for version, hotfix in (("v1", "old"), ("v2", "old"), ("v2", "hotfix")):
         release(version, hotfix)
-    aborted = site.cluster.run("service", "abort", "undo_api")
+    aborted = site.cluster.run("service", "rollback", "undo_api")
     assert aborted.returncode == Exit.OK, aborted.stderr
     assert "keeping the later changes to undo_front" in aborted.stderr
     assert list_serving() == [{"v1"}, {"hotfix"}]
     for version in ("v2", "v3"):
         release(version, "hotfix")
-    site.cluster.skep("service", "promote", "undo_api")
+    site.cluster.skep("service", "approve", "undo_api")
     assert list_serving() == [{"v3"}, {"hotfix"}]
     site.cluster.skep("stack", "rollback", "undo")
     assert list_serving() == [{"v1"}, {"hotfix"}]
@@ -163,14 +163,14 @@ def test_blue_green_is_reachable_only_at_its_test_addresses_until_promoted(site:
     before = agent.names("tasks.web")
     output = deploy(site, "blue", "--prune", web=blue("new"))
     assert "not released yet; awaiting promotion: blue_web" in output
-    assert "skep service promote blue_web" in output
+    assert "skep service approve blue_web" in output
     assert in_production() == {"old"}
     assert agent.names("tasks.web") == agent.names("members.web") == before
     assert by_host("next.blue.test") == by_name("canary.web") == {"new"}
     assert Browser("next.blue.test").get(site.routers[0]).status == 401
     assert by_name("legacy") == {"legacy"}
     with ThreadPoolExecutor() as pool:
-        promoting = pool.submit(site.cluster.skep, "service", "promote", "blue_web")
+        promoting = pool.submit(site.cluster.skep, "service", "approve", "blue_web")
         while not promoting.done():
             assert by_host("blue.test") <= {"old", "new"}
         promoting.result()
@@ -202,5 +202,5 @@ def test_release_of_a_sleeping_service_wakes_the_stable_revision_too(site: Site)
     site.cluster.skep("service", "wait", "sleepy_web")
     site.net.settle()
     assert Browser("next.sleepy.test").get(site.routers[0]).version == "new"
-    site.cluster.skep("service", "promote", "sleepy_web")
+    site.cluster.skep("service", "approve", "sleepy_web")
     assert Browser("sleepy.test").get(site.routers[0]).version == "new"

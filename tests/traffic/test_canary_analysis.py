@@ -258,7 +258,7 @@ def test_a_router_without_service_metrics_pauses_the_release(site: Site) -> None
     for command in (("stack", "wait", "outdated"), ("service", "wait", "outdated_web")):
         result = site.cluster.run(*command, within_s=WAIT_S)
         assert result.returncode == Exit.NO_EVIDENCE, result.stderr
-        assert "skep service promote outdated_web" in result.stderr
+        assert "skep service approve outdated_web" in result.stderr
     assert "skep ingress enable" in status.verdict
     site.cluster.skep(*enable, within_s=WAIT_S)
     with steady_load(shop.get, PER_S):

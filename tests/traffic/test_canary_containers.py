@@ -76,7 +76,7 @@ def test_tls_routes_and_custom_labels_follow_the_release(site: Site) -> None:
     )
     site.net.settle()
     assert (versions("tls.test"), versions("next.tls.test")) == ({"old", "new"}, {"new"})
-    site.cluster.skep("service", "promote", "tls_web")
+    site.cluster.skep("service", "approve", "tls_web")
     assert versions("tls.test") == versions("next.tls.test") == {"new"}
 
 

@@ -73,7 +73,7 @@ def wrong_document_root(site: Site, name: str) -> None:
         again = site.cluster.run("service", "update", shop.name, within_s=WAIT_S)
         assert (again.returncode, "resuming" in again.stderr) == (Exit.PAUSED, True), again.stderr
         assert shop.wait_for_verdict().resumed_at_ns
-    site.cluster.skep("service", "abort", shop.name, within_s=WAIT_S)
+    site.cluster.skep("service", "rollback", shop.name, within_s=WAIT_S)
     wait_for_successes(shop)
 
 
@@ -121,7 +121,7 @@ def working_api(site: Site, name: str) -> None:
 def uncalled_api(site: Site, name: str) -> None:
     code, output = release_api(Shop(site, name), "return 200;", FAIL_EVERY="1")
     assert (code, "hardly called" in output) == (Exit.NO_EVIDENCE, True), output
-    site.cluster.skep("service", "promote", f"{name}_api", within_s=WAIT_S)
+    site.cluster.skep("service", "approve", f"{name}_api", within_s=WAIT_S)
 
 
 def abandon_upload(shop: Shop, cookie: str) -> Result:
@@ -151,7 +151,7 @@ def attacked(send: Callable[[Shop, str], Result], verdict: str, site: Site, name
     assert (status.phase, status.is_withdrawn) == (CanaryPhase.RUNNING, True), status.verdict
     assert verdict in status.verdict
     eventually(lambda: {shop.get().version for _ in range(40)} == {"1"}, WAIT_S)
-    site.cluster.skep("service", "promote", shop.name, within_s=WAIT_S)
+    site.cluster.skep("service", "approve", shop.name, within_s=WAIT_S)
     eventually(lambda: {shop.get().version for _ in range(40)} == {"2"}, WAIT_S)
 
 

@@ -271,7 +271,7 @@ def test_releases_previews_and_stops_of_a_sleeping_stack(site: Sleepers, tmp_pat
     assert deploy("2", "--detach", strategy="canary") == 0
     eventually(lambda: (canary := site.row(web).canary) and canary.share, WITHIN_S)
     eventually(lambda: {read_version() for _ in range(20)} == {"1", "2"}, WITHIN_S)
-    cluster.skep("service", "promote", web.name)
+    cluster.skep("service", "approve", web.name)
     site.wait_asleep(web)
 
     site.sdk.stacks.stop("shop")

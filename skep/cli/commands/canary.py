@@ -1,11 +1,12 @@
-"""`skep service promote` and `skep service abort`."""
+"""`skep service approve`, and waiting for a release that `skep service rollback` has aborted."""
 
 from __future__ import annotations
 
 import contextlib
 
 from skep.cli.cluster import service_wait, session, stack_wait
-from skep.cli.parser.canary import CanaryOptions
+from skep.cli.options import RolloutOptions
+from skep.cli.parser.canary import ApproveOptions
 from skep.cli.terminal import output
 from skep.cli.views.deploy import Changes, url_lines
 from skep.client import Cluster, RolledBack
@@ -16,9 +17,9 @@ from skep.explain.text import printable
 
 
 @session.on_cluster
-async def promote(cluster: Cluster, options: CanaryOptions) -> None:
+async def approve(cluster: Cluster, options: ApproveOptions) -> None:
     """Promote a release, and wait for it and for the rest of its stack's deploy."""
-    stack = await _find_deploying_stack(cluster, options.ref)
+    stack = await find_deploying_stack(cluster, options.ref)
     service = await cluster.services.promote(options.ref, revision=options.revision)
     print(service.name, flush=True)
     if options.detach:
@@ -32,14 +33,10 @@ async def promote(cluster: Cluster, options: CanaryOptions) -> None:
         output.note(line)  # Stdout has only the service's name.
 
 
-@session.on_cluster
-async def abort(cluster: Cluster, options: CanaryOptions) -> None:
-    """Abort a release, and wait until it and the rest of its stack's deploy are rolled back."""
-    stack = await _find_deploying_stack(cluster, options.ref)
-    service = await cluster.services.abort(options.ref, revision=options.revision)
-    print(service.name, flush=True)
-    if options.detach:
-        return
+async def follow_abort(
+    cluster: Cluster, service: Service, stack: Stack | None, options: RolloutOptions
+) -> None:
+    """Wait until an aborted release, and the rest of the deploy of `stack`, are rolled back."""
     if stack is not None:
         limits = await service_wait.compute_limits(cluster, options.timeout, stack.spec.services)
         reporter = stack_wait.Reporter(cluster, Changes(stack, None), limits, quiet=options.quiet)
@@ -60,13 +57,13 @@ async def abort(cluster: Cluster, options: CanaryOptions) -> None:
     await _converge(cluster, service, options)
 
 
-async def _converge(cluster: Cluster, service: Service, options: CanaryOptions) -> None:
+async def _converge(cluster: Cluster, service: Service, options: RolloutOptions) -> None:
     limits = await service_wait.compute_limits(cluster, options.timeout, [service.spec])
     revisions = {service.id: service.revision}
     await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
 
 
-async def _find_deploying_stack(cluster: Cluster, ref: str) -> Stack | None:
+async def find_deploying_stack(cluster: Cluster, ref: str) -> Stack | None:
     """Return the service's stack if a deploy in progress includes the service."""
     service = (await cluster.services.get(ref)).service
     stack = None if service.stack_id is None else await cluster.stacks.get(service.stack_id)

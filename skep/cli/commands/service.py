@@ -448,7 +448,10 @@ async def rollback(cluster: Cluster, options: ServiceRollbackOptions) -> None:
 async def _roll_back(
     cluster: Cluster, ref: str, revision: int | None, options: RolloutOptions
 ) -> None:
+    from skep.cli.commands import canary
+
     before = (await cluster.services.get(ref)).service
+    stack = await canary.find_deploying_stack(cluster, before.id) if before.canary else None
     service = await cluster.services.rollback(before.id, revision=revision)
     await _override_budget(cluster, service, options)
     print(service.name, flush=True)
@@ -458,6 +461,10 @@ async def _roll_back(
         if service.spec.replicas < before.spec.replicas:
             numbers = f"from {before.spec.replicas} to {service.spec.replicas}"
             output.note(f"scaled {service.name} down {numbers} to match the earlier spec")
+    release = service.update.canary if before.canary and service.update else None
+    if release is not None and release.is_aborted_by_user and not options.detach:
+        await canary.follow_abort(cluster, service, stack, options)
+        return
     async with _storage_notes(cluster, [service], options):
         await _wait(cluster, [service], options, before.spec.rollback)
 

@@ -43,6 +43,8 @@ REMOVED: dict[str, str] = {
     "init --recovery-key-file": "--key-file",
     "cluster restore --recovery-key-file": "--key-file",
     "unlock --unlock-key-file": "--key-file",
+    "service promote": "'skep service approve'",
+    "service abort": "'skep service rollback'",
 }
 
 

@@ -15,7 +15,7 @@ from skep.cli.options import (
     TimedWaitOptions,
     WaitOptions,
 )
-from skep.cli.parser.canary import add_canary_commands
+from skep.cli.parser.canary import add_approve_command
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
@@ -140,7 +140,7 @@ def add(service: Subparsers) -> None:
     command(
         service, "wait", "service.wait", ServiceWaitOptions, text, target, wait_only_flags
     ).refs("SERVICE")
-    add_canary_commands(service)
+    add_approve_command(service)
     _add_history_commands(service)
     command(
         service,
@@ -264,7 +264,7 @@ def _add_history_commands(service: Subparsers) -> None:
         "rollback",
         "service.rollback",
         ServiceRollbackOptions,
-        "roll back a service to an earlier revision",
+        "roll back a service to an earlier revision, or abort its canary",
         target,
     )
     waiting(rollback, for_updates=True)

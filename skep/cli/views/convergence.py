@@ -330,9 +330,9 @@ def _next_steps(
             steps.insert(0, (f"skep service update {name}", "resume the rollback"))
         return [*steps, *logs, why]
     if isinstance(error, UpdatePaused) and service.is_awaiting_promotion:
-        promote = (f"skep service promote {name}", "release the new revision")
+        promote = (f"skep service approve {name}", "release the new revision")
         again = (f"skep service update {name}", "judge it again from its first step")
-        steps = [promote, (f"skep service abort {name}", "roll it back")]
+        steps = [promote, (f"skep service rollback {name}", "roll it back")]
         return [*steps, *[again] * service.spec.canary.is_judged, *logs, why]
     if isinstance(error, UpdatePaused) and update is not None:
         resume = (f"skep service update {name}", "resume the update")

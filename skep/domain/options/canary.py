@@ -87,7 +87,7 @@ _SWITCH = Type(metavar="true|false", parse=BOOLEAN.parse)
 _SETTINGS = (
     Option("promote", choice(*CanaryPromotion), "promote").with_flag(
         "promote",
-        help="whether the new revision is promoted automatically or by 'skep service promote'",
+        help="whether the new revision is promoted automatically or by 'skep service approve'",
         default="auto for a canary without a share, otherwise manual",
     ),
     Option("share", _SHARE, "share").with_flag(

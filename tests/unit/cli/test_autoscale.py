@@ -232,7 +232,7 @@ def test_quota_for_a_release_is_left_free(
     assert count(shell) == replicas
     assert "blue-green releases need" in succeed(shell, f"service why {NAME}")
     succeed(shell, f"service update --args next {released}")
-    succeed(shell, f"service promote {released}")
+    succeed(shell, f"service approve {released}")
 
 
 def test_deployer_cannot_run_a_command_in_a_privileged_task(shell: Shell, queue: Queue) -> None:

@@ -25,16 +25,18 @@ def test_release_is_displayed_and_promoted(awaiting: Shell) -> None:
         assert "revision 2 receives 25% of requests" in awaiting.out
     assert "waiting to be updated" not in awaiting.out
     assert awaiting.skep("service scale web=5") == 0
-    assert awaiting.skep("service promote --revision 1 web") == Exit.REFUSED
-    assert awaiting.skep("service promote web") == 0
+    assert awaiting.skep("service approve --revision 1 web") == Exit.REFUSED
+    assert awaiting.skep("service approve web") == 0
     assert "verdict: promoted by" in awaiting.err
-    assert awaiting.skep("service abort web") == Exit.REFUSED
+    assert awaiting.skep("service approve web") == Exit.REFUSED
 
 
 def test_abort_succeeds_but_fails_the_release(awaiting: Shell) -> None:
-    assert awaiting.skep("service abort web") == 0
+    assert awaiting.skep("service rollback web") == 0
     assert awaiting.skep("service wait web") == Exit.ROLLED_BACK
     assert "aborted by" in awaiting.err
+    # Repeating the command must not go back further.
+    assert awaiting.skep("service rollback web") == Exit.REFUSED
 
 
 STACK = """
@@ -52,6 +54,14 @@ def write(shell: Shell, version: str, update: str, web: str = "") -> str:
     return f"-c {shell.file(STACK % (version, update, web))} shop"
 
 
+def test_rollback_of_a_canary_waits_for_the_rest_of_its_deploy(shell: Shell) -> None:
+    for version in ("v1", "v2"):
+        assert shell.skep(f"stack deploy {write(shell, version, '{x-canary: {share: 10%}}')}") == 0
+    assert shell.skep("service rollback shop_api") == 0, shell.err
+    assert "stack shop" in shell.err
+    assert shell.cluster.service("shop_api").canary is None
+
+
 @pytest.mark.parametrize(
     ("update", "web", "reason"),
     [
@@ -66,7 +76,7 @@ def test_release_without_evidence_pauses(shell: Shell, update: str, web: str, re
         assert shell.skep(f"stack {command} {write(shell, 'v2', update % '', web)}") == code
         assert "the release of shop_api will pause until you promote it" in shell.err
         assert reason in shell.err
-    assert "skep service promote shop_api" in shell.err
+    assert "skep service approve shop_api" in shell.err
     assert shell.skep("service wait shop_api") == Exit.NO_EVIDENCE
     opted_in = write(shell, "v2", update % ", on_no_evidence: promote", web)
     assert shell.skep(f"stack deploy {opted_in}") == 0

@@ -139,7 +139,7 @@ def test_changes_behind_a_canary_are_reported_after_its_promotion(shell: Shell) 
     assert "verify: not released yet; awaiting promotion: shop_api" in shell.err
     assert deploy(shell, "v2", "--detach", text) == 0
     assert shell.err == "not released yet; awaiting promotion: shop_api\n"
-    assert shell.skep("service promote shop_api") == 0
+    assert shell.skep("service approve shop_api") == 0
     changes = [line for line in shell.err.splitlines() if line.startswith("updated ")]
     assert sorted(changes) == [f"updated shop_{name}" for name in ("api", "proxy", "web")]
     assert (shell.out, shell.err.endswith(URL)) == ("shop_api\n", True)

@@ -29,7 +29,7 @@ def test_restart_long_after_a_deploy_does_not_fail_it(shell: Shell, name: str) -
     shell.cluster.agents.script(name, agents.Exit(1))
     shell.cluster.advance(3)
     shell.cluster.agents.reset()
-    assert shell.skep("service promote shop_api") == 0, shell.err
+    assert shell.skep("service approve shop_api") == 0, shell.err
     assert "converged on revision 2" in shell.out + shell.err
 
 

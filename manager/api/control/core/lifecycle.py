@@ -62,8 +62,8 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
 
 def _awaiting_promotion_error(name: str) -> CallError:
     return failed_precondition(
-        f"service {name!r} is awaiting promotion; first run 'skep service promote {name}' or "
-        f"'skep service abort {name}'"
+        f"service {name!r} is awaiting promotion; first run 'skep service approve {name}' or "
+        f"'skep service rollback {name}'"
     )
 
 

@@ -216,7 +216,7 @@ def _check_canary(service: Service) -> Condition:
     cause = "a suspected regression" if canary.is_withdrawn else "a lack of evidence"
     lines = (
         describe_release(service),
-        f"Decide with: skep service promote {name}, or skep service abort {name}",
+        f"Decide with: skep service approve {name}, or skep service rollback {name}",
     )
     title = f"Release of service {name} is paused for {cause}"
     return Condition(key, State.FAILING, title, lambda: lines, 0.0, f"{service.revision} {cause}")

@@ -54,7 +54,7 @@ def check_not_withdrawn(view: View, old: Service, new: Service) -> None:
     if any(change.name == old.name for change in stack.update.services):
         raise failed_precondition(
             f"the deploy of stack {stack.name!r} is waiting for the release of service "
-            f"{old.name!r}, which this change would discard; first run 'skep service abort "
+            f"{old.name!r}, which this change would discard; first run 'skep service rollback "
             f"{old.name}', or deploy the stack again"
         )
 

@@ -18,6 +18,6 @@ def test_paused_release_is_notified_and_resumed(shell: Shell, inbox: Inbox) -> N
     shell.skep("service why shop_api")
     assert "paused" not in shell.out
     assert shell.skep("service wait shop_api") == Exit.NO_EVIDENCE
-    assert shell.skep("service promote shop_api") == 0
+    assert shell.skep("service approve shop_api") == 0
     shell.cluster.advance(120)
     assert inbox.titles()[-1] == "Release of service shop_api is no longer paused"
