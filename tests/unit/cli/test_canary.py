@@ -58,7 +58,7 @@ def test_rollback_of_a_canary_waits_for_the_rest_of_its_deploy(shell: Shell) -> 
     for version in ("v1", "v2"):
         assert shell.skep(f"stack deploy {write(shell, version, '{x-canary: {share: 10%}}')}") == 0
     assert shell.skep("service rollback shop_api") == 0, shell.err
-    assert "stack shop" in shell.err
+    assert "shop: rolled back to revision 1" in shell.err
     assert shell.cluster.service("shop_api").canary is None
 
 
