@@ -37,7 +37,7 @@ def next_text(service: Service) -> str:
     """Describe when a job runs next."""
     job = service.job or JobStatus()
     if service.one_off is not None:
-        return f"a one-off run of {service.one_off.origin.service_name}; see 'skep runs ls'"
+        return f"a one-off run of {service.one_off.origin.service_name}; see 'skep runs'"
     if service.spec.schedule is None:
         return "runs on each spec change"
     if not service.spec.is_scheduled:
@@ -152,7 +152,7 @@ def _slot_findings(inputs: DiagnosisInput, run: Run) -> list[Observation]:
 def _missed_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
     """Return findings for missed or skipped schedule times since the latest run."""
     latest = job.runs[-1].number if job.runs else 0
-    advice = "to run it now: " + command(f"skep job run {inputs.name}", "start", inputs.name)
+    advice = "to run it now: " + command(f"skep run {inputs.name}", "start", inputs.name)
     if job.active:
         # A concurrent run would be rejected.
         advice = f"to abort run {latest} and start a new run: " + command(

@@ -199,6 +199,6 @@ async def start(cluster: Cluster, params: Params) -> Plan:
     service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(f"{service.name} will run now, regardless of its schedule",),
-        command=f"skep job run {service.name}",
+        command=f"skep run -d --no-deps {service.name}",
         apply=lambda: cluster.jobs.start(service.id),
     )

@@ -78,8 +78,8 @@ def test_run_is_stopped_when_its_client_is_killed(project: Project) -> None:
     shell(project, f"mkfifo out; {command} >out 2>&1 & grep -qx 1 out; kill -9 $!")
 
     def is_stopped() -> bool:
-        (run,) = (row for row in project.rows("runs", "ls") if "601" in str(row["command"]))
-        return "client disconnected" in run["error"]
+        (run,) = (row for row in project.rows("runs") if "601" in str(row["command"]))
+        return "client disconnected" in run["message"]
 
     eventually(is_stopped, 150.0, "the run is stopped")
 
@@ -127,7 +127,7 @@ def test_cp_without_tar(project: Project) -> None:
     project.skep("cp", "plain", f"{name}:/tmp")
     project.skep("cp", f"{name}:/tmp/plain/.", "copy")
     assert (project.path / "copy/file").read_text() == "plain\n"
-    project.skep("runs", "stop", name)
+    project.skep("service", "rm", name)
 
 
 def test_port_forward_reaches_the_tasks_loopback_address(project: Project) -> None:

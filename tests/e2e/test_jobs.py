@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,8 @@ import pytest
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import RunState
-from tests.support.local_cluster import LocalCluster, eventually
+from tests.e2e.test_run import start
+from tests.support.local_cluster import LocalCluster, eventually, is_alive
 
 pytestmark = pytest.mark.process
 
@@ -37,14 +39,14 @@ def test_job_reports_output_and_exit_code_and_runs_on_schedule(jobs: LocalCluste
     jobs.skep(*create, "--mode", "replicated-job", "--replicas", "3", "--", "sh", "-c", SUM)
     jobs.skep("service", "update", "sums", "--replicas", "1", "--env-add", "CODE=0")
 
-    result = jobs.run("job", "run", "--wait", "sums")
+    result = jobs.run("run", "sums")
     assert (result.returncode, result.stdout) == (0, "begin\nsum 42\n"), result.stderr
     failed = jobs.run("service", "update", "sums", "--env-add", "CODE=7")
     assert failed.returncode == 1
     assert "slot 0 failed" in failed.stderr
-    result = jobs.run("job", "run", "--wait", "sums")
+    result = jobs.run("run", "sums")
     assert (result.returncode, result.stdout) == (7, "begin\nsum 42\n"), result.stderr
-    states = [row["state"] for row in jobs.rows("job", "history", "sums")]
+    states = [row["state"] for row in jobs.rows("runs", "sums")]
     assert states == ["failed", "failed", "complete", "complete", "complete"]
 
     def has_run() -> bool:
@@ -52,14 +54,14 @@ def test_job_reports_output_and_exit_code_and_runs_on_schedule(jobs: LocalCluste
         return job is not None and any(run.state is RunState.COMPLETE for run in job.runs)
 
     eventually(has_run, DUE_WITHIN_S, "a scheduled run")
-    rows = jobs.rows("job", "history", "clock")
+    rows = jobs.rows("runs", "clock")
     assert any(row["state"] == "complete" and row["planned"] % 60 == 0 for row in rows)
 
 
 def test_fixed_job_replaces_run_with_unlimited_retries(jobs: LocalCluster) -> None:
     unlimited = ("--schedule", "0 3 29 2 *", "--restart-max-attempts", "0", "--env", "CODE=3")
     jobs.skep("service", "create", "--name", "backup", *unlimited, "--", "sh", "-c", SUM)
-    jobs.skep("job", "run", "backup")
+    jobs.skep("run", "-d", "backup")
 
     def has_failed() -> bool:
         tasks = jobs.sdk.tasks.list(service="backup", all=True)
@@ -95,3 +97,16 @@ def test_a_drain_waits_for_a_running_job(jobs: LocalCluster, tmp_path: Path) -> 
         jobs.skep(*drain[:-1], "active")
     (task,) = jobs.sdk.tasks.list(service="sums", all=True)
     assert task.status.state is TaskState.COMPLETE
+
+
+@pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM])
+def test_signal_cancels_the_run(jobs: LocalCluster, stop_signal: signal.Signals) -> None:
+    create = ("service", "create", "--name", "slow", "--schedule", "0 3 29 2 *")
+    jobs.skep(*create, "--", "sh", "-c", "echo $$; exec sleep 600")
+    with start(jobs, "run", "slow") as process:
+        assert process.stdout is not None
+        pid = int(process.stdout.readline())
+        process.send_signal(stop_signal)
+        assert process.wait(60.0) == 130
+    eventually(lambda: not is_alive(pid), REPAIRED_WITHIN_S, "the task has exited")
+    assert [row["message"] for row in jobs.rows("runs", "slow")] == ["canceled"]

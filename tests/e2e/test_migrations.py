@@ -64,7 +64,7 @@ class Migration:
 
     def history(self) -> list[str]:
         """Return the state of each run, latest first."""
-        return [row["state"] for row in self.cluster.rows("job", "history", "shop_migrate")]
+        return [row["state"] for row in self.cluster.rows("runs", "shop_migrate")]
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_newer_deploys_wait_for_a_running_migration(migration: Migration) -> Non
     for version in (2, 3, 4):
         migration.deploy(version)
     cluster.skep("service", "update", "-d", "--force", "shop_migrate")
-    cluster.skep("job", "run", "shop_migrate")
+    cluster.skep("run", "-d", "shop_migrate")
     assert migration.history() == ["waiting", "running"]
     diagnosis = cluster.run("service", "why", "shop_migrate").stdout
     assert "run 2 waiting: run 1 has not finished" in diagnosis

@@ -12,6 +12,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import JobStatus, Overlap, Run, RunState
+from skep.domain.spec.modes import manual_run_error
 from skep.errors import CallError, Code
 
 # How long a run waits for a lost node to return.
@@ -38,12 +39,8 @@ def has_queue(service: Service) -> bool:
 
 def check_manual_run(service: Service) -> None:
     """Raise CallError if a job must not be run on request."""
-    if service.spec.schedule is not None and service.spec.schedule.manual is False:
-        raise CallError(
-            Code.FAILED_PRECONDITION,
-            f"job {service.name!r} cannot be run manually, because its triggers have "
-            "'manual: false'; remove that key, and deploy again",
-        )
+    if problem := manual_run_error(service.spec):
+        raise CallError(Code.FAILED_PRECONDITION, problem)
 
 
 def _build_next_run(service: Service, now_ns: int) -> Run:

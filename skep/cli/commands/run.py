@@ -1,26 +1,28 @@
-"""`skep run` and `skep runs`: one-off tasks with the settings of a service."""
+"""`skep run`: a run of a job, or a one-off task with the settings of a service."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shlex
 import signal
+import stat
 import sys
 
 from skep import client
 from skep.cli.cluster import session
+from skep.cli.commands import job_run
 from skep.cli.commands.execute import parse_environment
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.tasks import RunListOptions, RunOptions, RunRefsOptions, RunWaitOptions
+from skep.cli.parser.tasks import RunOptions
 from skep.cli.terminal import streams
 from skep.cli.terminal.output import note
-from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.oneoffs import OneOffSpec, OneOffView
+from skep.domain.rows.objects import Service
 from skep.explain.conditions import describe_status
-from skep.explain.text import ago, printable, to_seconds
-from skep.listing.fields import Field
+from skep.explain.text import printable
 
 SIGNAL_BASE = 128
 # A run that starts within this time prints nothing but its own output.
@@ -35,7 +37,12 @@ def run(options: RunOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         nonlocal code
-        if options.detach:
+        service = (await cluster.services.get(options.service)).service
+        if not options.no_deps:
+            await job_run.start_dependencies(cluster, service)
+        if service.spec.mode.is_job and service.one_off is None and not _has_overrides(options):
+            code = await _run_job(cluster, service, detach=options.detach)
+        elif options.detach:
             started = await cluster.runs.start(options.service, spec)
             await cluster.runs.wait_started(started.service.id)
             print(started.name)
@@ -44,6 +51,32 @@ def run(options: RunOptions) -> None:
 
     session.run(options, script)
     raise SystemExit(code)
+
+
+def _has_overrides(options: RunOptions) -> bool:
+    """Return whether the options request something other than a job's own run."""
+    changes = (options.command, options.env, options.user, options.workdir)
+    return any((*changes, options.tty, options.interactive)) or options.entrypoint is not None
+
+
+async def _run_job(cluster: Cluster, job: Service, *, detach: bool) -> int:
+    """Start a run that follows the job's rules and joins its history. Return the exit code."""
+    if job.spec.schedule is None and not detach and _is_input_redirected():
+        # Compose passes stdin to a service that Skep has made a job.
+        note(f"skep: the job {job.name} does not read stdin; use -i for a one-off run that does")
+    started = await job_run.start(cluster, job.id)
+    if not detach:
+        return await job_run.follow(cluster, started)
+    print(started.run)
+    return 0
+
+
+def _is_input_redirected() -> bool:
+    try:
+        mode = os.fstat(0).st_mode
+    except OSError:
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISREG(mode)
 
 
 def _build_spec(options: RunOptions) -> OneOffSpec:
@@ -68,7 +101,7 @@ def _build_spec(options: RunOptions) -> OneOffSpec:
         user=options.user,
         working_dir=options.workdir,
         is_tty=is_tty,
-        has_input=options.interactive and bool(sys.stdin) and not options.detach,
+        has_input=options.interactive is not False and bool(sys.stdin) and not options.detach,
     )
 
 
@@ -157,64 +190,20 @@ async def _wait_for_exit(cluster: Cluster, ref: str, timeout_s: float | None) ->
     return code
 
 
-def _describe_state(view: OneOffView) -> str:
-    if view.exit_code is not None:
-        return "exited"
-    if view.is_lost:
-        return "lost"
-    return view.task.status.state.value
+async def wait_for_detached(cluster: Cluster, service: Service, timeout_s: float | None) -> None:
+    """Wait for a one-off run, or for a job's latest run if `skep run` started it.
 
-
-def _command_of(view: OneOffView) -> list[str]:
-    spec = view.service.spec.task.run
-    return [word.replace('{{"{{"}}', "{{") for word in (*spec.command, *spec.args) if word]
-
-
-_FIELDS: tuple[Field[OneOffView], ...] = (
-    Field("name", "NAME", lambda view: view.name),
-    Field("service", "SERVICE", lambda view: view.one_off.origin.service_name),
-    Field("command", "COMMAND", _command_of, shlex.join),
-    Field("author", "AUTHOR", lambda view: view.one_off.author),
-    Field("created", "CREATED", lambda view: to_seconds(view.service.created_at_ns), ago),
-    Field("state", "STATE", _describe_state),
-    Field("exit_code", "EXIT CODE", lambda view: view.exit_code),
-    Field("error", "ERROR", lambda view: view.problem or view.task.status.error),
-    Field("task", "", lambda view: view.task.id),
-)
-
-
-@session.on_cluster
-async def ls(cluster: Cluster, options: RunListOptions) -> None:
-    """List runs."""
-    show(await cluster.runs.list(service=options.service or ""), _FIELDS, options, key="name")
-
-
-def wait(options: RunWaitOptions) -> None:
-    """Wait for a run and exit with its exit code."""
-    code = 0
-
-    async def script(cluster: Cluster) -> None:
-        nonlocal code
-        code = await _wait_for_exit(cluster, options.ref, options.timeout)
-
-    session.run(options, script)
-    raise SystemExit(code)
-
-
-@session.on_cluster
-async def stop(cluster: Cluster, options: RunRefsOptions) -> None:
-    """Stop runs and wait until they have exited."""
-    views = [await cluster.runs.get(ref) for ref in options.refs]
-    for view in views:
-        await cluster.runs.stop(view.service.id)
-    for view in views:
-        with contextlib.suppress(client.FailedPrecondition, client.NotFound):
-            await cluster.runs.wait(view.service.id)
-        print(view.name)
-
-
-@session.on_cluster
-async def remove(cluster: Cluster, options: RunRefsOptions) -> None:
-    """Remove runs."""
-    for view in [await cluster.runs.get(ref) for ref in options.refs]:
-        print((await cluster.runs.remove(view.service.id)).name)
+    Raises SystemExit with the exit code of a run that failed. Other services are ignored.
+    """
+    code, latest = 0, service.latest_run
+    if service.one_off is not None:
+        code = await _wait_for_exit(cluster, service.id, timeout_s)
+    elif (
+        service.spec.schedule is not None
+        and latest is not None
+        and (latest.planned_at_ns, latest.revision) == (None, service.task_revision)
+    ):
+        finished = await cluster.jobs.wait(service.id, latest.number, timeout_s=timeout_s)
+        code = job_run.get_exit_code(service.name, finished)
+    if code:
+        raise SystemExit(code)

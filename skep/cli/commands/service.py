@@ -392,10 +392,15 @@ async def restart(cluster: Cluster, options: ServiceRestartOptions) -> None:
 
 @session.on_cluster
 async def wait(cluster: Cluster, options: ServiceWaitOptions) -> None:
-    """Wait until services have converged on their last requested spec."""
+    """Wait until services have converged on their last requested spec, or runs have finished."""
     from skep.cli.cluster import service_wait
+    from skep.cli.commands.run import wait_for_detached
 
     services = [(await cluster.services.get(ref)).service for ref in options.refs]
+    for service in services:
+        await wait_for_detached(cluster, service, options.timeout)
+    if not (services := [service for service in services if service.one_off is None]):
+        return
     limits = await service_wait.compute_limits(
         cluster, options.timeout, [service.spec for service in services]
     )

@@ -13,7 +13,6 @@ from skep.cli.options import (
     ServiceRefOptions,
     StaleOptions,
     TimedWaitOptions,
-    WaitOptions,
 )
 from skep.cli.parser.canary import add_approve_command
 from skep.cli.parser.options import (
@@ -312,19 +311,6 @@ class JobListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
     """Options for `skep job ls`."""
 
 
-class JobHistoryOptions(ServiceRefOptions, ListOptions, StaleOptions):
-    """Options for `skep job history`."""
-
-    ref: str
-
-
-class JobRunOptions(ServiceRefOptions, WaitOptions):
-    """Options for `skep job run`."""
-
-    ref: str
-    wait: bool
-
-
 class JobPauseOptions(ServiceRefOptions):
     """Options for `skep job pause`."""
 
@@ -342,19 +328,6 @@ def job(job: Subparsers) -> None:
     command(
         job, "ls", "job.ls", JobListOptions, "list jobs", listing, service_filter, target, stale
     )
-    text = "list a job's runs and missed schedule times"
-    history = command(
-        job, "history", "job.history", JobHistoryOptions, text, listing, target, stale
-    )
-    history.argument("ref", "JOB")
-    run = command(
-        job, "run", "job.run", JobRunOptions, "run a job now, regardless of its schedule", target
-    )
-    run.argument("ref", "JOB")
-    run.switch("--wait", "stream the job's logs and exit with its exit code")
-    text = "timeout for --wait (default: none)"
-    run.value("--timeout", "DURATION", text, type=seconds)
-    run.set_defaults(detach=False)
     text = "pause job schedules; active runs continue"
     command(job, "pause", "job.pause", JobPauseOptions, text, target).refs("JOB")
     command(job, "resume", "job.resume", JobResumeOptions, "resume job schedules", target).refs(

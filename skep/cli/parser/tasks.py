@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import argparse
 
-from skep.cli.options import ClusterOptions, ListOptions, ServiceRefOptions
-from skep.cli.parser.options import Parser, Subparsers, command, listing, seconds, target
+from skep.cli.options import ClusterOptions, ListOptions, ProjectOptions, ServiceRefOptions
+from skep.cli.parser.options import Parser, listing, target
+from skep.cli.parser.project import project_flags
 
 # Flags of `docker compose run` and `docker run` that cannot be honored, and what to do instead.
 _NO_PORTS = "a run receives no traffic; start it with -d, and use 'skep port-forward RUN PORT'"
@@ -54,7 +55,7 @@ class RunOptions(ServiceRefOptions):
     """Options for `skep run`."""
 
     detach: bool
-    interactive: bool
+    interactive: bool | None
     tty: bool | None
     no_tty: bool
     rm: bool
@@ -71,12 +72,12 @@ def run(parser: Parser) -> None:
     """Add the options of `skep run`. They have the defaults of `docker compose run`."""
     parser.options_type = RunOptions
     target(parser)
-    parser.switch("-d --detach", "start the run in the background and print its name")
-    parser.switch("-i --interactive", "pass stdin to the command (default: true)")
+    parser.switch("-d --detach", "start the run in the background and print its name or number")
+    parser.switch("-i --interactive", "pass stdin to the command (default, except for a job)")
     parser.switch("-t --tty", "allocate a pseudo-TTY (default: if stdin and stdout are terminals)")
     parser.switch("-T --no-tty --no-TTY", "do not allocate a pseudo-TTY")
     parser.switch("--rm", "remove the run and its logs when it exits")
-    parser.switch("--no-deps", "do not start dependencies (they are never started)")
+    parser.switch("--no-deps", "do not start the services and run the jobs that it depends on")
     parser.value("--entrypoint", "COMMAND", "override the entrypoint")
     parser.value("-u --user", "USER[:GROUP]", "user to run the command as", default="")
     parser.value("-w --workdir", "DIR", "working directory for the command", default="")
@@ -87,42 +88,20 @@ def run(parser: Parser) -> None:
     )
     for names, reason in _UNSUPPORTED.items():
         _reject(parser, names, reason)
-    parser.argument("service", "SERVICE", "service whose image and settings to use")
+    parser.argument("service", "SERVICE", "job to run, or service whose image and settings to use")
     parser.argument("command", "COMMAND", "command to run (default: the service's)", nargs="*")
-    parser.set_defaults(interactive=True, tty=None, needs_command=False, is_rest_command=True)
+    parser.set_defaults(interactive=None, tty=None, needs_command=False, is_rest_command=True)
 
 
-class RunListOptions(ServiceRefOptions, ListOptions):
-    """Options for `skep runs ls`."""
-
-    service: str | None
+class RunListOptions(ClusterOptions, ProjectOptions, ListOptions):
+    """Options for `skep runs`."""
 
 
-class RunWaitOptions(ClusterOptions):
-    """Options for `skep runs wait`."""
-
-    ref: str
-    timeout: float | None
-
-
-class RunRefsOptions(ClusterOptions):
-    """Options for `skep runs stop` and `skep runs rm`."""
-
-    refs: list[str]
-
-
-def runs(group: Subparsers) -> None:
-    """Add the commands of `skep runs`."""
-    text = "list active and recently finished runs"
-    ls = command(group, "ls", "run.ls", RunListOptions, text, listing, target)
-    ls.argument("service", "SERVICE", "only list the runs of this service", nargs="?")
-    text = "wait for a run to finish and exit with its exit code"
-    wait = command(group, "wait", "run.wait", RunWaitOptions, text, target)
-    wait.argument("ref", "RUN")
-    wait.value("--timeout", "DURATION", "how long to wait (default: no limit)", type=seconds)
-    command(group, "stop", "run.stop", RunRefsOptions, "stop runs", target).refs("RUN")
-    text = "remove runs and their logs, stopping them if necessary"
-    command(group, "rm", "run.remove", RunRefsOptions, text, target).refs("RUN")
+def runs(parser: Parser) -> None:
+    """Add the options of `skep runs`."""
+    parser.options_type = RunListOptions
+    listing(project_flags(parser))
+    parser.argument("services", "SERVICE", "service or job (default: all)", nargs="*")
 
 
 class CopyOptions(ClusterOptions):

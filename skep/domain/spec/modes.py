@@ -44,6 +44,16 @@ def scaling_error(spec: ServiceSpec, replicas: int) -> str:
     return f"cannot scale {spec.name}: {mode} and runs one task on each eligible node"
 
 
+def manual_run_error(spec: ServiceSpec) -> str:
+    """Describe why a job cannot be run on request, or return "" if it can."""
+    if spec.schedule is None or spec.schedule.manual is not False:
+        return ""
+    return (
+        f"job {spec.name!r} cannot be run manually, because its triggers have 'manual: false'; "
+        "remove that key, and deploy again"
+    )
+
+
 def check_mode(spec: ServiceSpec, field: str) -> None:
     """Raise Rejected if a service has settings that its mode does not allow."""
     if not spec.mode.is_counted and spec.replicas != 1:

@@ -48,7 +48,7 @@ def test_create_waits_for_the_job_to_complete(shell: Shell) -> None:
     assert row[2:4] == ["replicated job", "4/4 completed"]
     assert row[-1] == "Complete"
     shell.cluster.agents.script(None, inprocess.Run())
-    assert shell.skep("job run sums") == 0
+    assert shell.skep("run -d sums") == 0
     assert shell.skep("service ps sums") == 0
     assert "Complete" in shell.out.splitlines()[1]
 
@@ -117,16 +117,16 @@ def test_schedule_flags(shell: Shell) -> None:
     assert "invalid value 'skip': must be forbid, allow, replace or queue" in shell.err
 
 
-def test_job_run_wait_passes_through_output_and_exit_code(shell: Shell) -> None:
+def test_run_passes_through_output_and_exit_code(shell: Shell) -> None:
     shell.skep(NIGHTLY.replace(" -- ", " --restart-condition none -- "))
-    assert shell.skep("job run backup") == 0
+    assert shell.skep("run -d backup") == 0
     assert shell.out == "1\n"
     shell.cluster.agents.script("backup", Exit(output=["run 2", "done"]))
-    assert shell.skep("job run --wait backup") == 0
+    assert shell.skep("run backup") == 0
     assert shell.out == "run 2\ndone\n"
     failure = Exit(42, error="exit code 42", output=["run 3", "done"])
     shell.cluster.agents.script("backup", failure)
-    assert shell.skep("job run --wait backup") == 42
+    assert shell.skep("run backup") == 42
     assert shell.out == "run 3\ndone\n"
     assert "run 3: slot 0 failed: exit code 42" in shell.err
 
@@ -135,7 +135,7 @@ def test_queued_run_reports_the_run_it_waits_for(shell: Shell) -> None:
     flags = "--mode replicated-job --on-disconnect stop-after=30s"
     shell.cluster.agents.script(None, inprocess.Run())
     shell.skep(f"service create -d --name sums {flags} -- sum")
-    assert shell.skep("job run sums") == 0
+    assert shell.skep("run -d sums") == 0
     assert shell.out == "2\n"
     assert (
         "run 2 will start after run 1 finishes, because this job does not allow concurrent runs"
@@ -143,10 +143,11 @@ def test_queued_run_reports_the_run_it_waits_for(shell: Shell) -> None:
     )
 
 
-def test_job_run_wait_times_out(shell: Shell) -> None:
+def test_wait_for_a_detached_run_times_out(shell: Shell) -> None:
     shell.skep(NIGHTLY)
     shell.cluster.agents.script(None, inprocess.Run())
-    assert shell.skep("job run --wait --timeout 3s backup") == 3
+    assert shell.skep("run -d backup") == 0
+    assert shell.skep("service wait --timeout 3s backup") == 3
     assert "run 1 of backup did not finish within 3 s" in shell.err
 
 
@@ -154,7 +155,7 @@ def test_job_ls(shell: Shell) -> None:
     shell.cluster.started_at_ns = START_NS
     shell.skep(NIGHTLY)
     shell.skep("service create --name web -- serve")
-    shell.skep("job run backup")
+    shell.skep("run -d backup")
     assert shell.skep("job ls") == 0
     header, line = shell.out.splitlines()
     assert columns(header) == ["ID", "NAME", "SCHEDULE", "LAST RUN", "NEXT RUN"]
@@ -198,14 +199,14 @@ HISTORY = JobStatus(
 )
 
 
-def test_job_history_shows_runs_and_gaps(shell: Shell) -> None:
+def test_runs_shows_runs_and_gaps(shell: Shell) -> None:
     shell.skep(NIGHTLY)
     shell.cluster.freeze()
     shell.cluster.put(replace(only_service(shell), job=HISTORY))
-    assert shell.skep("job history backup") == 0
-    lines = [columns(line) for line in shell.out.splitlines()]
-    assert lines[0] == ["RUN", "PLANNED", "STATE", "COMPLETED", "TOOK", "EXIT", "WHY"]
-    assert lines[1][:4] == ["2", "manual", "running", "0/2"]
+    assert shell.skep("runs backup") == 0
+    lines = [columns(line)[1:] for line in shell.out.splitlines()]
+    assert lines[0] == ["RUN", "WHEN", "STATE", "COMPLETED", "TOOK", "EXIT", "COMMAND", "WHY"]
+    assert lines[1][:4] == ["2", "1970-01-01 00:06:40 (manual)", "running", "0/2"]
     assert lines[2] == [
         "-",
         "1970-01-01 00:02:00 to 1970-01-01 00:03:00",
@@ -232,8 +233,8 @@ def test_why_explains_a_job(shell: Shell) -> None:
     assert shell.skep("service why backup") == 0
     assert "backup: run 1 failed, 1 of 2 completed: slot 1 failed: exit code 9" in shell.out
     assert "skipped 1970-01-01 00:02:00 to 1970-01-01 00:03:00: run 1 had not finished" in shell.out
-    assert "-> to run it now: skep job run backup" in shell.out
-    # `job run` would be rejected while a run is in progress.
+    assert "-> to run it now: skep run backup" in shell.out
+    # `skep run` would be rejected while a run is in progress.
     running = replace(HISTORY.runs[0], state=RunState.RUNNING)
     shell.cluster.put(replace(only_service(shell), job=replace(HISTORY, runs=(running,))))
     assert shell.skep("service why backup") == 0
@@ -242,8 +243,8 @@ def test_why_explains_a_job(shell: Shell) -> None:
 
 def test_job_commands_reject_a_regular_service(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
-    assert shell.skep("job history web") == 1
-    assert "web is not a job: its mode is 'replicated'" in shell.err
+    assert shell.skep("job pause web") == 5
+    assert "'web' is not a job: its mode is 'replicated'" in shell.err
 
 
 def test_inspect_shows_docker_job_fields(shell: Shell) -> None:

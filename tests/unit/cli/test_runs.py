@@ -17,7 +17,7 @@ volumes:
 
 def deploy(shell: Shell) -> None:
     shell.cluster.agents.script(None, Run())
-    assert shell.skep("deploy shop -c", shell.file(STACK)) == 0, shell.err
+    assert shell.skep("stack deploy shop -c", shell.file(STACK)) == 0, shell.err
 
 
 def start_run(shell: Shell, *command: str) -> Task:
@@ -40,14 +40,14 @@ def test_run_of_the_default_command_excludes_a_single_writer(shell: Shell) -> No
     shell.cluster.wait_until(
         lambda: shell.cluster.task("shop_db.1").status.state is TaskState.RUNNING
     )
-    assert shell.skep(f"runs wait {run.service_name}") == 0
+    assert shell.skep(f"service wait {run.service_name}") == 0
 
 
 def test_run_on_a_lost_node_fails_and_is_not_repeated(shell: Shell) -> None:
     deploy(shell)
     run = start_run(shell, "psql")
     shell.cluster.kill_node(str(run.node_id).removesuffix("-id"))
-    assert shell.skep(f"runs wait {run.service_name}") == 4
+    assert shell.skep(f"service wait {run.service_name}") == 4
     shell.cluster.advance(700.0)
     assert [task.id for task in shell.cluster.tasks(run.service_name)] == [run.id]
 
@@ -57,13 +57,13 @@ def test_run_is_hidden_from_services_and_removed_with_its_stack(shell: Shell) ->
     start_run(shell, "psql")
     assert [row["name"] for row in shell.rows("service ls")] == ["shop_db"]
     assert shell.skep("stack rm shop") == 0, shell.err
-    assert shell.rows("runs ls") == []
+    assert shell.rows("runs") == []
 
 
 def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell) -> None:
     shell.cluster.agents.script(None, Run())
     text = "services: {web: {image: x}, vpn: {image: x, privileged: true}, app: {command: serve}}"
-    assert shell.skep("deploy shop -c", shell.file(text)) == 0, shell.err
+    assert shell.skep("stack deploy shop -c", shell.file(text)) == 0, shell.err
     for name, stacks in (("anna", "shop"), ("ben", "blog")):
         options = f"--role deployer --stack {stacks} --file {shell.directory / name}"
         assert shell.skep(f"user create {name} {options}") == 0, shell.err
@@ -74,10 +74,11 @@ def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell
         assert "only admins" in shell.err, line
     assert shell.skep("run -d shop_web sh") == 0, shell.err
     name = shell.out.strip()
+    (task,) = shell.cluster.tasks(name)
     assert shell.skep("run -d shop_web sh") != 0
     assert "the limit is 1" in shell.err
     shell.cluster.act_as("ben")
-    for line in ("run -d shop_web sh", f"runs stop {name}", f"runs rm {name}"):
+    for line in ("run -d shop_web sh", f"service restart {task.id}", f"service rm {name}"):
         assert shell.skep(line) != 0, line
     assert shell.cluster.tasks(name)[0].is_wanted
 
@@ -90,19 +91,19 @@ def test_run_is_stopped_at_the_deadline_of_a_drain(shell: Shell) -> None:
     assert shell.skep(drain) == 0, shell.err
     shell.cluster.advance(60.0)
     assert shell.cluster.tasks(run.service_name)[0].is_wanted
-    assert shell.skep(f"runs wait {run.service_name}") != 0
+    assert shell.skep(f"service wait {run.service_name}") != 0
     assert "drained" in shell.err
 
 
 def test_run_is_removed_when_its_preview_expires(shell: Shell) -> None:
     shell.cluster.agents.script(None, Run())
-    assert shell.skep("deploy shop --preview pr-1 --expires 2m -c", shell.file(STACK)) == 0, (
+    assert shell.skep("deploy -p shop --preview pr-1 --expires 2m -c", shell.file(STACK)) == 0, (
         shell.err
     )
     (service,) = shell.cluster.all(Service)
     assert shell.skep(f"run -d {service.name} psql") == 0, shell.err
     shell.cluster.advance(200.0)
-    assert shell.rows("runs ls") == shell.rows("volume ls") == []
+    assert shell.rows("runs") == shell.rows("volume ls") == []
 
 
 def test_run_without_its_task_is_removed_and_not_repeated(shell: Shell) -> None:

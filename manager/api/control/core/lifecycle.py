@@ -177,7 +177,7 @@ def _reject_jobs(services: Iterable[Service]) -> None:
     for service in services:
         if service.spec.mode.is_job:
             raise failed_precondition(
-                f"{service.name!r} is a job; to run it, use: skep job run {service.name}"
+                f"{service.name!r} is a job; to run it, use: skep run {service.name}"
             )
 
 

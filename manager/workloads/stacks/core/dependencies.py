@@ -59,7 +59,9 @@ class DependencyChecker:
         self._optional = optional_dependencies(stack.spec.dependencies) - self._successors
         self._dependencies: dict[str, list[Dependency]] = {}
         self._dependents: dict[str, list[Dependency]] = {}
-        for dependency in stack.spec.dependencies:
+        # A deploy does not run a job that has triggers, so nothing waits for such a job.
+        triggered = {spec.name for spec in stack.spec.services if spec.schedule is not None}
+        for dependency in (item for item in stack.spec.dependencies if item.on not in triggered):
             self._dependencies.setdefault(dependency.service, []).append(dependency)
             self._dependents.setdefault(dependency.on, []).append(dependency)
         self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
@@ -233,6 +235,8 @@ class DependencyChecker:
         status = self.service(change.name)
         if status is None or self.is_done(change):
             return change.message if change.is_waiting else ""
+        if status.service.spec.schedule is not None:
+            return ""  # The job's latest run may have failed, but the rollback does not need it.
         if status.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
             return _problems(status) or "its rollback is paused"
         return self._timeout_reason(change, status)
@@ -316,8 +320,6 @@ class DependencyChecker:
         return "" if has_failed and not dependency.is_required else message
 
     def _is_met(self, status: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
-        if status.service.spec.schedule is not None:
-            return True  # A deploy does not run this job, so there is nothing to wait for.
         if status.service.spec.mode.is_job:
             if condition is Condition.COMPLETED:
                 return status.phase is Phase.COMPLETED

@@ -1,0 +1,146 @@
+"""`skep runs`: the runs of jobs, and the one-off runs of services."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from skep.cli.cluster import session
+from skep.cli.files.project import Project, find_project, reject_service
+from skep.cli.parser.tasks import RunListOptions
+from skep.cli.views.table import show
+from skep.client import Cluster
+from skep.domain.messages.oneoffs import OneOffView
+from skep.domain.rows.objects import Service
+from skep.domain.spec.jobs import JobStatus, RunState
+from skep.domain.spec.stacklabel import labeled_stack
+from skep.explain.jobs import schedule_text
+from skep.explain.text import age, format_time, to_seconds
+from skep.listing.fields import Field, Fields
+
+
+class _Row(NamedTuple):
+    """A numbered run of a job, a named one-off run, or scheduled times that had no run."""
+
+    service: str
+    run: int | str | None
+    state: str
+    when: str
+    message: str
+    started_at_ns: int | None = None
+    finished_at_ns: int | None = None
+    planned_at_ns: int | None = None
+    planned_until_ns: int | None = None
+    completed: int = 0
+    desired: int = 0
+    exit_code: int | None = None
+    command: tuple[str, ...] = ()
+    author: str = ""
+    task: str = ""
+
+
+def _duration(row: _Row) -> str:
+    if row.started_at_ns is None:
+        return ""
+    return age(((row.finished_at_ns or time.time_ns()) - row.started_at_ns) / 1e9)
+
+
+_FIELDS: Fields[_Row] = (
+    Field("service", "SERVICE", lambda row: row.service),
+    Field("run", "RUN", lambda row: row.run, lambda run: str(run or "-")),
+    Field("", "WHEN", lambda row: row.when),
+    Field("state", "STATE", lambda row: row.state),
+    Field("", "COMPLETED", lambda row: f"{row.completed}/{row.desired}" if row.run else ""),
+    Field("", "TOOK", _duration),
+    Field("exit_code", "EXIT", lambda row: row.exit_code),
+    Field("command", "COMMAND", lambda row: list(row.command), shlex.join),
+    Field("message", "WHY", lambda row: row.message),
+    Field("planned", "", lambda row: to_seconds(row.planned_at_ns)),
+    Field("planned_until", "", lambda row: to_seconds(row.planned_until_ns)),
+    Field("started", "", lambda row: to_seconds(row.started_at_ns)),
+    Field("ended", "", lambda row: to_seconds(row.finished_at_ns)),
+    Field("completed", "", lambda row: row.completed),
+    Field("desired", "", lambda row: row.desired),
+    Field("author", "", lambda row: row.author),
+    Field("task", "", lambda row: row.task),
+)
+
+
+def _list_job_rows(service: Service) -> Iterator[_Row]:
+    job = service.job or JobStatus()
+    for run in job.runs:
+        is_planned = run.planned_at_ns is not None
+        yield _Row(
+            service.name,
+            run.number,
+            run.status,
+            schedule_text(run) if is_planned else f"{format_time(run.started_at_ns)} (manual)",
+            run.message,
+            started_at_ns=run.started_at_ns,
+            finished_at_ns=run.finished_at_ns,
+            planned_at_ns=run.planned_at_ns,
+            planned_until_ns=run.planned_at_ns,
+            completed=run.completed,
+            desired=run.desired,
+            exit_code=0 if run.state is RunState.COMPLETE else run.exit_code,
+        )
+    for gap in job.gaps:
+        row = _Row(service.name, None, gap.reason.value, schedule_text(gap), gap.message)
+        yield row._replace(planned_at_ns=gap.first_at_ns, planned_until_ns=gap.last_at_ns)
+
+
+def _to_row(view: OneOffView) -> _Row:
+    spec, created_at_ns = view.service.spec.task.run, view.service.created_at_ns
+    words = (word.replace('{{"{{"}}', "{{") for word in (*spec.command, *spec.args) if word)
+    return _Row(
+        view.one_off.origin.service_name,
+        view.name,
+        "lost" if view.is_lost else view.task.status.state.value,
+        f"{format_time(created_at_ns)} ({view.one_off.author or 'manual'})",
+        view.problem or view.task.status.error,
+        started_at_ns=created_at_ns,
+        finished_at_ns=view.one_off.finished_at_ns,
+        completed=int(view.exit_code == 0),
+        desired=1,
+        exit_code=view.exit_code,
+        command=tuple(words),
+        author=view.one_off.author,
+        task=view.task.id,
+    )
+
+
+async def _select(cluster: Cluster, project: Project | None, refs: list[str]) -> list[Service]:
+    """Return the named services, or all services of the project or the cluster."""
+    if project is None and refs:
+        return [(await cluster.services.get(ref)).service for ref in dict.fromkeys(refs)]
+    views = await cluster.services.list(stack=project and project.name)
+    if project is None or not refs:
+        return [view.service for view in views]
+    by_key = {view.service.name.removeprefix(f"{project.name}_"): view.service for view in views}
+    for ref in refs:
+        if ref not in by_key:
+            raise reject_service(ref, project.name, by_key)
+    return [by_key[ref] for ref in dict.fromkeys(refs)]
+
+
+def ls(options: RunListOptions) -> None:
+    """List runs and skipped schedule times, latest first."""
+    project = find_project(options)
+
+    async def script(cluster: Cluster) -> None:
+        services = await _select(cluster, project, list(options.services))
+        ids = {service.id for service in services}
+        rows = [row for service in services for row in _list_job_rows(service)]
+        for view in await cluster.runs.list():
+            # A run outlives a service that a deploy prunes.
+            stack = labeled_stack(view.service.spec.labels)
+            is_in_scope = not options.services and (project is None or project.name == stack)
+            if is_in_scope or view.one_off.origin.service_id in ids:
+                rows.append(_to_row(view))
+        rows.sort(key=lambda row: row.planned_at_ns or row.started_at_ns or 0)
+        listed = [row for row in reversed(rows) if row.run or not options.quiet]
+        show(listed, _FIELDS, options, key="run")
+
+    session.run(options, script)

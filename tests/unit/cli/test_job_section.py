@@ -1,0 +1,95 @@
+"""Tests for deploying and running the jobs of a top-level `jobs` section."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.objects import Service
+from tests.support.inprocess import Exit, Run
+from tests.support.inprocess.shell import Shell
+
+STACK = """
+name: shop
+services:
+  db: {command: serve, restart: always}
+jobs:
+  migrate: {command: migrate, triggers: {manual: true}, depends_on: [db], x-time-limit: 1m}
+  seed:
+    command: seed
+    triggers: {manual: true}
+    depends_on: {migrate: {condition: service_completed_successfully}}
+  rotate: {command: rotate, triggers: {manual: false, schedule: ["0 0 1 1 *"]}}
+"""
+
+
+@pytest.fixture
+def shop(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
+    (shell.directory / "compose.yaml").write_text(STACK)
+    monkeypatch.chdir(shell.directory)
+    assert shell.skep("deploy") == 0, shell.err
+    return shell
+
+
+def list_runs(shell: Shell) -> list[tuple[str, str]]:
+    """Return the service and the state of each run, oldest first."""
+    return [(row["service"], row["state"]) for row in reversed(shell.rows("runs"))]
+
+
+def find(shell: Shell, name: str) -> Service:
+    return next(service for service in shell.cluster.all(Service) if service.name == name)
+
+
+def test_deploy_runs_no_job_and_ignores_a_failed_run(shop: Shell) -> None:
+    assert list_runs(shop) == []
+    shop.cluster.agents.script("shop_migrate", Exit(7, error="exit code 7", output=["no table"]))
+    assert shop.skep("run --rm migrate") == 7
+    assert shop.out == "no table\n"
+    assert len(shop.cluster.tasks("shop_migrate")) == 1
+    assert shop.skep("service wait migrate") == 7
+    (shop.directory / "compose.yaml").write_text(STACK.replace("command: ", "command: new-"))
+    assert shop.skep("deploy") == 0, shop.err
+    assert shop.skep("stack rollback shop") == 0, shop.err
+    assert list_runs(shop) == [("shop_migrate", "failed")]
+
+
+def test_run_starts_services_and_runs_jobs_that_it_depends_on(shop: Shell) -> None:
+    assert shop.skep("stop") == 0, shop.err
+    assert shop.skep("run --no-deps seed") == 0, shop.err
+    assert find(shop, "shop_db").is_stopped
+    assert shop.skep("run seed") == 0, shop.err
+    assert not find(shop, "shop_db").is_stopped
+    assert list_runs(shop) == [(f"shop_{job}", "complete") for job in ("seed", "migrate", "seed")]
+
+
+def test_failed_dependency_prevents_the_run(shop: Shell) -> None:
+    shop.cluster.agents.script("shop_migrate", Exit(7, error="exit code 7"))
+    assert shop.skep("run seed") == 1
+    assert "dependency shop_migrate did not complete" in shop.err
+    assert list_runs(shop) == [("shop_migrate", "failed")]
+
+
+def test_run_that_times_out_exits_with_124(shop: Shell) -> None:
+    shop.cluster.agents.script("shop_migrate", Run())
+    assert shop.skep("run migrate") == 124
+
+
+def test_run_with_a_command_is_a_one_off_run(shop: Shell) -> None:
+    assert shop.skep("run -d migrate sh") == 0, shop.err
+    name = shop.out.strip()
+    assert [(row["run"], row["command"]) for row in shop.rows("runs migrate")] == [(name, ["sh"])]
+    assert shop.skep(f"service rm {name}") == 0, shop.err
+    assert list_runs(shop) == []
+
+
+def test_manual_false_forbids_every_manual_run(shop: Shell) -> None:
+    # With --no-deps, only the managers check the request.
+    for line in ("run", "run --no-deps", "run --no-deps -d -e A=1", "service update --force"):
+        assert shop.skep(f"{line} rotate") == 5, line
+        assert "cannot be run manually" in shop.err
+    assert list_runs(shop) == []
+
+
+@pytest.mark.parametrize("line", ["job run a", "job history a", "runs ls", "runs stop a"])
+def test_removed_command_names_its_replacement(shell: Shell, line: str) -> None:
+    assert shell.skep(line) == 2
+    assert "has been replaced: use 'skep " in shell.err
