@@ -55,8 +55,9 @@ def _configure_streams() -> None:
 
 def _report_failure(failure: Failure) -> Exit:
     for message in (str(failure), *failure.others):
-        line = " ".join(message.split())
-        print(f"skep: error: {line}", file=sys.stderr)
+        # An indented block after a blank line, such as a file to copy, keeps its layout.
+        text, separator, block = message.partition("\n\n ")
+        print(f"skep: error: {' '.join(text.split())}{separator}{block}", file=sys.stderr)
     for line in failure.detail_lines():
         print(line, file=sys.stderr)
     return failure.code

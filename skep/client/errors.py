@@ -18,6 +18,14 @@ class ClientError(Exception):
         super().__init__(message)
         self.message = message
         self.details = dict(details or {})
+        self.others: tuple[ClientError, ...] = ()
+        """For a plan or a deploy of a stack, the other errors that were found."""
+
+    @property
+    def is_rejection(self) -> bool:
+        """Whether a manager has checked the request and rejected it."""
+        kinds = InvalidArgument, NotFound, AlreadyExists, FailedPrecondition, PermissionDenied
+        return isinstance(self, kinds)
 
     @property
     def field(self) -> str:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import AsyncIterator
+
 from skep.client.calls import Caller
+from skep.client.errors import ClientError, InvalidArgument, from_call
 from skep.client.storage import Secrets
 from skep.domain import bundles
 from skep.domain.base import replace
@@ -11,14 +15,46 @@ from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.project import part_name
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import SecretSpec
+from skep.errors import CallError, Code
 
 
 async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackResponse:
-    """Request a plan, without sending the content of project paths."""
+    """Request a plan, without sending the content of project paths.
+
+    Raises:
+        ClientError: The error with which a deploy would fail. `others` has all further errors.
+    """
     spec = request.deploy.spec
     paths = tuple(replace(local, bundle=b"") for local in spec.local_paths)
     deploy = replace(request.deploy, spec=replace(spec, local_paths=paths))
-    return await caller.call("PlanStack", replace(request, deploy=deploy), PlanStackResponse)
+    request = replace(request, deploy=deploy, all_errors=True)
+    response = await caller.call("PlanStack", request, PlanStackResponse)
+    if not response.errors:
+        return response
+    first, *others = (
+        from_call(CallError(Code[error.code], error.message, dict(error.details)))
+        for error in response.errors
+    )
+    first.others = tuple(others)
+    raise first
+
+
+@contextlib.asynccontextmanager
+async def reporting_all_errors(caller: Caller, plan: PlanStackRequest) -> AsyncIterator[None]:
+    """If a deploy is rejected, add the other errors of its plan: a deploy stops at the first."""
+    try:
+        yield
+    except ClientError as error:
+        if not error.is_rejection or (isinstance(error, InvalidArgument) and not error.field):
+            raise
+        deploy = replace(plan.deploy, resolve_image=ResolveImage.NEVER)
+        try:
+            await request_plan(caller, replace(plan, deploy=deploy))
+        except ClientError as planned:
+            found = (planned, *planned.others)
+            if any(item.message == error.message for item in found):
+                error.others = tuple(item for item in found if item.message != error.message)
+        raise
 
 
 async def upload_content(caller: Caller, request: PlanStackRequest) -> StackSpec:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import PurePath
 from typing import TYPE_CHECKING, TypeVar
 
@@ -20,7 +21,7 @@ from skep.client.errors import (
 )
 from skep.client.images import Images
 from skep.client.objects import Nodes
-from skep.client.project_uploads import request_plan, upload_content
+from skep.client.project_uploads import reporting_all_errors, request_plan, upload_content
 from skep.client.stack_lifecycle import StackLifecycle
 from skep.client.storage import write_files
 from skep.client.wait import StackWaiter, is_finishing
@@ -141,6 +142,7 @@ class Stacks(StackLifecycle):
         keep_images: bool = False,
         promotion: Promotion | None = None,
         partial: bool = False,
+        all_errors: bool = False,
     ) -> DeployStackResponse:
         """Create or update a stack, without waiting for the rollout.
 
@@ -169,6 +171,8 @@ class Stacks(StackLifecycle):
             promotion: Use the running images of another stack; see `promote`.
             partial: `spec` contains only some of the stack's services, and the other services must
                 not change. See `skep.domain.partial_deploy.select_services`.
+            all_errors: If the deploy is rejected, find its other errors too, and add them to the
+                exception as `others`. `plan` always does.
 
         Returns:
             The stack, and which services were created, updated, removed or kept. `image_problems`
@@ -209,8 +213,9 @@ class Stacks(StackLifecycle):
             dry_run = replace(request, resolve_image=ResolveImage.NEVER)
             await request_plan(self._caller, replace(plan, deploy=dry_run))
         spec = await upload_content(self._caller, plan)
-        request = replace(request, spec=await write_files(self._caller, spec, configs, secrets))
-        return await self._caller.call("DeployStack", request, DeployStackResponse)
+        async with reporting_all_errors(self._caller, plan) if all_errors else nullcontext():
+            request = replace(request, spec=await write_files(self._caller, spec, configs, secrets))
+            return await self._caller.call("DeployStack", request, DeployStackResponse)
 
     async def deploy_file(  # noqa: PLR0913 - each is a choice of its own
         self,
@@ -270,7 +275,7 @@ class Stacks(StackLifecycle):
         # Imported lazily, because most clients never parse stack files.
         from skep.client.adapters.git import read_checkout
         from skep.client.adapters.stackfiles import Sources
-        from skep.explain.stackerrors import with_file_location
+        from skep.client.stack_errors import with_file_locations
 
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
         stack = await self._read_files(sources, allow)
@@ -290,11 +295,10 @@ class Stacks(StackLifecycle):
                 message=message,
                 git_commit=checkout.commit,
                 is_dirty=checkout.is_dirty,
+                all_errors=True,
             )
         except ClientError as error:
-            raise type(error)(
-                with_file_location(error.message, error.field, stack), error.details
-            ) from None
+            raise with_file_locations(error, stack) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
         for note in response.image_notes:
@@ -344,7 +348,7 @@ class Stacks(StackLifecycle):
         """
         # Imported lazily, because most clients never parse stack files.
         from skep.client.adapters.stackfiles import Sources
-        from skep.explain.stackerrors import with_file_location
+        from skep.client.stack_errors import with_file_locations
 
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
         stack = await self._read_files(sources, allow)
@@ -362,9 +366,7 @@ class Stacks(StackLifecycle):
                 preview=preview_spec,
             )
         except ClientError as error:
-            raise type(error)(
-                with_file_location(error.message, error.field, stack), error.details
-            ) from None
+            raise with_file_locations(error, stack) from None
 
     async def _read_files(self, sources: Sources, allow: Sequence[str]) -> ParsedStack:
         """Parse stack files for this cluster's engines."""

@@ -17,11 +17,14 @@ _FIELD = re.compile(
 )
 
 
-def with_file_location(message: str, field: str, stack: ParsedStack) -> str:
-    """Replace the request field path in a manager's error with its location in the stack files."""
-    match = _FIELD.match(field)
+def locate(message: str, field: str, stack: ParsedStack) -> tuple[str, str]:
+    """Split a manager's error into its text and its place in the stack files.
+
+    The place replaces the path of the request's field, and is "" if it is unknown.
+    """
+    match, text = _FIELD.match(field), relabel_field(message, field, "")
     if match is None:
-        return message
+        return message, ""
     objects: Mapping[str, Sequence[Any]] = {
         "service": stack.spec.services,
         "network": stack.spec.networks,
@@ -30,12 +33,15 @@ def with_file_location(message: str, field: str, stack: ParsedStack) -> str:
     }
     kind, number = match["kind"], int(match["number"])
     if number >= len(objects[kind]):
-        return message
+        return message, ""
     spec = objects[kind][number]
     location = stack.locations.get((kind, spec.name), "")
     if match["used"]:
         # Report an unknown config or secret at the line that references it.
         use = getattr(spec.task.run, f"{match['used']}s")[int(match["use"])]
         location = stack.locations.get((match["used"], use.name), location)
+    if text == message:
+        # The message names the object itself.
+        return message, location
     parts = (location, f"{kind} '{spec.name}'", field[match.end() :].lstrip("."))
-    return relabel_field(message, field, ": ".join(filter(None, parts)))
+    return text, ": ".join(filter(None, parts))

@@ -6,7 +6,13 @@ contents and variables. Every error is a `StackFileError` with a file, line and 
 
 from skep.stackfile.build import ImageBuild, build_values, with_builds
 from skep.stackfile.dotenv import read_dotenv, read_raw
-from skep.stackfile.errors import NeedsContainerError, StackFileError
+from skep.stackfile.errors import (
+    ErrorCategory,
+    NeedsContainerError,
+    ProjectError,
+    StackFileError,
+    rank_errors,
+)
 from skep.stackfile.nodes import decode
 from skep.stackfile.preview import name_problem, read_preview
 from skep.stackfile.stack import (
@@ -23,10 +29,12 @@ from skep.stackfile.writer import stack_values
 __all__ = [
     "NAME_VARIABLE",
     "PROFILES_VARIABLE",
+    "ErrorCategory",
     "ImageBuild",
     "Impact",
     "NeedsContainerError",
     "ParsedStack",
+    "ProjectError",
     "ReadOptions",
     "StackFileError",
     "StackText",
@@ -34,6 +42,7 @@ __all__ = [
     "build_values",
     "decode",
     "name_problem",
+    "rank_errors",
     "raw_values",
     "read",
     "read_dotenv",

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from skep.errors import Rejected
+from skep.stackfile.warnings import describe_repeats
+
+if TYPE_CHECKING:
+    from skep.stackfile.stack import ParsedStack
 
 T = TypeVar("T")
 
-# Enough to fix a file in one pass, but few enough to read.
-MAX_REPORTED_ERRORS = 10
+# Enough to fix any real project in one pass.
+MAX_REPORTED_ERRORS = 100
 # Aliases can repeat an error many times, so the number of stored errors is limited.
 MAX_STORED_ERRORS = 1000
 
@@ -23,11 +28,57 @@ class Mark(NamedTuple):
     file: str
 
 
+class ErrorCategory(enum.IntEnum):
+    """What it takes to fix an error. Errors are reported in this order, the hardest first."""
+
+    UNSUPPORTED = enum.auto()
+    """Skep cannot run the project as it is written."""
+    DENIED = enum.auto()
+    """An admin must grant a permission or raise a quota."""
+    UNSATISFIED = enum.auto()
+    """The cluster's storage, paths, networks or images do not allow the deploy."""
+    CONFLICT = enum.auto()
+    """Another service has a port or a name."""
+    MISSING = enum.auto()
+    """A variable or a file must be provided."""
+    INVALID = enum.auto()
+    """A key or a value must be corrected."""
+
+
+class ProjectError(NamedTuple):
+    """An error in a project, which the parser or a manager has found."""
+
+    category: ErrorCategory
+    text: str
+    location: str = ""
+
+
+def rank_errors(errors: Iterable[ProjectError]) -> list[str]:
+    """Return the messages to display, by category and then in their given order.
+
+    Something that is missing is reported once, because providing it fixes all of its uses.
+    """
+    groups: dict[tuple[str, str], list[ProjectError]] = {}
+    for error in sorted(dict.fromkeys(errors), key=lambda error: error.category):
+        is_shared = error.category in (ErrorCategory.MISSING, ErrorCategory.UNSATISFIED)
+        groups.setdefault(("" if is_shared else error.location, error.text), []).append(error)
+    lines = [
+        ": ".join(filter(None, (first.location, first.text))) + describe_repeats(len(rest))
+        for first, *rest in groups.values()
+    ]
+    if (hidden := len(lines) - MAX_REPORTED_ERRORS) > 0:
+        lines[-hidden:] = [f"{hidden} more not shown; fix the errors above first"]
+    return lines
+
+
 class StackFileError(Rejected):
     """The stack file is invalid. The message gives the location and explains how to fix it.
 
-    `additional_errors` holds any further errors, in file order. If `is_deploy_only` is set, the
-    error prevents deployment but the stack can still be displayed.
+    Attributes:
+        is_deploy_only: The error prevents deployment, but the stack can still be displayed.
+        additional_errors: The messages of any further errors, in the order of `rank_errors`.
+        errors: This error and all further errors.
+        remainder: The part of the stack that managers can check, if there is one.
     """
 
     def __init__(
@@ -36,15 +87,29 @@ class StackFileError(Rejected):
         *,
         mark: Mark,
         field: str = "",
-        additional_errors: tuple[str, ...] = (),
+        category: ErrorCategory = ErrorCategory.INVALID,
         is_deploy_only: bool = False,
     ) -> None:
         super().__init__(message, field=field)
         self.file = mark.file
         self.line = mark.line
         self.column = mark.column
-        self.additional_errors = additional_errors
+        self.category = category
         self.is_deploy_only = is_deploy_only
+        self.additional_errors: tuple[str, ...] = ()
+        location = format_location(mark)
+        text = message.removeprefix(f"{location}: ")
+        self.errors: tuple[ProjectError, ...] = (
+            ProjectError(category, text, "" if text == message else location),
+        )
+        self.remainder: ParsedStack | None = None
+
+    def at_path(self, path: str) -> StackFileError:
+        """Return a copy of the error that belongs to another path in the file."""
+        mark = Mark(self.line, self.column, self.file)
+        copy = StackFileError(str(self), mark=mark, field=path, category=self.category)
+        copy.errors = self.errors
+        return copy
 
 
 class NeedsContainerError(StackFileError):
@@ -57,11 +122,20 @@ def format_location(mark: Mark) -> str:
 
 
 def error_at(
-    mark: Mark, text: str, *, field: str = "", is_deploy_only: bool = False
+    mark: Mark,
+    text: str,
+    *,
+    field: str = "",
+    category: ErrorCategory = ErrorCategory.INVALID,
+    is_deploy_only: bool = False,
 ) -> StackFileError:
     """Return an error with its location prepended to the message."""
     return StackFileError(
-        f"{format_location(mark)}: {text}", mark=mark, field=field, is_deploy_only=is_deploy_only
+        f"{format_location(mark)}: {text}",
+        mark=mark,
+        field=field,
+        category=category,
+        is_deploy_only=is_deploy_only,
     )
 
 
@@ -82,6 +156,14 @@ class ErrorCollector:
         """Return the first error after index `count`, ignoring deploy-only errors."""
         return next((error for error in self._errors[count:] if not error.is_deploy_only), None)
 
+    def has_error_in(self, path: str) -> bool:
+        """Return whether there is an error at or below a path, such as "services.web.ports"."""
+        return any(f"{error.field}.".startswith((f"{path}.", f"{path}[")) for error in self._errors)
+
+    def since(self, count: int) -> Sequence[StackFileError]:
+        """Return the errors after index `count`."""
+        return self._errors[count:]
+
     def attempt(self, function: Callable[[], T], default: T) -> T:
         """Call `function`. If it raises StackFileError, record the error and return `default`."""
         try:
@@ -90,12 +172,12 @@ class ErrorCollector:
             self.add(error)
             return default
 
-    def check(self, files: Sequence[str]) -> None:
-        """Raise the first recorded error in file order, if any, with the rest attached to it."""
-        self._raise(self._sorted(self._errors, files))
+    def check(self, files: Sequence[str], remainder: ParsedStack | None = None) -> None:
+        """Raise the most serious error, if there is any, with the rest attached to it."""
+        self._raise(self._sorted(self._errors, files), remainder)
 
     def check_displayable(self, files: Sequence[str]) -> tuple[str, ...]:
-        """Return the deploy-only errors in file order. Raise StackFileError if there are other
+        """Return the deploy-only errors. Raise StackFileError if there are other
         errors.
         """
         self._raise(
@@ -106,21 +188,21 @@ class ErrorCollector:
     def _sorted(
         self, errors: Iterable[StackFileError], files: Sequence[str]
     ) -> list[StackFileError]:
-        """Return the errors in file order, without duplicates."""
+        """Return the errors by category and then in file order, without duplicates."""
         ranks = {file: rank for rank, file in enumerate(files)}
 
-        def rank(error: StackFileError) -> tuple[int, int, int]:
-            return ranks.get(error.file, len(ranks)), error.line, error.column
+        def rank(error: StackFileError) -> tuple[int, int, int, int]:
+            return error.category, ranks.get(error.file, len(ranks)), error.line, error.column
 
         return list({str(error): error for error in sorted(errors, key=rank)}.values())
 
-    def _raise(self, errors: Sequence[StackFileError]) -> None:
+    def _raise(
+        self, errors: Sequence[StackFileError], remainder: ParsedStack | None = None
+    ) -> None:
         if not errors:
             return
-        first, *rest = errors
-        others = [str(error) for error in rest[: MAX_REPORTED_ERRORS - 1]]
-        if len(rest) >= MAX_REPORTED_ERRORS:
-            hidden = len(rest) - MAX_REPORTED_ERRORS + 1
-            others.append(f"{hidden} more not shown; fix the errors above first")
-        first.additional_errors = tuple(others)
+        first = errors[0]
+        first.errors = tuple(item for error in errors for item in error.errors)
+        message, *others = rank_errors(first.errors)
+        first.args, first.additional_errors, first.remainder = (message,), tuple(others), remainder
         raise first

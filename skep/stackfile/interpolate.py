@@ -31,6 +31,14 @@ class InterpolationError(ValueError):
         self.position = position
 
 
+class MissingVariables(InterpolationError):
+    """Required variables are not set. `messages` has the error for each, by its position."""
+
+    def __init__(self, messages: Mapping[int, str]) -> None:
+        super().__init__(messages[min(messages)], min(messages))
+        self.messages = messages
+
+
 class Interpolated(NamedTuple):
     """The result of interpolation.
 
@@ -60,6 +68,8 @@ def interpolate(
     """
     interpolator = _Interpolator(text, environ, budget or Budget())
     result, _ = interpolator.expand(0, depth=0, is_taken=True)
+    if interpolator.missing:
+        raise MissingVariables(interpolator.missing)
     return Interpolated(result, interpolator.unset)
 
 
@@ -94,6 +104,7 @@ class _Interpolator:
         self.budget = budget
         self.environ = environ
         self.unset: dict[str, int] = {}
+        self.missing: dict[int, str] = {}
         self.dollar = 0
         self.closing = _closing_braces(text)
 
@@ -185,11 +196,11 @@ class _Interpolator:
             return value, end + 1
         if kind == "?" and is_taken:
             reason = f": {word}" if word else ""
-            raise self._error(
+            self.missing[dollar] = self._spend(
                 f"variable '{name}' must be set{reason}; set it in the environment or with "
-                "--env-file",
-                dollar,
+                "--env-file"
             )
+            return "", end + 1
         return word, end + 1
 
     def _value(self, name: str, is_taken: bool, dollar: int) -> str:

@@ -22,6 +22,8 @@ from skep.stackfile.variables import Variables
 
 # Without a limit, files that include each other repeatedly could load any number of files.
 LOADED_LIMIT = 500
+WHOLE_FILE = ""
+"""The path of the top level, in `Source.incomplete`."""
 _NOT_INCLUDED = ("name", "version")
 NONE = nodes.Mapping(Mark(1, 1, ""), (), 1)
 
@@ -52,9 +54,11 @@ class IncludeResolver:
             cursor = Cursor(sections["include"], "include", self._source)
             tree = _without(tree, "include")
             for include in [] if cursor.is_null else cursor.items():
-                # Stop at the first error, because a missing include would cause many more.
-                base = self._load_include(include, variables, chain)
-                tree = merge_trees(base, tree, self._source.problems)
+                load = functools.partial(self._load_include, variables=variables, chain=chain)
+                if (base := include.attempt(load, None)) is None:
+                    self._source.incomplete.add(WHOLE_FILE)
+                else:
+                    tree = merge_trees(base, tree, self._source.problems)
         return self._resolve_extends(tree, variables)
 
     # ------------------------------------------------------------------------------ include
@@ -126,9 +130,10 @@ class IncludeResolver:
             resolve = functools.partial(
                 self._resolve_service, services=services, variables=variables
             )
-            entries.append(
-                (key, self._service_cursor(key, value).attempt(resolve, _without(value, "extends")))
-            )
+            cursor = self._service_cursor(key, value)
+            if (service := cursor.attempt(resolve, None)) is None:
+                self._source.incomplete.add(cursor.path)
+            entries.append((key, service or _without(value, "extends")))
         resolved = with_entries(services, tuple(entries))
         return with_entries(
             tree,

@@ -182,10 +182,11 @@ def _list_to_map(node: Node, *, names_only: bool) -> Node:
         return node
     entries: dict[str, tuple[Scalar, Node]] = {}
     for item in node.items:
-        if not isinstance(item, Scalar) or item.is_null or item.error:
+        if not isinstance(item, Scalar) or item.is_null or (item.error and names_only):
             return node
         name, separator, text = (item.text, "", "") if names_only else item.text.partition("=")
-        value = Scalar(item.mark, text, is_plain=not separator, tag=item.tag)
+        is_plain = not (separator or item.error)
+        value = Scalar(item.mark, text, is_plain=is_plain, tag=item.tag, error=item.error)
         entries[name] = (Scalar(item.mark, name), value)
     return with_entries(Mapping(node.mark, (), 1, node.tag), tuple(entries.values()), tag=node.tag)
 

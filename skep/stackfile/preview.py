@@ -18,6 +18,7 @@ from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, SecretSpec
 from skep.stackfile.build import PREVIEW_VARIABLE, ImageBuild
+from skep.stackfile.errors import StackFileError
 from skep.stackfile.stack import ParsedStack, ReadOptions, StackText, name_of, read
 from skep.stackfile.warnings import Impact, StackWarning
 
@@ -53,7 +54,15 @@ def read_preview(files: Sequence[StackText], options: ReadOptions, name: str) ->
     """Read a stack from its files as the preview `name`. Raise StackFileError if it is invalid."""
     options = dataclasses.replace(options, environ={**options.environ, VARIABLE: name})
     stack_name = f"{name_of(files, options) or 'stack'}-{name}"
-    stack = read(files, dataclasses.replace(options, name=stack_name))
+    try:
+        stack = read(files, dataclasses.replace(options, name=stack_name))
+    except StackFileError as error:
+        error.remainder = error.remainder and _isolate(error.remainder, options, name)
+        raise
+    return _isolate(stack, options, name)
+
+
+def _isolate(stack: ParsedStack, options: ReadOptions, name: str) -> ParsedStack:
     owned = {
         *(("network", item.name) for item in stack.spec.networks),
         *(item for item in stack.locations if item[0] == "volume"),

@@ -17,6 +17,7 @@ from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.stackfile import extensions, keys, nodes
 from skep.stackfile.errors import (
+    ErrorCategory,
     Mark,
     NeedsContainerError,
     StackFileError,
@@ -49,9 +50,11 @@ class Cursor:
 
     # ------------------------------------------------------------------------------- errors
 
-    def error(self, text: str, mark: Mark | None = None) -> StackFileError:
+    def error(
+        self, text: str, mark: Mark | None = None, category: ErrorCategory = ErrorCategory.INVALID
+    ) -> StackFileError:
         """Return an error located at this node, or at `mark`."""
-        return error_at(mark or self.node.mark, text, field=self.path)
+        return error_at(mark or self.node.mark, text, field=self.path, category=category)
 
     def deploy_error(self, text: str, mark: Mark | None = None) -> StackFileError:
         """Return an error that prevents deployment but still allows the stack to be displayed."""
@@ -92,6 +95,7 @@ class Cursor:
             f"requires a container engine; {advice}",
             mark=mark,
             field=self.path,
+            category=ErrorCategory.UNSUPPORTED,
         )
 
     @property
@@ -123,7 +127,7 @@ class Cursor:
             data = self.source.open(path)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or error
-            raise self.error(f"{path}: {reason}") from None
+            raise self.error(f"{path}: {reason}", category=ErrorCategory.MISSING) from None
         if len(data) > CONFIG_LIMIT_BYTES:
             # `open` stops at the limit, so the file's size is unknown.
             raise self.error(f"{path}: file exceeds the limit of {CONFIG_LIMIT_BYTES // 1024} KiB")
@@ -204,7 +208,9 @@ class Cursor:
             return self.needs_container(word, f"remove the key, or {USE_DOCKER_HINT}", key.mark)
         if word in section.unsupported:
             advice = section.unsupported[word] or "remove the key"
-            return self.error(f"'{word}' is not supported; {advice}", key.mark)
+            return self.error(
+                f"'{word}' is not supported; {advice}", key.mark, ErrorCategory.UNSUPPORTED
+            )
         if word.startswith("x-"):
             return self.error(extensions.find_problem(word, self.node, section), key.mark)
         hint = keys.did_you_mean(word, section.known_keys()) or "; remove it"
@@ -217,7 +223,8 @@ class Cursor:
         if not isinstance(self.node, nodes.Scalar) or self.is_null:
             raise self._type_error("a string")
         if self.node.error:
-            raise self.node.error
+            # Aliases share a scalar, and each of their paths has the error.
+            raise self.node.error.at_path(self.path)
         return self._validate_text(self.node.text)
 
     def _validate_text(self, text: str) -> str:

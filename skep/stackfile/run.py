@@ -21,6 +21,8 @@ def check_command(cursor: Cursor, fields: Fields, settings: Mapping[str, Any]) -
     """Raise an error if a service has no command to run. `settings` holds the values read so
     far.
     """
+    if cursor.path in cursor.source.incomplete:
+        return
     words: tuple[str, ...] = ()
     for key, field in (("entrypoint", "task.run.command"), ("command", "task.run.args")):
         if key in fields and field not in settings:

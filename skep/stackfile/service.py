@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import replace as with_place
 from typing import Any, NamedTuple
 
@@ -51,6 +52,8 @@ _READ_SEPARATELY = (
     *("task.stop_after_disconnect_ns", "has_members"),
 )
 _LONG_RUNNING_KEYS = {"restart", "deploy", "x-may-complete", autoscale.KEY}
+# No other setting becomes invalid if one of these keys cannot be read.
+_INDEPENDENT_KEYS = ("env_file", "environment", "label_file", "logging")
 _OPTIONS = tuple(option for option in SERVICE if option.field not in _READ_SEPARATELY)
 _READERS: Readers = {**run.READERS, **container.READERS}
 
@@ -133,7 +136,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     has_explicit_replicas = check_replicas(fields, deploy, spec.mode)
     if spec.autoscale is not None and spec.mode.is_counted:
         spec = with_value(spec, "replicas", spec.autoscale.clamp(spec.replicas))
-    if problems.count == error_count:
+    if _is_complete(cursor, problems.since(error_count)):
         _validate_spec(cursor, spec)
         _warn_about_updates(deploy, spec, ports)
     return ParsedService(spec, ports, has_explicit_replicas, build)
@@ -348,6 +351,14 @@ def _warn_about_updates(deploy: Fields, spec: ServiceSpec, ports: list[PlacedPor
             "start-first is not possible with a host-mode port: the old task holds the port, so "
             "it is stopped first"
         )
+
+
+def _is_complete(cursor: Cursor, errors: Sequence[StackFileError]) -> bool:
+    """Return whether a service can be validated without reporting one of its errors again."""
+    return cursor.path not in cursor.source.incomplete and all(
+        error.field.removeprefix(f"{cursor.path}.").startswith(_INDEPENDENT_KEYS)
+        for error in errors
+    )
 
 
 def _validate_spec(cursor: Cursor, spec: ServiceSpec) -> None:

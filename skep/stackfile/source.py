@@ -27,3 +27,5 @@ class Source:
     is_executable: Callable[[str], bool] = lambda _: False
     created_paths: set[str] = field(default_factory=set)
     """Collects `StackSpec.created_paths`."""
+    incomplete: set[str] = field(default_factory=set)
+    """Paths, such as "services.web", that are missing keys because a file could not be loaded."""

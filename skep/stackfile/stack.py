@@ -29,9 +29,9 @@ from skep.domain.spec.storage import ConfigSpec, MountKind, SecretSpec
 from skep.stackfile import jobs, keys, nodes
 from skep.stackfile.budgets import check_groups
 from skep.stackfile.build import ImageBuild
-from skep.stackfile.errors import ErrorCollector, Mark, error_at
+from skep.stackfile.errors import ErrorCollector, Mark, StackFileError, error_at
 from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
-from skep.stackfile.links import IncludeResolver
+from skep.stackfile.links import WHOLE_FILE, IncludeResolver
 from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_trees, strip_merge_tags
 from skep.stackfile.networks import read_networks
@@ -39,6 +39,7 @@ from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_mi
 from skep.stackfile.peers import connect_peers
 from skep.stackfile.project import ProjectPaths, Scanner, scan_nothing
 from skep.stackfile.reader import Cursor
+from skep.stackfile.remainder import find_valid_part
 from skep.stackfile.service import (
     ParsedService,
     StackContext,
@@ -144,7 +145,7 @@ def raw_values(files: Sequence[StackText], options: ReadOptions) -> dict[str, An
     """
     problems = ErrorCollector()
     source = Source(options.directory, options.environ, options.warn, problems, options.open)
-    variables = Variables(options.environ, options.warn, raw=True)
+    variables = Variables(options.environ, raw=True)
     node = _merge_files(files, _trees(files), source, variables)
     problems.check([file.file for file in files])
     sections = {
@@ -163,10 +164,7 @@ def list_profiles(files: Sequence[StackText], options: ReadOptions) -> dict[str,
     problems = ErrorCollector()
     environ = {**options.environ, NAME_VARIABLE: name_of(files, options)}
     source = Source(options.directory, environ, options.warn, problems, options.open)
-    values = tree_values(
-        _merge_files(files, _trees(files), source, Variables(environ, options.warn))
-    )
-    problems.check([file.file for file in files])
+    values = tree_values(_merge_files(files, _trees(files), source, Variables(environ)))
     result = {}
     for key in ("services", "jobs"):
         section = values.get(key) if isinstance(values, dict) else None
@@ -183,7 +181,11 @@ def _trees(files: Sequence[StackText]) -> list[nodes.Node]:
         raise error_at(
             mark, f"too many files: a stack can have at most {FILE_LIMIT}; combine some of them"
         )
-    return [nodes.compose(file.text, file.file) for file in files]
+    problems, trees = ErrorCollector(), []
+    for file in files:
+        trees.append(problems.attempt(functools.partial(nodes.compose, file.text, file.file), None))
+    problems.check([file.file for file in files])
+    return [tree for tree in trees if tree is not None]
 
 
 def _merge_files(
@@ -195,6 +197,9 @@ def _merge_files(
     """Resolve each file's includes and extends, and merge the results."""
     links = IncludeResolver(source, posixpath.dirname(files[0].file))
     first, *rest = [links.resolve(tree, variables) for tree in trees]
+    if WHOLE_FILE in source.incomplete:
+        # Whatever the missing files define would be reported as missing too.
+        source.problems.check([file.file for file in files])
     result = strip_merge_tags(first)
     for tree in rest:
         result = merge_trees(result, tree, source.problems)
@@ -223,18 +228,41 @@ def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
     source = dataclasses.replace(
         source, can_build=options.can_build, is_executable=options.is_executable
     )
-    node = _merge_files(files, trees, source, Variables(environ, options.warn))
+    variables, used = Variables(environ), None
+    try:
+        node = _merge_files(files, trees, source, variables)
+        used = _list_used(Cursor(node, "", source))
+    finally:
+        for warning in variables.list_unset(used):
+            options.warn(warning)
     stack = problems.attempt(
         lambda: _read(with_engine(Cursor(node, "", source, options.default_engine)), options), None
     )
     names = [file.file for file in files]
     deploy_errors: tuple[str, ...] = ()
     if options.for_deploy:
-        problems.check(names)
+        problems.check(names, stack if stack and stack.spec.services else None)
     else:
         deploy_errors = problems.check_displayable(names)
     assert stack is not None
     return stack._replace(is_named=bool(explicit_name), deploy_errors=deploy_errors)
+
+
+def _list_used(top: Cursor) -> list[nodes.Node] | None:
+    """Return the sections and enabled services of a tree, or None if its structure is invalid."""
+    used = []
+    try:
+        for key, section in top.entries():
+            if key.text in ("services", "jobs") and not section.is_null:
+                for _, service in section.entries():
+                    profiles = _find_profiles(service)
+                    is_disabled = profiles is not None and not _is_active(profiles)
+                    used.append(profiles.node if profiles and is_disabled else service.node)
+            else:
+                used.append(section.node)
+    except StackFileError:
+        return None
+    return used
 
 
 def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
@@ -301,12 +329,20 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)
     watch_ns = fields.read("x-release-watch", _read_watch, None)
-    stack = stack._replace(spec=replace(stack.spec, watch_ns=watch_ns))
     omitted = tuple(sorted(f"{stack_name}_{key}" for key in disabled))
     created = tuple(sorted(top.source.created_paths))
-    spec = replace(stack.spec, preview_allow=allowances, omitted=omitted, created_paths=created)
+    spec = replace(
+        stack.spec,
+        preview_allow=allowances,
+        watch_ns=watch_ns,
+        omitted=omitted,
+        created_paths=created,
+    )
     runs = (service.spec.task.run for service in services if options.for_deploy)
-    return stack._replace(spec=replace(spec, local_paths=context.paths.scan(runs, options.scan)))
+    stack = stack._replace(spec=replace(spec, local_paths=context.paths.scan(runs, options.scan)))
+    if options.for_deploy and top.source.problems.count:
+        return find_valid_part(stack, cursors, context, top.source.problems)
+    return stack
 
 
 def _complete_mounts(
@@ -471,18 +507,27 @@ def _inactive_profiles(mark: Mark, cursor: Cursor) -> tuple[str, ...]:
 
     A disabled service causes a note at `mark`.
     """
-    if cursor.is_scalar or cursor.is_list:
+    profiles = _find_profiles(cursor)
+    if profiles is None or _is_active(profiles):
         return ()
-    profiles = next((child for key, child in cursor.entries() if key.text == "profiles"), None)
-    if profiles is None or profiles.is_null:
-        return ()
-    active = {word.strip() for word in cursor.source.environ.get(PROFILES_VARIABLE, "").split(",")}
     names = profiles.texts()
-    if not names or ALL_PROFILES in active or active.intersection(names):
-        return ()
     cursor.note(
         f"skipping this service because none of its profiles is in {PROFILES_VARIABLE}: "
         f"{', '.join(names)}",
         mark,
     )
     return names
+
+
+def _find_profiles(service: Cursor) -> Cursor | None:
+    entries = () if service.is_scalar or service.is_list else service.entries()
+    return next(
+        (item for key, item in entries if key.text == "profiles" and not item.is_null), None
+    )
+
+
+def _is_active(profiles: Cursor) -> bool:
+    """Return whether a service with these profiles is enabled."""
+    value = profiles.source.environ.get(PROFILES_VARIABLE, "")
+    active, names = {word.strip() for word in value.split(",")}, profiles.texts()
+    return not names or ALL_PROFILES in active or not active.isdisjoint(names)

@@ -7,9 +7,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from skep.stackfile import keys, nodes
-from skep.stackfile.errors import Mark, error_at, format_location
-from skep.stackfile.interpolate import Budget, InterpolationError, describe_unset, interpolate
-from skep.stackfile.warnings import Impact, StackWarning, Warn
+from skep.stackfile.errors import ErrorCategory, Mark, error_at, format_location
+from skep.stackfile.interpolate import (
+    Budget,
+    InterpolationError,
+    MissingVariables,
+    describe_unset,
+    interpolate,
+)
+from skep.stackfile.warnings import Impact, StackWarning
 
 # As in Compose, this holds the stack name and overrides the value from the environment.
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -48,26 +54,43 @@ def find_stack_name(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> 
 
 
 class Variables:
-    """Interpolates variables in trees, and warns once about each unset variable.
+    """Interpolates variables in trees, and tracks the uses of unset variables.
 
     With `raw`, trees are returned unchanged.
     """
 
-    def __init__(self, environ: Mapping[str, str], warn: Warn, *, raw: bool = False) -> None:
+    def __init__(self, environ: Mapping[str, str], *, raw: bool = False) -> None:
         self._is_raw = raw
         self.environ = environ
-        self._warn = warn
         self._budget = Budget()
-        self._warned: set[str] = set()
+        self._unset: list[tuple[str, Mark, StackWarning]] = []
+        # The values that select files and services, which are not part of the merged tree.
+        self._links: list[nodes.Node] = []
         # Nodes that are shared through aliases are interpolated once. Holding a reference to them
         # prevents their `id()` from being reused.
         self._cache: dict[tuple[int, bool, bool], tuple[nodes.Node, nodes.Node]] = {}
 
     def with_defaults(self, defaults: Mapping[str, str]) -> Variables:
         """Return a copy that falls back to `defaults` for variables that are not set."""
-        merged = Variables({**defaults, **self.environ}, self._warn, raw=self._is_raw)
-        merged._budget = self._budget
+        merged = Variables({**defaults, **self.environ}, raw=self._is_raw)
+        merged._budget, merged._unset, merged._links = self._budget, self._unset, self._links
         return merged
+
+    def list_unset(self, used: Iterable[nodes.Node] | None = None) -> list[StackWarning]:
+        """Return one warning for each unset variable.
+
+        It is only a note if the variable is not in the `used` trees, for example because only an
+        inactive service has it. By default, all variables count as used.
+        """
+        marks = None if used is None or not self._unset else _list_marks((*used, *self._links))
+        warnings: dict[str, StackWarning] = {}
+        notes: dict[str, StackWarning] = {}
+        for name, mark, warning in self._unset:
+            if marks is None or mark in marks:
+                warnings.setdefault(name, warning)
+            else:
+                notes.setdefault(name, warning._replace(impact=Impact.NONE))
+        return list((notes | warnings).values())
 
     def interpolate_tree(
         self, node: nodes.Node, *, has_user_keys: bool = False, is_public: bool = False
@@ -100,24 +123,45 @@ class Variables:
                 value = self.interpolate_tree(
                     value, has_user_keys=is_map_of_names, is_public=is_open
                 )
+            if not has_user_keys and name.text in ("include", "extends"):
+                self._links.append(value)
             entries.append((name, value))
         return replace(node, entries=tuple(entries))
 
     def _scalar(self, node: nodes.Scalar, is_public: bool) -> nodes.Scalar:
         try:
             result = interpolate(node.text, self.environ, self._budget)
+        except MissingVariables as error:
+            first, *rest = (
+                error_at(_dollar(node, position), text, category=ErrorCategory.MISSING)
+                for position, text in sorted(error.messages.items())
+            )
+            first.errors += tuple(item for other in rest for item in other.errors)
+            return replace(node, error=first)
         except InterpolationError as error:
             return replace(node, error=error_at(_dollar(node, error.position), str(error)))
         for name, position in result.unset.items():
-            if name not in self._warned:
-                self._warned.add(name)
-                location = format_location(_dollar(node, position))
-                problem = describe_unset(node.text, name, position, is_confidential=not is_public)
-                self._warn(StackWarning(problem, location, Impact.BROKEN))
+            location = format_location(_dollar(node, position))
+            problem = describe_unset(node.text, name, position, is_confidential=not is_public)
+            self._unset.append((name, node.mark, StackWarning(problem, location, Impact.BROKEN)))
         is_relative = _PWD.match(node.text) is not None
         return replace(
             node, text=result.text, is_plain=False, dollars=(), is_pwd_relative=is_relative
         )
+
+
+def _list_marks(trees: Iterable[nodes.Node]) -> set[Mark]:
+    """Return the positions of the scalars in some trees."""
+    marks, pending = set(), list(trees)
+    while pending:
+        match node := pending.pop():
+            case nodes.Scalar():
+                marks.add(node.mark)
+            case nodes.Sequence():
+                pending += node.items
+            case nodes.Mapping():
+                pending += (value for _, value in node.entries)
+    return marks
 
 
 def _dollar(node: nodes.Scalar, position: int) -> Mark:

@@ -15,6 +15,7 @@ import yaml
 from skep import client, stackfile
 from skep.client import Cluster
 from skep.client.conflicts import route_warnings
+from skep.client.stack_errors import list_rejections
 from skep.domain.base import Struct
 from skep.domain.checks.service import check_stack
 from skep.domain.messages.control import ResolveImage
@@ -28,7 +29,6 @@ from skep.errors import Rejected
 from skep.explain import diff as differ
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
-from skep.explain.stackerrors import with_file_location
 from skep.explain.stacks import (
     downgrade_warning,
     missing_revision,
@@ -184,12 +184,10 @@ def parse_problem(message: str) -> Problem:
     return Problem(text=text, line=int(match[1]), column=int(match[2]))
 
 
-def _to_bad_request(error: Rejected | client.ClientError, stack: ParsedStack) -> BadRequest:
-    """Convert a manager's validation error to a `BadRequest` with its location in the file."""
-    return BadRequest(
-        "the stack was rejected by the manager",
-        (parse_problem(with_file_location(str(error), error.field, stack)),),
-    )
+def _to_bad_request(error: client.ClientError, stack: ParsedStack) -> BadRequest:
+    """Convert a manager's errors to a `BadRequest` with their locations in the file."""
+    messages = stackfile.rank_errors(list_rejections(error, stack))
+    return BadRequest("the stack was rejected by the manager", tuple(map(parse_problem, messages)))
 
 
 def _validate(stack: ParsedStack) -> None:
@@ -201,7 +199,8 @@ def _validate(stack: ParsedStack) -> None:
     try:
         check_stack(stack.spec)
     except Rejected as error:
-        raise _to_bad_request(error, stack) from None
+        invalid = client.InvalidArgument(str(error), {"field": error.field})
+        raise _to_bad_request(invalid, stack) from None
     problems = [
         parse_problem(
             f"{stack.locations['service', spec.name]}: relative path {path.decode()!r} cannot be "
@@ -300,8 +299,10 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
             return await method(
                 stack.spec, configs=stack.configs, secrets=stack.secrets, prune=should_prune
             )
-        except (client.InvalidArgument, client.AlreadyExists) as error:
-            raise _to_bad_request(error, stack) from None
+        except client.ClientError as error:
+            if error.others or isinstance(error, client.InvalidArgument | client.AlreadyExists):
+                raise _to_bad_request(error, stack) from None
+            raise
 
     plan = await send(cluster.stacks.plan)
     services = await compute(_describe_services, plan)

@@ -19,7 +19,7 @@ from skep.domain.fairness import RateLimiter
 from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
 from skep.domain.messages.control import DeployStackResponse
-from skep.domain.messages.planning import PlanStackRequest
+from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
@@ -37,7 +37,7 @@ from skep.manager.api.control.core import (
 from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
 from skep.manager.api.control.core.placeholders import resolve_placeholders
-from skep.manager.api.control.core.planning import plan_stack
+from skep.manager.api.control.core.planning import plan_stack, with_all_errors
 from skep.manager.api.control.core.refresh import refresh
 from skep.manager.api.control.core.stored import adds_no_spec
 from skep.manager.api.control.features import CALL_DEADLINE_S, FEATURES, MethodType, get_method_name
@@ -356,15 +356,22 @@ class Control:
         deploy = replace(request.deploy, request_id="")
         pins, survey = await self._query_nodes(deploy, authorize=lambda: None)
 
-        def plan(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Struct:
-            registry.assume_pushed(tx, user, deploy.spec.services)
-            pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins or {}, user))
-            authorize = functools.partial(writes.check_writes, tx, user, usage)
-            return plan_stack(tx, pinned, self._env.ids.new_id, authorize, survey)
+        def plan(
+            tx: Transaction, user: User | None, usage: quotas.Count | None
+        ) -> PlanStackResponse:
+            def run() -> PlanStackResponse:
+                registry.assume_pushed(tx, user, deploy.spec.services)
+                pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins or {}, user))
+                authorize = functools.partial(writes.check_writes, tx, user, usage)
+                return plan_stack(tx, pinned, self._env.ids.new_id, authorize, survey)
+
+            return with_all_errors(tx, run) if request.all_errors else run()
 
         await self._meter.wait()
         tx = Transaction(self._store.tables, self._store.wall_ns)
         response = self._run_as(tx, caller, request, plan)
+        if denials := [e for e in response.errors if e.code == Code.PERMISSION_DENIED.name]:
+            self._note(PLAN, audit.subject_of(request), denials[0].message)
         return await self.responses.encode(response, is_authorized=True)
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:

@@ -380,14 +380,25 @@ def find_publishers(
     return taken
 
 
+# A range of ports can have hundreds of conflicts.
+NAMED_PORTS_LIMIT = 10
+
+
 def find_port_conflict(spec: ServiceSpec, taken: Publishers) -> tuple[int, str] | None:
-    """Return the index of the spec's first conflicting port and an error message, or None."""
-    for index, port in enumerate(spec.ports if taken else ()):
-        for other_port, owner in taken.get((port.published, port.protocol), {}).items():
-            if ports_collide(port, other_port):
-                name = f"{port.published}/{port.protocol.value}"
-                return index, f"port {name} is already published by service {owner!r}"
-    return None
+    """Return the index of the spec's first conflicting port and an error about all, or None."""
+    conflicts = {
+        index: (f"{port.published}/{port.protocol.value}", owner)
+        for index, port in enumerate(spec.ports if taken else ())
+        for other_port, owner in taken.get((port.published, port.protocol), {}).items()
+        if ports_collide(port, other_port)
+    }
+    if not conflicts:
+        return None
+    (name, owner), *rest = dict.fromkeys(conflicts.values())
+    others = [f", and {name} by {owner!r}" for name, owner in rest[:NAMED_PORTS_LIMIT]]
+    if len(rest) > NAMED_PORTS_LIMIT:
+        others.append(f", and {len(rest) - NAMED_PORTS_LIMIT} more")
+    return min(conflicts), f"port {name} is already published by service {owner!r}{''.join(others)}"
 
 
 def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:

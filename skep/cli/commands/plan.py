@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from skep.cli.cluster import session, storage_notes
+from skep.cli.cluster import session, stack_errors, storage_notes
 from skep.cli.commands import preview
 from skep.cli.commands.stack import stack_sources
-from skep.cli.errors import Exit, failure_with_message
+from skep.cli.errors import Exit
 from skep.cli.files.stack_loading import check_name, stack_reader
 from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
@@ -16,12 +16,10 @@ from skep.client import ClientError, Cluster, conflicts
 from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
-from skep.domain.spec.service import DOCKER
 from skep.explain import diff as differ
 from skep.explain.canary import describe_strategy
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
-from skep.explain.stackerrors import with_file_location
 from skep.listing.fields import Field, Fields
 
 
@@ -56,8 +54,7 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
     read = stack_reader(sources)
 
     async def plan(cluster: Cluster) -> PlanStackResponse:
-        engine = (await cluster.info()).cluster.default_engine
-        stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
+        stack = await stack_errors.read_stack(cluster, read, options)
         if not sources.preview:
             check_name(stack, sources)
         if stack.builds and not options.keep_images:
@@ -79,8 +76,7 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
                 preview=preview.identify(stack.spec.name, options),
             )
         except ClientError as error:
-            message = with_file_location(error.message, error.field, stack)
-            raise failure_with_message(error, message) from None
+            raise stack_errors.describe_rejection(error, stack) from None
 
     return plan
 

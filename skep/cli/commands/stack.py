@@ -6,10 +6,18 @@ import contextlib
 from collections.abc import Iterable
 
 from skep import client, stackfile
-from skep.cli.cluster import deletion, selection, service_wait, session, stack_wait, storage_notes
+from skep.cli.cluster import (
+    deletion,
+    selection,
+    service_wait,
+    session,
+    stack_errors,
+    stack_wait,
+    storage_notes,
+)
 from skep.cli.commands import preview
 from skep.cli.context import contextfile
-from skep.cli.errors import Exit, Failure, failure_with_message
+from skep.cli.errors import Exit, Failure
 from skep.cli.files.project import find_sources, load_project
 from skep.cli.files.stack_loading import (
     Sources,
@@ -44,11 +52,9 @@ from skep.domain.messages.control import (
     StackView,
 )
 from skep.domain.messages.files import VolumeView
-from skep.domain.spec.service import DOCKER
 from skep.explain import images
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
-from skep.explain.stackerrors import with_file_location
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack
 
@@ -70,10 +76,9 @@ def deploy(options: StackDeployOptions) -> None:
     read = stack_reader(sources)
 
     async def script(cluster: Cluster) -> None:
-        # Parsing the stack files may depend on the cluster's default engine.
-        engine = (await cluster.info()).cluster.default_engine
-        stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
-        stack = selection.select(stack, options)
+        stack = await stack_errors.read_stack(
+            cluster, read, options, lambda whole: selection.select(whole, options)
+        )
         if not options.preview:
             check_name(stack, sources)
         elif stack.builds:
@@ -141,6 +146,7 @@ async def deploy_and_wait(
             keep_images=options.keep_images,
             promotion=promotion,
             partial=bool(options.services),
+            all_errors=True,
             message=options.message,
             git_commit=checkout.commit,
             is_dirty=checkout.is_dirty,
@@ -148,8 +154,7 @@ async def deploy_and_wait(
             preview=preview.identify(spec.name, options),
         )
     except client.ClientError as error:
-        message = with_file_location(error.message, error.field, stack)
-        raise failure_with_message(error, message) from None
+        raise stack_errors.describe_rejection(error, stack) from None
     runs = ((item.name, item.task.run) for item in response.stack.spec.services if reuses_images)
     _note(f"image for {name}: {run.image}" for name, run in runs if run.image)
     _note(f"skep: warning: {note}" for note in (*response.image_notes, *response.backup_notes))

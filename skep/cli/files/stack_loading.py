@@ -34,6 +34,14 @@ from skep.stackfile import (
 )
 
 
+class InvalidStack(Failure):
+    """The stack files have errors. `error` has all of them, and the part that is valid."""
+
+    def __init__(self, error: StackFileError) -> None:
+        super().__init__(str(error), Exit.USAGE, others=error.additional_errors)
+        self.error = error
+
+
 def read_stack(sources: Sources, engine: str = PROCESS) -> ParsedStack:
     """Read a stack from its files. Raises Failure.
 
@@ -135,8 +143,9 @@ def _print_warnings(warnings: Sequence[StackWarning], *, notes: bool = False) ->
 def _failure(error: Rejected, warnings: Sequence[StackWarning] = ()) -> Failure:
     # Print warnings first, because an unset variable may be the cause of an error.
     _print_warnings(warnings)
-    others = error.additional_errors if isinstance(error, StackFileError) else ()
-    return Failure(str(error), Exit.USAGE, others=others)
+    if isinstance(error, StackFileError):
+        return InvalidStack(error)
+    return Failure(str(error), Exit.USAGE)
 
 
 def check_name(stack: ParsedStack, sources: Sources) -> None:

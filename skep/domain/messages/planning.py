@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import Struct
+from skep.domain.base import Pairs, Struct
 from skep.domain.messages.control import DeployStackRequest, MountOutcome
 from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.spec.service import ServiceSpec
@@ -17,6 +17,16 @@ class PlanStackRequest(Struct, frozen=True, kw_only=True):
     deploy: DeployStackRequest
     configs: tuple[ConfigSpec, ...] = ()
     secrets: tuple[SecretSpec, ...] = ()
+    all_errors: bool = False
+    """Continue after a failed check, and return the errors in the response instead of failing."""
+
+
+class PlanError(Struct, frozen=True, kw_only=True):
+    """An error with which a deploy would fail. `code` is a gRPC status name, like "NOT_FOUND"."""
+
+    code: str
+    message: str = ""
+    details: Pairs = ()
 
 
 class PlannedChange(enum.Enum):
@@ -85,3 +95,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about data that the services no longer mount."""
     evidence_notes: tuple[str, ...] = ()
     """Warnings about automatic releases that will pause because they can have no evidence."""
+    errors: tuple[PlanError, ...] = ()
+    """With `all_errors`, the errors in the order of the checks. All other fields are then empty."""

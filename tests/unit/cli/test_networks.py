@@ -15,9 +15,9 @@ from skep.domain.messages import control as c
 from skep.domain.messages.endpoints import Diagnosis, NameResolution, Probe
 from skep.domain.rows.objects import Network, Task
 from skep.explain.changes import ClusterSnapshot
-from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ReadOptions, StackText, read
 from tests.support.inprocess.shell import Shell, columns
+from tests.unit.stackfile.files import with_file_location
 
 MS = 1_000_000
 SHOP = """\

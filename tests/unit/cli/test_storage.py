@@ -28,9 +28,9 @@ from skep.domain.rows.objects import (
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceMode, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.explain.changes import ClusterSnapshot
-from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ParsedStack
 from tests.support.inprocess.shell import Shell, columns
+from tests.unit.stackfile.files import with_file_location
 
 SECRET_VALUE = "xyzzy-swordfish"
 

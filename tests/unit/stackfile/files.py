@@ -10,6 +10,7 @@ import pytest
 from hypothesis import settings
 
 from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.explain.stackerrors import locate
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, read
 from skep.stackfile.warnings import Impact, StackWarning, Warn
 
@@ -92,6 +93,12 @@ def load_errors(*files: str, **environ: str) -> list[str]:
     lines = [str(caught.value), *caught.value.additional_errors]
     assert not any("\n" in line for line in lines)
     return lines
+
+
+def with_file_location(message: str, field: str, stack: ParsedStack) -> str:
+    """Return a manager's error as it is displayed."""
+    text, location = locate(message, field, stack)
+    return f"{location}: {text}" if location else text
 
 
 def container(*lines: str, top: str = "") -> str:

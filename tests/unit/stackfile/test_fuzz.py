@@ -93,7 +93,7 @@ def check(*files: str) -> None:
             assert min(result.line, result.column) >= 1
             assert f"{result.file}:{result.line}:{result.column}" in str(result)
             assert result.file in [text.file for text in texts]
-            assert len(result.additional_errors) <= 10
+            assert len(result.additional_errors) <= 100
         elif not isinstance(result, dict):
             hash(result.spec)
     check_rendered(texts)
@@ -198,6 +198,6 @@ def test_pathological_input_is_rejected_quickly(files: tuple[str, ...], expected
     assert expected in str(caught.value)
 
 
-def test_additional_errors_are_limited_to_ten() -> None:
+def test_additional_errors_are_limited() -> None:
     text = "services:\n" + "".join(f"  a{n}: {{command: x, frob{n}: 1}}\n" for n in range(200))
-    assert len(load_errors(text)) == 11
+    assert len(load_errors(text)) == 101

@@ -165,10 +165,10 @@ def test_errors_name_the_file_that_the_value_came_from() -> None:
     base = service("deploy: {replicas: x}", "stop_grace_period: 10")
     override = service("deploy: {update_config: {order: x}}", "environment: ['A=${A:?why}']")
     assert load_errors(base, override) == [
+        "b.yml:5:22: variable 'A' must be set: why; set it in the environment or with --env-file",
         "a.yml:4:24: replicas: 'x' is not an integer",
         "a.yml:5:24: stop_grace_period: missing unit in duration '10'; use '10s' for seconds",
         "b.yml:4:37: order must be 'stop-first' or 'start-first', got 'x'",
-        "b.yml:5:22: variable 'A' must be set: why; set it in the environment or with --env-file",
     ]
 
 
@@ -276,13 +276,39 @@ def test_merged_files_share_one_node_limit() -> None:
 # --------------------------------------------------------------------------- multiple errors
 
 
-def test_at_most_ten_errors_are_reported() -> None:
-    lines = [f"cap_{number}: x" for number in range(12)]
-    errors = load_errors(service("frob: 1", "cap_add: [x]", "deploy: {replicas: x, mode: all}"))
-    assert [line.partition(":")[2].split(" ")[0] for line in errors[:1]] == ["4:5:"]
-    assert len(errors) == 4
+def test_errors_are_ranked_by_what_it_takes_to_fix_them() -> None:
+    lines = "frob: 1", "env_file: none.env", "provider: {}", "deploy: {replicas: x}"
     errors = load_errors(service(*lines))
-    assert len(errors) == 11
+    assert [line.split(":")[1] for line in errors] == ["6", "5", "4", "7"]
+
+
+def test_each_required_variable_is_reported_once() -> None:
+    base = service("environment: ['URL=${USER:?}:${KEY:?}', 'KEY=${KEY:?}']")
+    user, key = load_errors(base, service("environment: {OTHER: x}"))
+    assert "variable 'USER' must be set" in user
+    assert "variable 'KEY' must be set" in key
+    assert key.endswith("(and 1 other location)")
+
+
+def test_every_unreadable_file_is_reported_without_follow_on_errors() -> None:
+    assert [line[:5] for line in load_errors("a: [", "b: [")] == ["a.yml", "b.yml"]
+    one, two = load_errors("include: [1.yml, 2.yml]\n" + service("depends_on: [included]"))
+    assert ("1.yml" in one, "2.yml" in two) == (True, True)
+    text = "x-engine: docker\n" + service("frob: 1", command="extends: {file: 1.yml, service: b}")
+    missing, unknown = load_errors(text)
+    assert ("1.yml" in missing, "frob" in unknown) == (True, True)
+
+
+def test_missing_env_file_does_not_hide_the_validation_of_its_service() -> None:
+    resources = "deploy: {resources: {limits: {memory: 8m}, reservations: {memory: 9m}}}"
+    missing, invalid = load_errors(service("env_file: none.env", resources))
+    assert ("none.env" in missing, "exceeds the limit" in invalid) == (True, True)
+
+
+def test_number_of_reported_errors_is_limited() -> None:
+    lines = [f"cap_{number}: x" for number in range(102)]
+    errors = load_errors(service(*lines))
+    assert len(errors) == 101
     assert errors[-1] == "2 more not shown; fix the errors above first"
 
 

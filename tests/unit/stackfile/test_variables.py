@@ -129,3 +129,11 @@ def test_invalid_utf8_and_nul_are_rejected(
 def test_scalars_are_kept_verbatim(text: str) -> None:
     run = load(service(f"environment: {{A: {text}}}", f"user: {text}")).only.task.run
     assert (run.env, run.user) == ((("A", text),), text)
+
+
+def test_unset_variable_of_an_inactive_service_needs_no_action() -> None:
+    text = "services: {a: {command: '${A}${B}', profiles: [debug]}, b: {command: 'x ${B}'}}"
+    stack = load(text)
+    assert [line.split("'")[1] for line in stack.warnings] == ["B"]
+    assert stack.warnings[0].startswith("a.yml:1:73: ")
+    assert "variable 'A' is not set" in stack.notes[0]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
 
-from skep.domain.base import TaskId, replace
+from skep.domain.base import TaskId, pairs, replace
 from skep.domain.members import keeps_members_up
 from skep.domain.messages.control import MountOutcome
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.messages.planning import (
+    PlanError,
     PlannedChange,
     PlannedService,
     PlanStackRequest,
@@ -21,7 +22,9 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference
+from skep.errors import CallError, Code
 from skep.manager.api.control.core.stacks import deploy_stack
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.availability import is_running_member
 from skep.manager.orchestration.orchestrator.core.disruptions import find_violation
@@ -58,6 +61,8 @@ def plan_stack(
     old = tx.named(Stack, deploy.spec.name)
     response = deploy_stack(tx, deploy, new_id, survey, is_plan=True)
     authorize()
+    if rejections.count(tx):
+        return PlanStackResponse()
     _check_uploads(tx, deploy.spec, response.mounts)
     written = [rows for rows in tx.rows() if not _only_records_paths(*rows)]
     update = None if not written else response.stack.update
@@ -96,6 +101,22 @@ def plan_stack(
         is_changed=any(old != after for old, after in written if isinstance(after, Stack))
         or any(item.change is not PlannedChange.NONE for item in services),
     )
+
+
+def with_all_errors(tx: Transaction, plan: Callable[[], PlanStackResponse]) -> PlanStackResponse:
+    """Return the result of `plan` or, if any of its checks fail, all of their errors."""
+    with rejections.collect(tx) as errors:
+        response = plan()
+    if not errors:
+        return response
+    return PlanStackResponse(errors=tuple(dict.fromkeys(map(_describe_error, errors))))
+
+
+def _describe_error(error: rejections.Rejection) -> PlanError:
+    if isinstance(error, CallError):
+        return PlanError(code=error.code.name, message=error.message, details=pairs(error.details))
+    details = pairs({"field": error.field} if error.field else {})
+    return PlanError(code=Code.INVALID_ARGUMENT.name, message=str(error), details=details)
 
 
 _CHANGES_WITH_TASKS = (

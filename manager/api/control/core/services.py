@@ -26,6 +26,7 @@ from skep.errors import CallError, Code, Rejected, invalid_field
 from skep.manager.api.control.core import autoscale
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestration.orchestrator.core.plan import Decision
@@ -392,4 +393,4 @@ def check_published(
         conflict = revisions.find_port_conflict(spec, publishers)
         if conflict is not None:
             path = f"{field}.ports[{conflict[0]}].published"
-            raise already_exists(f"{path}: {conflict[1]}", path)
+            rejections.reject(tx, already_exists(f"{path}: {conflict[1]}", path))

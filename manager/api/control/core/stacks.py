@@ -35,6 +35,7 @@ from skep.manager.api.control.core.services import (
     check_published,
 )
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images
 from skep.manager.orchestration.services.numbering import next_stack_number
@@ -131,18 +132,18 @@ def deploy_stack(
     own = tuple(name for name in removed if not pending.is_pruning(name))
     stack = _write_stack(tx, old, request, new_id, scope=scope, removed=own, lineage=lineage)
     is_changed = stack is not old
-    if old is not None and request.rollback:
-        _mark_abandoned_images(tx, old, request.spec, scope)
+    _mark_abandoned_images(tx, old if request.rollback else None, request.spec, scope)
     stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
-    check_network_refs(tx, specs)
+    check_network_refs(tx, specs, {network.name for network in request.spec.networks})
     data_notes = list_abandoned_data(tx, written.values(), removed)
     writer = _ServiceWriter(tx, stack, request, new_id)
-    for field, spec in written.items():
-        writer.write(spec, field)
+    # Later checks rely on the rows, for example to authorize the caller.
+    written = {field: spec for field, spec in written.items() if writer.try_write(spec, field)}
     project_mounts.check_read_only_paths(tx, stack, written.values(), paths)
     evidence_notes = warn_of_missing_evidence(tx, writer.updated)
-    if is_changed or writer.before or removed or _is_unfinished(stack):
+    is_written = len(written) == len(applied)
+    if is_written and (is_changed or writer.before or removed or _is_unfinished(stack)):
         update = stack_updates.start_update(
             tx, stack, writer.before, removed, request, pending=pending, written=applied
         )
@@ -183,18 +184,22 @@ def _reject_if_removing(stack: Stack | None) -> None:
 def _plan_handovers(
     tx: Transaction, old: Stack | None, request: DeployStackRequest, removed: tuple[str, ...]
 ) -> tuple[PlannedHandover, ...]:
-    if not request.rollback:
-        reject_circular_handovers(tx, request.spec)
-    handovers = plan_deploy(tx, old, request.spec, removed)
-    if not request.rollback:
-        reject_unprovable(tx, old, request.spec)
+    handovers: tuple[PlannedHandover, ...] = ()
+    with rejections.attempt(tx):
+        if not request.rollback:
+            reject_circular_handovers(tx, request.spec)
+        handovers = plan_deploy(tx, old, request.spec, removed)
+        if not request.rollback:
+            reject_unprovable(tx, old, request.spec)
     return handovers
 
 
 def _mark_abandoned_images(
-    tx: Transaction, old: Stack, restored: StackSpec, scope: DeployScope
+    tx: Transaction, old: Stack | None, restored: StackSpec, scope: DeployScope
 ) -> None:
-    """Mark the images that a rollback replaces as failed."""
+    """Mark the images that a rollback of `old` replaces as failed."""
+    if old is None:
+        return
     kept = {spec.name for spec in restored.services if not scope.is_written(spec.name)}
     live = (tx.named(Service, spec.name) for spec in old.spec.services if spec.name not in kept)
     abandoned = (*old.spec.services, *(service.spec for service in live if service))
@@ -241,8 +246,15 @@ class _ServiceWriter:
             if change.is_waiting and update is not None and update.state is UpdateState.UPDATING
         }
 
-    def write(self, spec: ServiceSpec, field: str) -> None:
-        """Create or update a service."""
+    def try_write(self, spec: ServiceSpec, field: str) -> bool:
+        """Create or update a service. Return False if an error was collected instead."""
+        with rejections.attempt(self._tx):
+            self._write(spec, field)
+            return True
+        del self.old[spec.name]
+        return False
+
+    def _write(self, spec: ServiceSpec, field: str) -> None:
         service = self._tx.named(Service, spec.name)
         self.old[spec.name] = None if service is None else service.spec
         if spec.name in self._waiting:

@@ -15,6 +15,7 @@ from skep.domain.identity import Caller
 from skep.domain.rows.objects import Object, Revision, Task
 from skep.domain.rows.states import desired_order, order
 from skep.domain.spec.service import NAMESPACE
+from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.command import WireChange, encode_row
 from skep.manager.database.store.core.tables import KINDS, NameKey, View, name_key
 
@@ -34,6 +35,7 @@ class Transaction:
     Attributes:
         now_ns: Wall time stamped on written objects. It increases with every commit.
         caller: The user or node that made the call, if any.
+        rejections: The errors so far, while they are collected; see `rejections.collect`.
     """
 
     def __init__(self, base: View, now_ns: int) -> None:
@@ -43,6 +45,7 @@ class Transaction:
         self._base: View = base._base if isinstance(base, Transaction) and is_empty else base
         self.now_ns = now_ns
         self.caller: Caller | None = None
+        self.rejections: list[CallError | Rejected] | None = None
         self._written: dict[tuple[type[Object], str], Any] = {}
         # The same writes, indexed by kind and by name. Hundreds of functions may run in sequence,
         # and each checks whether a name is available.

@@ -22,6 +22,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, named_targets, normalize_path, storage_of
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import dumps
@@ -55,7 +56,8 @@ def check_services(
     warnings: list[str] = []
     for field, spec in specs.items():
         if spec.backup is not None and _is_new(tx, row, spec):
-            _check_service(tx, stack, spec, spec.backup, f"{field}.backup")
+            with rejections.attempt(tx):
+                _check_service(tx, stack, spec, spec.backup, f"{field}.backup")
         if spec.backup is not None and spec.backup.is_disabled:
             continue
         warnings += _list_bind_warnings(tx, spec)

@@ -32,6 +32,7 @@ from skep.domain.rows.users import AuditEntry, Permissions, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError
 from skep.explain.text import short_id
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import UNKNOWN_USER
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -79,7 +80,7 @@ def check_writes(tx: Transaction, user: User) -> None:
 
     Every write is authorized against the state before the transaction; see `Owners`.
     """
-    owners = Owners(tx)
+    owners, errors = Owners(tx), rejections.count(tx)
     for before, after in tx.rows():
         if only_changes_removed_volumes(before, after):
             continue  # The volume rows are checked separately.
@@ -102,10 +103,18 @@ def check_writes(tx: Transaction, user: User) -> None:
             _check_certificate(user, after)
         if isinstance(after, Volume):
             _check_options(user, after)
-    starts.check_writes(tx, user, owners)
+    _check_stored_specs(tx, user, owners, errors)
+
+
+def _check_stored_specs(tx: Transaction, user: User, owners: Owners, errors: int) -> None:
+    """Check what a transaction starts, now or later. `errors` counts those of earlier checks."""
+    # A service that the user may not deploy would also be reported as one they may not start.
+    if rejections.count(tx) == errors:
+        starts.check_writes(tx, user, owners)
     for existing, service in _find_stored_specs(tx):
         check_service(tx, user, existing, service, owners)
-        starts.check_stored(owners, user, existing, service.spec)
+        if rejections.count(tx) == errors:
+            starts.check_stored(owners, user, existing, service.spec)
 
 
 def check_service(
@@ -119,9 +128,12 @@ def check_service(
     if before is None:
         check_name(user, after, owners)
     check_label(user, before, after)
-    check_spec(owners, user, before, after)
-    check_hosts(user, before, after, owners)
-    check_ports(view, user, before, after)
+    with rejections.attempt(view):
+        check_spec(owners, user, before, after)
+    with rejections.attempt(view):
+        check_hosts(user, before, after, owners)
+    with rejections.attempt(view):
+        check_ports(view, user, before, after)
 
 
 def stack_deployer(stack: str) -> User:
@@ -159,11 +171,14 @@ def check_processes(tx: Transaction) -> None:
         if not isinstance(after, Service) or after.spec.task.engine != PROCESS:
             continue
         if not isinstance(before, Service) or not same_tasks(before.spec, after.spec):
-            raise denied(
-                f"service {after.name!r} must run in a container because the "
-                "process engine is disabled in this cluster (see 'skep cluster update "
-                "--processes')",
-                "spec.task.engine",
+            rejections.reject(
+                tx,
+                denied(
+                    f"service {after.name!r} must run in a container because the "
+                    "process engine is disabled in this cluster (see 'skep cluster update "
+                    "--processes')",
+                    "spec.task.engine",
+                ),
             )
 
 

@@ -13,6 +13,7 @@ from skep.domain.rows.objects import Object, Service
 from skep.domain.rows.users import User
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import ServiceSpec
+from skep.manager.database.store.core import rejections
 from skep.manager.orchestration.services.revisions import (
     list_fallback_revisions,
     same_tasks,
@@ -51,7 +52,8 @@ def check_spec(owners: Owners, user: User, before: Object | None, after: Service
         kept.update(list_unsafe_targets(after.spec) if restored else ())
     for restriction in list_restrictions(owners, user, after):
         if restriction.key not in kept:
-            raise denied(restriction.message + _explain_digest(old, after), restriction.field)
+            message = restriction.message + _explain_digest(old, after)
+            rejections.reject(owners.after, denied(message, restriction.field))
     if old is not None and not restored and _list_exposure(after.spec) - _list_exposure(old.spec):
         _check_exposed_tasks(owners, user, old, after)
 

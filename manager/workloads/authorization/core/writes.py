@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import UNKNOWN_USER
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -50,14 +51,23 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
     spec_limits.check_sizes(tx, user)
     if user is not None:
         assert usage is not None, user.id
-        permissions.check_writes(tx, user)
-        quotas.check_quota(tx, user, usage)
-        spec_limits.check_totals(tx, user)
+        errors = rejections.count(tx)
+        with rejections.attempt(tx):
+            permissions.check_writes(tx, user)
+        is_denied = rejections.count(tx) > errors
+        with rejections.attempt(tx):
+            quotas.check_quota(tx, user, usage)
+        with rejections.attempt(tx):
+            spec_limits.check_totals(tx, user)
+        if is_denied:
+            # The remaining errors describe objects that the user may not be allowed to use.
+            return
     oneoffs.check_writes(tx, user)
-    admission.check_writes(tx, user)
-    external.check_writes(tx, user)
-    # This reads the sizes of files, so it follows the checks of who may use them.
-    node_costs.check_costs(tx, user)
+    with rejections.attempt(tx):
+        admission.check_writes(tx, user)
+        external.check_writes(tx, user)
+        # This reads the sizes of files, so it follows the checks of who may use them.
+        node_costs.check_costs(tx, user)
     restarts.check_restarts(tx)
 
 

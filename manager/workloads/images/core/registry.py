@@ -31,6 +31,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError, Code, invalid_field
 from skep.explain.text import data_size
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
@@ -215,11 +216,15 @@ def with_digest(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
     )
     for name in builtin_images(spec):
         if name.text not in current_images and _find(view, name) is None:
-            raise failed_precondition(
-                f"{field}.task.run.image: image {name.text} not found in the cluster; push it "
-                "again ('skep deploy' pushes the images that it builds)",
-                f"{field}.task.run.image",
+            rejections.reject(
+                view,
+                failed_precondition(
+                    f"{field}.task.run.image: image {name.text} not found in the cluster; push it "
+                    "again ('skep deploy' pushes the images that it builds)",
+                    f"{field}.task.run.image",
+                ),
             )
+            return spec
     run = spec.task.run
     run = replace(
         run,

@@ -35,6 +35,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import FileReference, Mount, content_of
 from skep.errors import Rejected
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
@@ -162,10 +163,13 @@ def _resolve_references(
                 field=f"{path}.id",
             )
         else:
-            raise Rejected(
-                f"{path}.name: {kind_name} {use.name!r} not found; create it with `skep "
-                f"{kind_name} create {use.name} FILE`",
-                field=f"{path}.name",
+            rejections.reject(
+                view,
+                Rejected(
+                    f"{path}.name: {kind_name} {use.name!r} not found; create it with `skep "
+                    f"{kind_name} create {use.name} FILE`",
+                    field=f"{path}.name",
+                ),
             )
     return tuple(resolved)
 

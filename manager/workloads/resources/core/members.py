@@ -11,7 +11,9 @@ from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import writable_storage_of
+from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.orchestration.volumes.member_data import may_mount
@@ -41,26 +43,31 @@ def check_members(
     """
     guard = DataGuard(view, stack, tuple(specs.values()), removed)
     for field, spec in specs.items():
-        if problem := guard.find_problem(spec):
-            raise failed_precondition(f"service {spec.name!r} {problem}", f"{field}.has_members")
-        if is_rollback:
-            continue
-        current = view.named(Service, spec.name)
-        old = current.spec if current is not None and current.spec.has_members else None
-        is_growing = old is None or spec.replicas > old.replicas
-        if spec.has_members and (is_growing or _placement(old or spec) != _placement(spec)):
-            problem = (
-                _find_node_shortage(view, spec)
-                or _find_misplaced_data(view, spec, is_new=not old)
-                or guard.find_early_growth(spec)
-            )
-        if spec.has_members and (is_growing or _naming(old or spec) != _naming(spec)):
-            others = _list_neighbors(view, stack, specs.values(), removed)
-            problem = problem or _find_name_conflict(spec, stack, others)
-        if problem:
-            raise failed_precondition(f"service {spec.name!r} {problem}", f"{field}.has_members")
-        if taken := _find_taken_name(view, spec, stack, current):
-            raise failed_precondition(f"service {spec.name!r} {taken}", f"{field}.task.networks")
+        with rejections.attempt(view):
+            if problem := guard.find_problem(spec):
+                raise _rejection(spec, problem, f"{field}.has_members")
+            if is_rollback:
+                continue
+            current = view.named(Service, spec.name)
+            old = current.spec if current is not None and current.spec.has_members else None
+            is_growing = old is None or spec.replicas > old.replicas
+            if spec.has_members and (is_growing or _placement(old or spec) != _placement(spec)):
+                problem = (
+                    _find_node_shortage(view, spec)
+                    or _find_misplaced_data(view, spec, is_new=not old)
+                    or guard.find_early_growth(spec)
+                )
+            if spec.has_members and (is_growing or _naming(old or spec) != _naming(spec)):
+                others = _list_neighbors(view, stack, specs.values(), removed)
+                problem = problem or _find_name_conflict(spec, stack, others)
+            if problem:
+                raise _rejection(spec, problem, f"{field}.has_members")
+            if taken := _find_taken_name(view, spec, stack, current):
+                raise _rejection(spec, taken, f"{field}.task.networks")
+
+
+def _rejection(spec: ServiceSpec, problem: str, field: str) -> CallError:
+    return failed_precondition(f"service {spec.name!r} {problem}", field)
 
 
 def _placement(spec: ServiceSpec) -> object:

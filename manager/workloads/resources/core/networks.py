@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from skep.domain.base import NetworkId, Pairs, StackId, lookup, replace
 from skep.domain.checks.service import check_network, check_subnet
@@ -27,13 +27,13 @@ from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 from skep.errors import CallError, Rejected
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.allocator.core.index import holds_addresses
 from skep.manager.orchestration.allocator.core.networks import find_ingress_network
 from skep.manager.orchestration.allocator.core.numbers import subnets_overlap
 from skep.manager.orchestration.allocator.core.subnets import IPV4, known_subnets
-from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.resources.core.addresses import find_address_problem
 from skep.manager.workloads.resources.core.checks import (
     NAMES_LIMIT,
@@ -117,26 +117,29 @@ def remove_network(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     return RemoveResponse(id=network.id, name=network.name)
 
 
-def check_network_refs(view: View, specs: Mapping[str, ServiceSpec]) -> None:
+def check_network_refs(
+    view: View, specs: Mapping[str, ServiceSpec], defined: Collection[str] = ()
+) -> None:
     """Validate the networks that specs reference. `specs` is keyed by field path in the request.
+
+    `defined` names the networks that `deploy_networks` has already created or rejected.
 
     Raises:
         CallError: A network does not exist, or the subnets of two networks overlap.
         Rejected: A spec references the ingress network.
     """
-    ingress = find_ingress_network(view)
+    ingress, errors = find_ingress_network(view), rejections.count(view)
     for field, spec in specs.items():
-        missing = revisions.missing_network(view, spec)
-        if missing is not None:
-            index, reason = missing
-            raise _field_error(
-                f"{field}.task.networks[{index}].network", f"{reason}; create it first"
-            )
         attached = [ingress] if ingress and is_on_ingress(spec) else []
         for index, use in enumerate(spec.task.networks):
             path = f"{field}.task.networks[{index}].network"
             network = view.named(Network, use.network)
-            assert network is not None
+            if network is None or network.is_removing:
+                reason = "not found" if network is None else "is being removed"
+                if use.network not in defined:
+                    error = _field_error(path, f"network {use.network!r} {reason}; create it first")
+                    rejections.reject(view, error)
+                continue
             if network.is_ingress:
                 raise Rejected(
                     f"{path}: network {network.name!r} is reserved for the cluster", field=path
@@ -146,15 +149,18 @@ def check_network_refs(view: View, specs: Mapping[str, ServiceSpec]) -> None:
                     known_subnets(network), known_subnets(peer)
                 ):
                     if subnets_overlap(subnet, peer_subnet):
-                        raise _field_error(
-                            path,
-                            f"{network.name!r} ({subnet}) overlaps with {peer.name!r} "
-                            f"({peer_subnet}), so a task cannot attach to both; recreate one of "
-                            "them with a different subnet",
+                        rejections.reject(
+                            view,
+                            _field_error(
+                                path,
+                                f"{network.name!r} ({subnet}) overlaps with {peer.name!r} "
+                                f"({peer_subnet}), so a task cannot attach to both; recreate one "
+                                "of them with a different subnet",
+                            ),
                         )
             attached.append(network)
-    if problem := find_address_problem(view, specs):
-        raise _field_error(*problem)
+    if rejections.count(view) == errors and (problem := find_address_problem(view, specs)):
+        rejections.reject(view, _field_error(*problem))
 
 
 def deploy_networks(tx: Transaction, spec: StackSpec, stack: Stack, new_id: NewId) -> list[str]:
@@ -167,13 +173,14 @@ def deploy_networks(tx: Transaction, spec: StackSpec, stack: Stack, new_id: NewI
     for index, desired in enumerate(spec.networks):
         field = f"spec.networks[{index}]"
         network = tx.named(Network, desired.name)
-        if network is None:
-            _add(tx, desired, new_id, stack.id, field)
-            created.append(desired.name)
-            continue
-        _check_unchanged(network, desired, stack, field)
-        if network.spec != desired:
-            tx.update(replace(network, spec=desired))
+        with rejections.attempt(tx):
+            if network is None:
+                _add(tx, desired, new_id, stack.id, field)
+                created.append(desired.name)
+                continue
+            _check_unchanged(network, desired, stack, field)
+            if network.spec != desired:
+                tx.update(replace(network, spec=desired))
     return created
 
 

@@ -26,6 +26,7 @@ from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import Storage, StorageKind, normalize_path, writable_storage_of
 from skep.domain.writers import allows_concurrent_writers, count_writers, is_single_writer
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -83,8 +84,12 @@ def check_other_writers(
             continue
         for overlap in finder.find_new(service, old, is_rollback=is_rollback):
             if overlap.is_rejected:
-                authorize(tx)
-                raise failed_precondition(_describe_rejection(service, overlap, is_named=is_named))
+                with rejections.attempt(tx):
+                    authorize(tx)
+                    raise failed_precondition(
+                        _describe_rejection(service, overlap, is_named=is_named)
+                    )
+                break
             if len(notes) < _NOTES_LIMIT:
                 pair = frozenset((name, overlap.other.name))
                 notes.setdefault(pair, _describe_warning(service, overlap, is_named=is_named))

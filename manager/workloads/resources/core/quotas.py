@@ -36,6 +36,7 @@ from skep.domain.spec.service import FailureAction
 from skep.domain.spec.storage import Mount
 from skep.domain.volumes import is_node_local, is_templated_shared_volume, slot_volumes
 from skep.errors import CallError, Code
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.allocator.core.subnets import (
@@ -250,7 +251,8 @@ def check_quota(tx: Transaction, user: User, usage: Count) -> None:
     increase = _to_quota_fields(tx, added)
     for name, number in _to_quota_fields(tx, total).items():
         if increase[name] > 0:
-            _check(user, name, number)
+            with rejections.attempt(tx):
+                _check(user, name, number)
 
 
 def _count_pending_volumes(view: View, before: Object | None, service: Service, limit: int) -> int:

@@ -25,6 +25,7 @@ from skep.domain.volumes import is_node_local, volume_name_problem
 from skep.errors import invalid_field
 from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import caller_principal, is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -105,8 +106,9 @@ def with_drivers(tx: Transaction, spec: ServiceSpec, field: str, stack: str = ""
     for index, mount in enumerate(run.mounts):
         if mount.kind is MountKind.VOLUME and mount.source and "{{" not in mount.source:
             path = f"{field}.task.run.mounts[{index}]"
-            mount = _with_driver(tx, mount, path, stack)
-            _check_engine(tx, spec, mount, path)
+            with rejections.attempt(tx):
+                mount = _with_driver(tx, mount, path, stack)
+                _check_engine(tx, spec, mount, path)
         mounts.append(mount)
     if tuple(mounts) == run.mounts:
         return spec

@@ -20,6 +20,7 @@ from skep.domain.writers import (
 from skep.explain.abandoned import describe_abandoned_data
 from skep.explain.storage import may_have_notes, placement_notes
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 
@@ -35,7 +36,9 @@ def check_writers(view: View, service: Service, spec: ServiceSpec, field: str) -
     """
     if problem := find_writer_problem(view, service, spec):
         key = "autoscale.max_replicas" if spec.autoscale else "replicas"
-        raise failed_precondition(problem, f"{field}.{key if spec.mode.is_counted else 'mode'}")
+        rejections.reject(
+            view, failed_precondition(problem, f"{field}.{key if spec.mode.is_counted else 'mode'}")
+        )
 
 
 def find_writer_problem(view: View, service: Service, spec: ServiceSpec) -> str:

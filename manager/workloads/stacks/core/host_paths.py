@@ -21,6 +21,7 @@ from skep.domain.rows.stacks import HostPath, Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested, normalize_path, storage_of
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import needs_new_tasks, spec_of
 from skep.manager.workloads.stacks.core.in_place import describe_copies, find_in_place
@@ -146,7 +147,7 @@ class HostPathChecker:
         )
         if is_changed and not self._is_rollback:
             field = f"spec.services[{index}]"
-            raise failed_precondition(f"{field}: {problem}", field)
+            rejections.reject(self._tx, failed_precondition(f"{field}: {problem}", field))
         return _format_note(spec, PathDecision(note=problem, is_warning=True))
 
     def _read_facts(

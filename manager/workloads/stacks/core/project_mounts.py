@@ -26,6 +26,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, MountKind, ProjectMount
 from skep.domain.storage import normalize_path, storage_of
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -80,7 +81,7 @@ def resolve_mounts(
     spec = replace(spec, services=tuple(map(resolver.resolve, spec.services)), local_paths=())
     check_stack(spec)
     check_support(view, spec)
-    return spec, resolver.describe()
+    return spec, () if rejections.count(view) else resolver.describe()
 
 
 class _Resolver:
@@ -95,6 +96,7 @@ class _Resolver:
         *,
         is_plan: bool,
     ) -> None:
+        self._view = view
         self._layout = layout = Layout(view, spec)
         self._locals = {local.path: local for local in spec.local_paths}
         self._contents = Contents(view, spec, layout, survey.bundles, is_plan=is_plan)
@@ -124,8 +126,9 @@ class _Resolver:
             if not path:
                 mounts.append(mount)
             else:
-                mounts.append(resolved := self._resolve_mount(mount, path))
-                mounts += self._imply_mounts(resolved, path, targets)
+                with rejections.attempt(self._view):
+                    mounts.append(resolved := self._resolve_mount(mount, path))
+                    mounts += self._imply_mounts(resolved, path, targets)
         return with_value(spec, "task.run.mounts", tuple(mounts))
 
     def _resolve_mount(self, mount: Mount, path: str) -> Mount:
@@ -212,11 +215,15 @@ def check_read_only_paths(
         if old is not None and is_kept and is_admin_service(tx.base, old):
             continue
         if (service := tx.named(Service, name)) is not None and is_admin_service(tx, service):
-            raise failed_precondition(
-                f"service {name!r} has privileges that only admins can grant, but would read "
-                f"{display(mount.project.path)} from volume {mount.source!r}, which deployers can "
-                "write to, instead of the local files; rename the path, remove that volume or, to "
-                "use its data, deploy a service that mounts the path without ':ro'"
+            rejections.reject(
+                tx,
+                failed_precondition(
+                    f"service {name!r} has privileges that only admins can grant, but would read "
+                    f"{display(mount.project.path)} from volume {mount.source!r}, which "
+                    "deployers can write to, instead of the local files; rename the path, remove "
+                    "that volume or, to use its data, deploy a service that mounts the path "
+                    "without ':ro'"
+                ),
             )
 
 
@@ -242,9 +249,12 @@ def record_roots(tx: Transaction, spec: StackSpec, new_id: Callable[[], str]) ->
             row = Volume(id=VolumeId(new_id()), name=storage.name, driver=BIND if is_bind else "")
             tx.create(replace(row, stack=stack, project_path=path, is_file=is_file))
         elif not is_bind and (row.driver or row.driver_options or row.stack not in ("", stack)):
-            raise failed_precondition(
-                f"{display(path)} needs the volume name {row.name!r}, which is used for other "
-                "data; remove that volume, or rename the path"
+            rejections.reject(
+                tx,
+                failed_precondition(
+                    f"{display(path)} needs the volume name {row.name!r}, which is used for other "
+                    "data; remove that volume, or rename the path"
+                ),
             )
         elif not row.project_path and (row.stack == stack or not is_bind):
             tx.update(replace(row, stack=stack, project_path=path, is_file=is_file))

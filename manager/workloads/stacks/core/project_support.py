@@ -7,6 +7,7 @@ from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import DOCKER, StackSpec
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 
 
@@ -26,11 +27,14 @@ def check_support(view: View, spec: StackSpec) -> None:
                 continue
             if not any(can_provide(node.description.attributes, mount) for node in nodes):
                 field = f"spec.services[{number}].task.run.mounts"
-                raise failed_precondition(
-                    f"{field}: no node can provide {display(mount.project.path)}, because seeding "
-                    "a volume requires an agent that runs as root; use a named volume or an "
-                    "absolute path",
-                    field,
+                rejections.reject(
+                    view,
+                    failed_precondition(
+                        f"{field}: no node can provide {display(mount.project.path)}, because "
+                        "seeding a volume requires an agent that runs as root; use a named volume "
+                        "or an absolute path",
+                        field,
+                    ),
                 )
 
 

@@ -18,6 +18,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ENGINES, ServiceSpec
 from skep.explain.text import join_names, printable
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.volumes.copies import find_copy, with_reported_backing
@@ -77,9 +78,10 @@ def adopt_volumes(
         except Conflict as conflict:
             old = adopter.find_previous(spec)
             if not change.is_rollback and (old is None or spec.replicas >= old.spec.replicas):
-                authorize(tx)
-                message = f"{field}: service {spec.name!r}: {conflict}"
-                raise failed_precondition(message, field) from None
+                with rejections.attempt(tx):
+                    authorize(tx)
+                    message = f"{field}: service {spec.name!r}: {conflict}"
+                    raise failed_precondition(message, field) from None
             adopter.notes.append(f"warning: {spec.name}: {conflict}")
     return adopter.finish()
 
@@ -87,7 +89,8 @@ def adopt_volumes(
 def authorize(tx: Transaction) -> None:
     """Deny a change that its caller may not make, before an error reveals what nodes have."""
     if (user := permissions.limited_user(tx, tx.caller)) is not None:
-        permissions.check_writes(tx, user)
+        with rejections.raising(tx):
+            permissions.check_writes(tx, user)
 
 
 class _Adopter:

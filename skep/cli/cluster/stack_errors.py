@@ -1,0 +1,63 @@
+"""Reports all errors of a project in one run: those in its files, and those from the managers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from skep.cli.commands import preview
+from skep.cli.errors import Exit, Failure, failure_with_message
+from skep.cli.files.stack_loading import InvalidStack
+from skep.cli.parser.stack import StackChangeOptions
+from skep.client import ClientError, Cluster
+from skep.client.stack_errors import check_remainder, list_missing_contexts, list_rejections
+from skep.domain.spec.service import DOCKER
+from skep.stackfile import ParsedStack, ProjectError, rank_errors
+
+
+def describe_rejection(error: ClientError, stack: ParsedStack) -> Failure:
+    """Return the failure for a plan or a deploy that the managers did not accept."""
+    first, *others = rank_errors(list_rejections(error, stack))
+    failure = failure_with_message(error, first)
+    failure.others = tuple(others)
+    return failure
+
+
+async def read_stack(
+    cluster: Cluster,
+    read: Callable[[str, bool], ParsedStack],
+    options: StackChangeOptions,
+    select: Callable[[ParsedStack], ParsedStack] = lambda stack: stack,
+) -> ParsedStack:
+    """Finish reading a stack for a cluster, and return the part that `select` chooses.
+
+    Raises:
+        Failure: The project has errors. The managers' errors for its valid part are included.
+    """
+    # Parsing the stack files may depend on the cluster's default engine.
+    engine = (await cluster.info()).cluster.default_engine
+    has_containers = engine == DOCKER or DOCKER in await cluster.nodes.engines()
+    errors: list[ProjectError] = []
+    stack: ParsedStack | None = None
+    try:
+        stack = select(read(engine, has_containers))
+    except InvalidStack as failure:
+        errors += failure.error.errors
+        # A selected service may be among the invalid services.
+        with contextlib.suppress(Failure):
+            stack = failure.error.remainder and select(failure.error.remainder)
+    if stack is not None:
+        if not (options.no_build or options.keep_images):
+            errors += list_missing_contexts(stack)
+        if not errors:
+            return stack
+        errors += await check_remainder(
+            cluster.stacks,
+            stack,
+            prune=options.prune,
+            keep_images=options.keep_images,
+            preview=preview.identify(stack.spec.name, options),
+            lifetime_s=preview.lifetime_s(options),
+        )
+    first, *others = rank_errors(errors)
+    raise Failure(first, Exit.USAGE, others=tuple(others))
