@@ -80,7 +80,7 @@ class ImageResolver:
         ):
             return None
         authorize()
-        lookups = image_lookups(self._store.tables, request)
+        lookups = image_lookups(self._store.tables, request, self._store.wall_ns)
         images = dict.fromkeys((item.image, item.stack) for item in lookups if item.needs_query)
         principal = caller_principal(current_caller.get())
         tasks = {

@@ -17,7 +17,7 @@ from __future__ import annotations
 from skep.domain.options import confinement
 from skep.domain.options import containertypes as types
 from skep.domain.options.option import Option
-from skep.domain.options.types import BOOLEAN, PAIRS, amount, size
+from skep.domain.options.types import BOOLEAN, PAIRS, amount, duration, size
 
 CONTAINER = (
     Option("hostname", types.HOSTNAME, "hostname", "Hostname")
@@ -184,4 +184,5 @@ CONTAINER = (
     Option("runtime", types.NAME, "runtime"),
     Option("storage_options", PAIRS, "storage_opt", engine="HostConfig.StorageOpt"),
     Option("pull_policy", types.PULL_POLICY, "pull_policy").allow_deployers(),
+    Option("pull_refresh_ns", duration(), "pull_refresh_after").allow_deployers(),
 )

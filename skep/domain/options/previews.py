@@ -71,6 +71,7 @@ CONTAINED = frozenset[str]().union(
         is_stdin_open cap_add cap_drop group_add security_opt sysctls ulimits.* shm_bytes
         memory_swap_bytes memory_swappiness oom_score_adj cpu_shares cpu_period cpu_quota cpuset
         block_weight block_limits.* cgroupns_mode ipc isolation pull_policy log_driver
+        pull_refresh_ns
         log_options""",
     ),
 )

@@ -230,6 +230,10 @@ class Service(Object, frozen=True, kw_only=True):
     """The virtual IPs allocated so far on the service's networks. Empty in dnsrr mode."""
     image_problem: str = ""
     """Why the image name could not be resolved at its registry."""
+    resolved_digest: str = ""
+    """The digest that a deploy last received from the registry, if `pull_refresh_ns` is set."""
+    resolved_at_ns: int = 0
+    """When `resolved_digest` was received."""
     notes: tuple[str, ...] = ()
     """Notes and warnings on the request that created or updated the service. Only its response has
     them.

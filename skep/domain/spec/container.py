@@ -124,6 +124,8 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     runtime: str = ""
     storage_options: Pairs = ()
     pull_policy: PullPolicy = PullPolicy.MISSING
+    pull_refresh_ns: int = 0
+    """How long deploys keep the image's digest before they resolve its tag again."""
     log_driver: str = ""
     """If empty, the engine's default driver is used."""
     log_options: Confidential[Pairs] = ()

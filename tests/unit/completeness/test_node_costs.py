@@ -116,7 +116,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     "ContainerSpec": {
         B.PARTS: "ulimits devices device_requests block_limits",
         B.DISK: "log_options",
-        B.PULL: "pull_policy",
+        B.PULL: "pull_policy pull_refresh_ns",
         B.CGROUP: """init shm_bytes memory_swap_bytes memory_swappiness oom_score_adj cpu_shares
             cpu_period cpu_quota cpuset block_weight sysctls""",
         B.SPEC: """hostname domainname labels network_mode mac_address dns dns_search dns_options

@@ -48,6 +48,8 @@ class Pin:
 
     digest: str = ""
     problem: str = ""
+    is_fresh: bool = False
+    """Whether the registry has just returned the digest."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +71,7 @@ class ImageLookup:
         if not self.needs_query:
             return self.current
         result = results[self.image, self.stack]
-        return Pin(result.digest or self.current.digest, result.problem)
+        return Pin(result.digest or self.current.digest, result.problem, bool(result.digest))
 
 
 def has_specs(kind: type[Struct]) -> bool:
@@ -102,7 +104,7 @@ def image_of(spec: ServiceSpec) -> str:
     return run.image
 
 
-def image_lookups(view: View, request: Any) -> tuple[ImageLookup, ...]:
+def image_lookups(view: View, request: Any, now_ns: int) -> tuple[ImageLookup, ...]:
     """Return a digest lookup for each service in a request."""
     lookups = []
     for spec in specs_of(request):
@@ -124,8 +126,20 @@ def image_lookups(view: View, request: Any) -> tuple[ImageLookup, ...]:
             should_resolve &= not request.keep_images and not (
                 source and view.named(Service, source)
             )
+            should_resolve &= existing is None or _is_refresh_due(spec, existing, current, now_ns)
         lookups.append(ImageLookup(spec, image, current, should_resolve and image != "", stack))
     return tuple(lookups)
+
+
+def _is_refresh_due(spec: ServiceSpec, existing: Service, current: Pin, now_ns: int) -> bool:
+    """Return whether a pull policy such as `daily` lets a deploy resolve the tag again.
+
+    The interval protects only the digest that the registry returned, not one that a rollback has
+    restored since.
+    """
+    is_latest = current.digest == existing.resolved_digest != ""
+    age_ns = now_ns - existing.resolved_at_ns
+    return not (is_latest and 0 <= age_ns < spec.task.run.container.pull_refresh_ns)
 
 
 def apply_pins(
@@ -180,7 +194,7 @@ def with_image_notes(view: View, request: Struct, response: A) -> A:
 
 
 def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin]) -> A:
-    """Store digest resolution errors on the services, and add them to the response."""
+    """Store the results of lookups on the services, and add the errors to the response."""
     if not pins:
         return response
     for name, pin in pins.items():
@@ -188,6 +202,10 @@ def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin])
         if service is not None and service.image_problem != pin.problem:
             tx.update(replace(service, image_problem=pin.problem))
     if isinstance(response, DeployStackResponse):
+        for spec in response.stack.spec.services:
+            pin, service = pins.get(spec.name, Pin()), tx.named(Service, spec.name)
+            if service is not None and pin.is_fresh and spec.task.run.container.pull_refresh_ns:
+                tx.update(replace(service, resolved_digest=pin.digest, resolved_at_ns=tx.now_ns))
         problems = {name: pin.problem for name, pin in pins.items() if pin.problem}
         return replace(response, image_problems=pairs(problems))
     if isinstance(response, Service):

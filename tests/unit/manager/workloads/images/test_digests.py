@@ -248,6 +248,45 @@ def test_redeploy_follows_moved_tag_by_default() -> None:
     with_setup(body)
 
 
+DAY_S = 86_400
+DAILY = ContainerSpec(pull_refresh_ns=DAY_S * 10**9)
+
+
+def test_daily_pull_policy_follows_tag_once_a_day() -> None:
+    async def body(setup: Setup) -> None:
+        await setup.deploy(web(container=DAILY))
+        for moved in ("sha256:b", "sha256:c"):
+            setup.nodes.digests["web:1"] = moved
+            setup.images()
+            for _ in range(2):
+                await setup.env.clock.sleep(0.4 * DAY_S)
+                assert (await setup.deploy(web(container=DAILY))).unchanged == ("web",)
+            assert setup.images() == []
+            await setup.env.clock.sleep(0.4 * DAY_S)
+            assert (await setup.deploy(web(container=DAILY))).updated == ("web",)
+            assert [digest(row) for row in setup.store.tables.all(Service)] == [moved]
+
+    with_setup(body)
+
+
+def test_refresh_interval_covers_only_the_digest_that_was_resolved() -> None:
+    async def body(setup: Setup) -> None:
+        async def deploy(image: str) -> str:
+            response = await setup.deploy(web(image, container=DAILY))
+            return response.stack.spec.services[0].task.run.image_digest
+
+        assert await deploy("web:2") == ""
+        setup.nodes.digests |= {"web:2": "sha256:b"}
+        assert await deploy("web:2") == "sha256:b"
+        assert await deploy("web:1") == "sha256:a"
+        setup.nodes.digests["web:1"] = "sha256:c"
+        assert digest(await setup.update(web(container=DAILY), resolve_image=ALWAYS)) == "sha256:c"
+        setup.nodes.digests["web:1"] = "sha256:d"
+        assert await deploy("web:1") == "sha256:d"
+
+    with_setup(body)
+
+
 def test_digest_is_kept_if_resolution_fails() -> None:
     async def body(setup: Setup) -> None:
         await setup.deploy(web())
