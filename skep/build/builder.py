@@ -37,6 +37,7 @@ _SPECIAL_KEYS = {
     "dockerfile_inline",
     "platforms",
     "extra_hosts",
+    "no_cache_filter",
     "secrets",
 }
 
@@ -203,6 +204,9 @@ def _build_args(
         OperationError: The build uses a key that requires Docker Compose.
     """
     options = build.options
+    if options.get("no_cache_filter"):
+        # Podman and Docker's legacy builder cannot select stages, so rebuild all of them.
+        options = {**options, "no_cache": True}
     supported = _OPTIONS.keys() | _SWITCHES.keys() | _SPECIAL_KEYS
     if engine.program == PODMAN:
         supported |= {"additional_contexts"}
@@ -253,4 +257,4 @@ def _secret_refs(value: Any) -> list[Mapping[str, Any]]:
 
 def is_true(value: object) -> bool:
     """Return whether the value of a Compose key means true."""
-    return str(value).lower() in ("true", "yes", "on", "1")
+    return str(value).lower() in ("true", "yes", "y", "on", "1")

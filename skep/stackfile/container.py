@@ -22,6 +22,7 @@ from skep.domain.options.containertypes import (
     PULL_POLICY,
     REQUESTS,
     ULIMIT_SIZE,
+    refresh_interval_ns,
 )
 from skep.domain.options.option import Type
 from skep.domain.options.service import SERVICE
@@ -60,7 +61,22 @@ def container_values(fields: Fields, parsed: Mapping[str, Any]) -> dict[str, Any
     from_files: dict[str, str] = fields.read("label_file", read_env_files, {})
     labels: Pairs = fields.read("labels", Cursor.labels, ())
     settings[f"{_PATH}labels"] = tuple(sorted((from_files | dict(labels)).items()))
-    return settings
+    return settings | _refresh_settings(fields, parsed)
+
+
+def _refresh_settings(fields: Fields, parsed: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the interval of `pull_policy`. As in Compose, it overrides `pull_refresh_after`."""
+    field, policy = f"{_PATH}pull_refresh_ns", parsed.get(f"{_PATH}pull_policy")
+    if policy is None:
+        return {}
+    interval_ns = refresh_interval_ns(fields["pull_policy"].text().strip())
+    if interval_ns is None and policy is PullPolicy.MISSING:
+        return {}
+    if "pull_refresh_after" in fields:
+        fields["pull_refresh_after"].warn(
+            "'pull_refresh_after' is ignored: it requires 'pull_policy: refresh'"
+        )
+    return {field: interval_ns}
 
 
 def _hosts(cursor: Cursor) -> tuple[str, ...]:
@@ -77,7 +93,7 @@ def _hosts(cursor: Cursor) -> tuple[str, ...]:
 
 
 def _address(name: str, cursor: Cursor) -> list[str]:
-    return [_host(name, cursor.text())]
+    return [_host(name, address) for address in cursor.text().split(",")]
 
 
 def _named_host(cursor: Cursor) -> list[str]:
@@ -88,7 +104,7 @@ def _named_host(cursor: Cursor) -> list[str]:
             f"invalid extra host '{text[:60]}': must be HOST=ADDRESS, such as 'db=10.1.2.3'"
         )
         return [text]
-    return [_host(match["name"], match["address"])]
+    return [_host(match["name"], address) for address in match["address"].split(",")]
 
 
 def _host(name: str, address: str) -> str:

@@ -72,13 +72,7 @@ def _values(fields: Fields, path: str) -> dict[str, Any]:
 def _apply_legacy_key(fields: Fields, settings: dict[str, Any], key: str, field: str) -> None:
     """Apply a legacy key. If its `deploy` equivalent is also set, the values must match."""
     option = _OPTIONS[field]
-
-    def read(cursor: Cursor) -> Any:
-        # As in Docker, -1 means an unlimited number of processes.
-        is_unlimited = key == "pids_limit" and cursor.text().strip() == "-1"
-        return None if is_unlimited else cursor.value(option.type)
-
-    value = fields.read(key, read, None)
+    value = fields.read(key, lambda cursor: cursor.value(option.type), None)
     if value is None:
         return
     if settings.get(field, value) != value:

@@ -107,13 +107,12 @@ SERVICE = _options(
     unsupported=_unsupported("models provider")
     | {
         "credential_spec": "it is specific to Windows, and nodes run Linux",
-        "cpu_count": "use deploy.resources.limits.cpus",
-        "cpu_percent": "use deploy.resources.limits.cpus",
-        "pull_refresh_after": "use pull_policy: always",
         "use_api_socket": "mount /var/run/docker.sock under 'volumes'",
     },
     ignored={
         "attach": "use 'skep service logs' to view logs",
+        "cpu_count": "it only applies to Windows containers; use 'cpus'",
+        "cpu_percent": "it only applies to Windows containers; use 'cpus'",
         "develop": "source changes are not synced into containers; deploy again to apply them",
     },
 )
@@ -128,8 +127,8 @@ BUILD = Section(
     "build",
     supported=_set(
         "context dockerfile dockerfile_inline entitlements args ssh labels cache_from cache_to "
-        "no_cache additional_contexts network provenance sbom pull target shm_size extra_hosts "
-        "isolation privileged secrets tags ulimits platforms"
+        "no_cache no_cache_filter additional_contexts network provenance sbom pull target shm_size "
+        "extra_hosts isolation privileged secrets tags ulimits platforms"
     ),
 )
 BUILD_SECRET = Section("a secret", supported=_set("source target uid gid mode"))

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from skep.stackfile import keys, nodes
 from skep.stackfile.dotenv import read_dotenv
 from skep.stackfile.errors import Mark, StackFileError
-from skep.stackfile.merge import merge_trees, strip_merge_tags, with_entries
+from skep.stackfile.merge import merge_all, merge_trees, strip_merge_tags, with_entries
 from skep.stackfile.paths import resolve_path
 from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.source import Source
@@ -75,19 +75,14 @@ class IncludeResolver:
         scope = variables.with_defaults(
             self._variables(cursor, directory, _items(fields.get("env_file")))
         )
-        combined: nodes.Node | None = None
+        trees: list[nodes.Node] = []
         for child in paths:
             path = resolve_path(child, child.text())
             if path in chain:
                 raise child.error(f"circular include: {path} includes itself; remove one 'include'")
-            tree = self.resolve(self._load_file(child, path, directory), scope, (*chain, path))
-            combined = (
-                strip_merge_tags(tree)
-                if combined is None
-                else merge_trees(combined, tree, self._source.problems)
-            )
-        assert combined is not None
-        return _without(combined, *_NOT_INCLUDED)
+            for document in self._load_file(child, path, directory):
+                trees.append(self.resolve(document, scope, (*chain, path)))
+        return _without(merge_all(trees, self._source.problems), *_NOT_INCLUDED)
 
     def _variables(
         self, cursor: Cursor, directory: str, env_files: list[Cursor]
@@ -166,8 +161,11 @@ class IncludeResolver:
             if "file" in fields:
                 file = fields["file"]
                 path = resolve_path(file, file.text())
-                tree = self._load_file(file, path, posixpath.dirname(path))
-                services = _services(variables.interpolate_tree(tree)) or NONE
+                documents = self._load_file(file, path, posixpath.dirname(path))
+                trees = list(map(variables.interpolate_tree, documents))
+                # A single document keeps its merge tags, which apply to its own `extends`.
+                tree = merge_all(trees, self._source.problems) if trees[1:] else trees[0]
+                services = _services(tree) or NONE
         location = extends.location()
         if location in chain:
             raise extends.error(
@@ -187,15 +185,15 @@ class IncludeResolver:
 
     # -------------------------------------------------------------------------------- files
 
-    def _load_file(self, cursor: Cursor, path: str, directory: str) -> nodes.Node:
-        """Load and parse a file that the stack file references at `cursor`."""
+    def _load_file(self, cursor: Cursor, path: str, directory: str) -> list[nodes.Node]:
+        """Load the documents of a file that the stack file references at `cursor`."""
         self._loaded += 1
         if self._loaded > LOADED_LIMIT:
             raise cursor.error(f"too many included files: the limit is {LOADED_LIMIT}")
         display_path = self._display_path(path)
         text = nodes.decode(cursor.read_file(path), file=display_path)
         self._source.directories_by_file[display_path] = directory
-        return nodes.compose(text, display_path)
+        return nodes.compose(text, display_path, self._source.warn)
 
     def _display_path(self, path: str) -> str:
         """Return a path for messages, relative to the working directory like the stack file's."""

@@ -11,7 +11,7 @@ keeps only its name. Every node keeps its position, so errors point to the right
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from skep.domain.options.option import Shape
@@ -20,7 +20,8 @@ from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
 from skep.stackfile import keys, nodes
 from skep.stackfile.errors import ErrorCollector, error_at, format_location
-from skep.stackfile.nodes import OVERRIDE, RESET, Mapping, Node, Scalar, Sequence
+from skep.stackfile.nodes import Mapping, Node, Scalar, Sequence
+from skep.stackfile.tags import OVERRIDE, RESET
 
 Path = tuple[str, ...]
 
@@ -62,6 +63,15 @@ def strip_merge_tags(node: Node) -> Node:
         (key, strip_merge_tags(value)) for key, value in node.entries if value.tag != RESET
     )
     return with_entries(node, entries)
+
+
+def merge_all(trees: Iterable[Node], problems: ErrorCollector) -> Node:
+    """Merge files or documents in order. There must be at least one."""
+    first, *rest = trees
+    result = strip_merge_tags(first)
+    for tree in rest:
+        result = merge_trees(result, tree, problems)
+    return result
 
 
 def merge_trees(base: Node, override: Node, problems: ErrorCollector, path: Path = ()) -> Node:
@@ -289,6 +299,16 @@ def _merge_by_target(base: Sequence, override: Sequence, key: str) -> Sequence:
     for node in (*base.items, *strip_reset_items(override)):
         rows[_target(node, key)] = node
     return _sequence(base, tuple(rows.values()))
+
+
+def entry_key(node: Node, key: str) -> object:
+    """Return what identifies an entry of the list `key`, or None if it cannot override another."""
+    if isinstance(node, Scalar) and node.error:
+        return None
+    if key != "ports":
+        return _target(node, key).rstrip("/")
+    ports = tuple(port for port, _ in _ports((node,)))
+    return ports if ports and all(port[1:2] != ("",) for port in ports) else None
 
 
 def _target(node: Node, key: str) -> str:

@@ -24,6 +24,7 @@ _IGNORED_OPTIONS = ("z", "Z", "cached", "delegated", "consistent")
 _TMPFS_FLAGS = re.compile(
     r"(?:no)?(?:exec|suid|dev|atime|diratime|relatime)|strictatime|sync|async"
 )
+_BIND_FIELDS = {option.field for option in MOUNTS.options if option.key.startswith("bind.")}
 _TMPFS_VALUES = ("uid", "gid", "nr_inodes", "nr_blocks", "mpol", "huge")
 
 
@@ -163,6 +164,9 @@ def _read_long_syntax(cursor: Cursor, volumes: Volumes) -> tuple[list[Mount], st
     if "type" in fields and "kind" not in settings:
         # The other keys cannot be validated without a valid type.
         return [], None
+    if kind is MountKind.VOLUME and settings.keys() & _BIND_FIELDS:
+        fields["bind"].warn("'bind' is ignored: it does not apply to volumes")
+        settings = {name: value for name, value in settings.items() if name not in _BIND_FIELDS}
     if kind is MountKind.BIND:
         if source is None:
             raise cursor.error("a mount of type 'bind' requires 'source', a path on the node")

@@ -2,7 +2,7 @@
 
 Scalars are kept as strings. YAML 1.1 would turn `22:22` into 1342, `no` into false and `1.10` into
 1.1, and the correct type is only known when a value is read. Anchors, aliases and merge keys (`<<`)
-are supported. Duplicate keys are an error.
+are supported, as are tags and several documents. Duplicate keys are an error.
 """
 
 from __future__ import annotations
@@ -11,11 +11,14 @@ import codecs
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from typing import Any
 
 import yaml
 
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.stackfile.errors import Mark, StackFileError, error_at, format_location
+from skep.stackfile.tags import MERGE_TAGS, apply_tag, check_tag
+from skep.stackfile.warnings import Warn
 
 # Real stack files have at most 8 levels, and Python's recursion limit is far higher.
 DEPTH_LIMIT = 32
@@ -27,24 +30,22 @@ NODE_LIMIT = 600_000
 # Positions of dollar signs are not tracked in scalars that have more than this many.
 DOLLAR_LIMIT = 1000
 
-RESET = "reset"
-OVERRIDE = "override"
+# Each document is merged into the result of all earlier ones.
+DOCUMENT_LIMIT = 256
 
 _LINE_BREAK = re.compile("\r\n|[\n\r\x85\u2028\u2029]")  # YAML 1.1, 5.4
 _NULLS = frozenset({"", "~", "null", "Null", "NULL"})
+_DEFAULTS = {"recursive": "enabled", "use_api_socket": "false"}
 _UNPRINTABLE = re.compile(
     "[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]"  # YAML 1.1, 5.1
 )
-_PLAIN_TAGS = frozenset(
-    f"tag:yaml.org,2002:{kind}" for kind in ("str", "int", "float", "bool", "null", "map", "seq")
-) | {"!"}
-_MERGE_TAGS = {"!reset": RESET, "!override": OVERRIDE}
 _BOMS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+_ANCHOR_END = "\0 \t\r\n\x85\u2028\u2029,[]{}"  # YAML 1.2, 6.9.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +104,13 @@ def is_empty(node: Node) -> bool:
     return isinstance(node, Scalar) and not node.text and node.error is None
 
 
+def is_default(node: Node, key: str) -> bool:
+    """Return whether an unsupported key is empty, or has the value that applies without it."""
+    if isinstance(node, Scalar):
+        return node.is_null or node.text.lower() == _DEFAULTS.get(key)
+    return node.size == 1
+
+
 def decode(data: bytes, *, file: str) -> str:
     """Decode a file as UTF-8, or as UTF-16 if it has a BOM (as written by PowerShell's `>`)."""
     encoding = next((name for mark, name in _BOMS if data.startswith(mark)), "utf-8")
@@ -116,8 +124,12 @@ def decode(data: bytes, *, file: str) -> str:
         ) from None
 
 
-def compose(text: str, file: str) -> Node:
-    """Parse a single YAML document. Raise StackFileError if it is invalid."""
+def compose(text: str, file: str, warn: Warn) -> list[Node]:
+    """Parse the YAML documents of a file, omitting empty ones. There is at least one.
+
+    Raises:
+        StackFileError: The file is invalid or empty.
+    """
     size_bytes = len(text.encode("utf-8", "surrogatepass"))
     if size_bytes > STACK_FILE_LIMIT_BYTES:
         raise error_at(
@@ -131,7 +143,7 @@ def compose(text: str, file: str) -> Node:
         mark = Mark(before.count("\n") + 1, match.start() - before.rfind("\n"), file)
         raise error_at(mark, f"character {match.group()!r} is not allowed in YAML; remove it")
     try:
-        return _Composer(file, text).document()
+        return _parse(text, file, warn)
     except yaml.MarkedYAMLError as error:
         position = error.problem_mark or error.context_mark
         mark = Mark(position.line + 1, position.column + 1, file) if position else Mark(1, 1, file)
@@ -142,6 +154,28 @@ def compose(text: str, file: str) -> Node:
         ) from None
     except yaml.YAMLError as error:
         raise error_at(Mark(1, 1, file), f"invalid YAML: {error}") from None
+
+
+def _parse(text: str, file: str, warn: Warn) -> list[Node]:
+    try:
+        return _Composer(file, text, _LOADER, warn).documents()
+    except yaml.MarkedYAMLError as error:
+        if error.context not in ("while scanning an anchor", "while scanning an alias"):
+            raise
+    return _Composer(file, text, _AnchorLoader, warn).documents()
+
+
+class _AnchorLoader(yaml.SafeLoader):
+    """A slower parser for anchors such as `&php8.3`, which YAML allows but libyaml rejects."""
+
+    def scan_anchor(self, token_type: Any) -> Any:
+        reader: Any = self  # The methods of PyYAML's reader have no type annotations.
+        start, length = reader.get_mark(), 1
+        while reader.peek(length) not in _ANCHOR_END:
+            length += 1
+        name = reader.prefix(length)[1:]
+        reader.forward(length)
+        return token_type(name, start, reader.get_mark())
 
 
 def _syntax_hint(text: str, mark: Mark, description: str) -> str:
@@ -164,27 +198,33 @@ def _end(text: str, file: str) -> Mark:
 class _Composer:
     """Builds nodes from the parser's events."""
 
-    def __init__(self, file: str, text: str) -> None:
+    def __init__(self, file: str, text: str, loader: Any, warn: Warn) -> None:
+        self._warn = warn
         self._file = file
         self._text = text
-        self._events: Iterator[yaml.Event] = yaml.parse(text, Loader=_LOADER)
+        self._events: Iterator[yaml.Event] = yaml.parse(text, Loader=loader)
         self._anchors: dict[str, Node] = {}
         self._open_anchors: set[str] = set()
 
-    def document(self) -> Node:
-        """Parse the file's single document."""
+    def documents(self) -> list[Node]:
+        """Parse the file's documents. As in Compose, an anchor stays defined in later ones."""
         next(self._events)  # StreamStart
-        if isinstance(next(self._events), yaml.StreamEndEvent):
+        documents: list[Node] = []
+        size = 0
+        while not isinstance(next(self._events), yaml.StreamEndEvent):
+            node = self._node(next(self._events), 0)
+            next(self._events)  # DocumentEnd
+            # Helm writes a document with only a comment for each template that has no output.
+            if isinstance(node, Scalar) and node.is_null:
+                continue
+            if len(documents) == DOCUMENT_LIMIT:
+                text = f"too many YAML documents: the limit is {DOCUMENT_LIMIT}; combine some"
+                raise error_at(node.mark, text)
+            size = self._add_size(size, node, node.mark)
+            documents.append(node)
+        if not documents:
             raise error_at(Mark(1, 1, self._file), "the file is empty; add a 'services:' section")
-        node = self._node(next(self._events), 0)
-        next(self._events)  # DocumentEnd
-        after = next(self._events)
-        if not isinstance(after, yaml.StreamEndEvent):
-            raise error_at(
-                self._mark(after),
-                "multiple YAML documents are not supported; a stack file must contain exactly one",
-            )
-        return node
+        return documents
 
     def _node(self, event: yaml.Event, depth: int) -> Node:
         mark = self._mark(event)
@@ -196,19 +236,17 @@ class _Composer:
                 mark, f"YAML is nested more than {DEPTH_LIMIT} levels deep; reduce the nesting"
             )
         tag = getattr(event, "tag", None)
-        if tag is not None and tag not in _PLAIN_TAGS and tag not in _MERGE_TAGS:
-            raise error_at(mark, "this tag is not supported; remove it, or quote the value")
-        merge_tag = _MERGE_TAGS.get(tag or "", "")
+        check_tag(tag, mark, self._warn)
+        merge_tag = MERGE_TAGS.get(tag or "", "")
         anchor = event.anchor
         if anchor is not None:
             self._open_anchors.add(anchor)
         node: Node
         if isinstance(event, yaml.ScalarEvent):
-            is_plain = not event.style and (
-                bool(merge_tag) or tag in (None, "tag:yaml.org,2002:null")
-            )
-            dollars = self._dollars(event)
-            node = Scalar(mark, event.value, is_plain, tag=merge_tag, dollars=dollars)
+            text, is_plain, problem = apply_tag(tag, event.value, is_quoted=bool(event.style))
+            dollars = self._dollars(event) if text == event.value else ()
+            error = error_at(mark, problem) if problem else None
+            node = Scalar(mark, text, is_plain, tag=merge_tag, dollars=dollars, error=error)
         elif isinstance(event, yaml.SequenceStartEvent):
             node = self._sequence(mark, depth)
         else:
@@ -249,6 +287,8 @@ class _Composer:
             key = self._node(event, depth + 1)
             if not isinstance(key, Scalar) or not key.text:
                 raise error_at(key.mark, "a key must be a non-empty string, not a list or a map")
+            if key.error:
+                raise key.error
             value = self._node(next(self._events), depth + 1)
             size = self._add_size(size + 1, value, mark)
             is_merge = key.text == "<<" and key.is_plain

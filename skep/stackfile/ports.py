@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from skep.domain.base import replace
-from skep.domain.options import values
 from skep.domain.options.option import Option
-from skep.domain.options.ports import PORT_LIMIT, PORTS, parse_short_ports
+from skep.domain.options.ports import PORT_LIMIT, PORTS, parse_published, parse_short_ports
 from skep.domain.spec.service import Port, PortMode
 from skep.stackfile import keys
 from skep.stackfile.reader import Cursor
@@ -48,7 +47,7 @@ def _read(item: Cursor) -> list[Port]:
     error_count = item.source.problems.count
     fields = item.fields(keys.item_section("ports", PORTS))
     settings = fields.values(
-        PORTS.options, {"published": lambda child: child.parse_with(values.port_range)}
+        PORTS.options, {"published": lambda child: child.parse_with(parse_published)}
     )
     settings |= fields.read_settings("x-proxy-protocol", _header)
     if settings.get("mode") is PortMode.HOST and "x-balance" in fields:
@@ -58,7 +57,7 @@ def _read(item: Cursor) -> list[Port]:
         )
     if error := item.source.problems.first_since(error_count):
         raise error
-    published = settings.pop("published", [None])
+    published = settings.pop("published", ()) or [None]
     port: Port = item.build_struct(PORTS, settings)
     return [replace(port, published=number) for number in published]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -15,7 +16,7 @@ from skep.domain.options import values
 from skep.domain.options.option import Option, Shape, Type, build_struct
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
-from skep.stackfile import extensions, keys, nodes
+from skep.stackfile import extensions, keys, nodes, scalars
 from skep.stackfile.errors import (
     ErrorCategory,
     Mark,
@@ -36,7 +37,8 @@ Readers = Mapping[str, "Callable[[Cursor], Any]"]
 NO_READERS: Readers = MappingProxyType({})
 # Characters that are invalid in process arguments: NUL, and non-UTF-8 bytes from the environment.
 _UNUSABLE = re.compile("[\0\ud800-\udfff]")
-_BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_BOOLEANS = dict.fromkeys(("true", "yes", "y", "on"), True)
+_BOOLEANS |= dict.fromkeys(("false", "no", "n", "off"), False)
 
 
 @dataclass(frozen=True)
@@ -186,6 +188,8 @@ class Cursor:
                     impact = Impact.NONE if key.text in keys.HARMLESS else Impact.CHANGED
                     text = f"'{key.text}' is ignored: {section.ignored[key.text]}"
                     self.warn(text, impact, key.mark)
+            elif key.text in section.unsupported and nodes.is_default(value.node, key.text):
+                continue
             elif key.text not in ignored and not value._is_ignored(key, section):
                 self.source.problems.add(value._unsupported_key_error(key, section))
         return Fields(by_key)
@@ -239,9 +243,14 @@ class Cursor:
     def parse_with(self, parse: Callable[[str], T]) -> T:
         """Read a string and parse it with a function from `skep.domain.options.values`."""
         text = self.text().strip()
+        is_plain = isinstance(self.node, nodes.Scalar) and self.node.is_plain
+        is_mode = parse is values.file_mode
         try:
-            return parse(text)
+            return parse(scalars.to_octal_mode(text) if is_mode and is_plain else text)
         except values.BadValue as error:
+            if not is_mode and (number := scalars.to_decimal(text)) != text:
+                with contextlib.suppress(values.BadValue):
+                    return parse(number)
             name = self.path.rpartition(".")[2]
             raise self.error(f"{name}: {error}") from None
 

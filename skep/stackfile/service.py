@@ -28,6 +28,7 @@ from skep.errors import Rejected
 from skep.stackfile import autoscale, backups, budgets, container, jobs, keys, nodes, run
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
+from skep.stackfile.duplicates import drop_duplicates
 from skep.stackfile.errors import StackFileError
 from skep.stackfile.files import Files
 from skep.stackfile.health import NO_TEST, read_health, read_ready, read_safe_to_stop
@@ -90,7 +91,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     """
     problems = cursor.source.problems
     error_count = problems.count
-    cursor = with_engine(cursor)
+    cursor = drop_duplicates(with_engine(cursor))
     fields = cursor.fields(_section(cursor))
     deploy = fields.section("deploy", keys.DEPLOY)
     settings: dict[str, Any] = {"mode": ServiceMode.REPLICATED} | jobs.read_settings(fields, deploy)

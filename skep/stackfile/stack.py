@@ -33,7 +33,7 @@ from skep.stackfile.errors import ErrorCollector, Mark, StackFileError, error_at
 from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
 from skep.stackfile.links import WHOLE_FILE, IncludeResolver
 from skep.stackfile.members import split_volumes
-from skep.stackfile.merge import merge_trees, strip_merge_tags
+from skep.stackfile.merge import merge_all
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
 from skep.stackfile.peers import connect_peers
@@ -174,18 +174,19 @@ def list_profiles(files: Sequence[StackText], options: ReadOptions) -> dict[str,
     return result
 
 
-def _trees(files: Sequence[StackText]) -> list[nodes.Node]:
+def _trees(files: Sequence[StackText], warn: Warn = _quiet) -> list[nodes.Node]:
     assert files, "at least one stack file is required"
     if len(files) > FILE_LIMIT:
         mark = Mark(1, 1, files[FILE_LIMIT].file)
         raise error_at(
             mark, f"too many files: a stack can have at most {FILE_LIMIT}; combine some of them"
         )
-    problems, trees = ErrorCollector(), []
+    problems, trees = ErrorCollector(), list[nodes.Node]()
     for file in files:
-        trees.append(problems.attempt(functools.partial(nodes.compose, file.text, file.file), None))
+        compose = functools.partial(nodes.compose, file.text, file.file, warn)
+        trees += problems.attempt(compose, None) or ()
     problems.check([file.file for file in files])
-    return [tree for tree in trees if tree is not None]
+    return trees
 
 
 def _merge_files(
@@ -196,14 +197,11 @@ def _merge_files(
 ) -> nodes.Node:
     """Resolve each file's includes and extends, and merge the results."""
     links = IncludeResolver(source, posixpath.dirname(files[0].file))
-    first, *rest = [links.resolve(tree, variables) for tree in trees]
+    resolved = [links.resolve(tree, variables) for tree in trees]
     if WHOLE_FILE in source.incomplete:
         # Whatever the missing files define would be reported as missing too.
         source.problems.check([file.file for file in files])
-    result = strip_merge_tags(first)
-    for tree in rest:
-        result = merge_trees(result, tree, source.problems)
-    return result
+    return merge_all(resolved, source.problems)
 
 
 def name_of(files: Sequence[StackText], options: ReadOptions) -> str:
@@ -220,7 +218,7 @@ def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
         StackFileError: A file is invalid. No other exception is raised.
     """
     problems = ErrorCollector()
-    trees = _trees(files)
+    trees = _trees(files, options.warn)
     explicit_name = options.name or find_stack_name(trees, options.environ)
     name = explicit_name or options.fallback_name
     environ = {**options.environ, **({NAME_VARIABLE: name} if name else {})}

@@ -30,6 +30,7 @@ _BUILD_KEYS = frozenset(
         *("context", "dockerfile", "dockerfile_inline", "additional_contexts", "secrets", "ssh"),
         *("args", "labels", "target", "platforms", "pull", "no_cache", "cache_from", "network"),
         *("provenance", "sbom", "shm_size", "extra_hosts", "isolation", "ulimits"),
+        "no_cache_filter",
     )
 )
 # Builders split their options at "," and "=", so a name containing either could inject another

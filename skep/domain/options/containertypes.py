@@ -132,12 +132,22 @@ def _pull_policy(text: str) -> PullPolicy:
         raise values.BadValue(
             "pull policy 'build' is not supported; use the 'build' key to build the image"
         )
-    policies = {policy.value: policy for policy in PullPolicy} | {
-        "if_not_present": PullPolicy.MISSING
-    }
-    if text not in policies:
-        raise values.BadValue(f"'{text[:40]}' is not supported; use 'always', 'missing' or 'never'")
-    return policies[text]
+    if text in ("if_not_present", "refresh") or refresh_interval_ns(text) is not None:
+        # Managers apply the interval when they resolve the tag. Nodes pull what they are missing.
+        return PullPolicy.MISSING
+    try:
+        return PullPolicy(text)
+    except ValueError:
+        raise values.BadValue(
+            f"'{text[:40]}' is not supported; use 'always', 'missing', 'never', 'daily', 'weekly' "
+            "or an interval such as 'every_12h'"
+        ) from None
+
+
+def refresh_interval_ns(policy: str) -> int | None:
+    """Return the interval of a pull policy such as "daily" or "every_12h", if it has one."""
+    text = {"daily": "every_1d", "weekly": "every_1w"}.get(policy, policy)
+    return values.duration_ns(text.removeprefix("every_")) if text.startswith("every_") else None
 
 
 PULL_POLICY = Type(parse=_pull_policy, write=lambda policy: policy.value)
@@ -158,6 +168,8 @@ def microseconds(minimum: int, maximum: int = INT64_MAX) -> Type:
     """Return a type for microseconds, written as a number or as a duration with a unit."""
 
     def parse(text: str) -> int | None:
+        if text == "-1":  # Unlimited, which is the default.
+            return None
         if text.isdecimal():
             return values.integer(text, 0, INT64_MAX) or None
         return values.duration_ns(text) // 1000 or None

@@ -24,8 +24,8 @@ from skep.domain.spec.service import Balance, ExposedPort, Port, PortMode, Proto
 # Each published port is a listener on every node. Some applications need a small range, but
 # "1-65535" is certainly a mistake.
 PORT_LIMIT = 1000
-# The address in "127.0.0.1:8080:80" or "[::1]:8080:80".
-_HOST_IP = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<ipv4>[^:]*)):(?=[0-9-]*:)")
+# The address in "127.0.0.1:8080:80" or "[::1]:8080:80". The brackets are optional.
+_HOST_IP = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<bare>.*)):(?=[0-9-]*:[^:]*$)")
 
 
 def protocol(text: str) -> Protocol:
@@ -49,14 +49,12 @@ def parse_short_ports(text: str) -> list[Port]:
     numbers, *protocols = text.split("/")
     transport = protocol((protocols and protocols[0]) or "tcp")
     address = _HOST_IP.match(numbers)
-    host = address and (address["ipv6"] or address["ipv4"])
+    host = address and (address["ipv6"] or address["bare"])
     host_ip = values.host_ip(host) if host else ""
     published_text, _, target_text = numbers[address.end() if address else 0 :].rpartition(":")
     try:
         targets: Sequence[int] = values.port_range(target_text)
-        # Without a published port, the cluster picks one.
-        published: Sequence[int | None]
-        published = values.port_range(published_text) if published_text else [None] * len(targets)
+        published = parse_published(published_text) or [None] * len(targets)
     except values.BadValue as error:
         raise values.BadValue(
             f"{error}; expected a port such as '8080:80', '80' or '53:53/udp'"
@@ -75,6 +73,11 @@ def parse_short_ports(text: str) -> list[Port]:
         Port(target=target, published=published_port, protocol=transport, host_ip=host_ip)
         for published_port, target in zip(published, targets, strict=True)
     ]
+
+
+def parse_published(text: str) -> Sequence[int | None]:
+    """Parse published ports. There are none for "" and "0", so that the cluster picks one."""
+    return () if text in ("", "0") else values.port_range(text)
 
 
 def parse_exposed_ports(text: str) -> list[ExposedPort]:

@@ -59,6 +59,7 @@ from skep.domain.options.types import (
     choice,
     cpus,
     duration,
+    limit,
     memory,
     number,
 )
@@ -145,7 +146,7 @@ _LIMITS = (
     Option("memory_bytes", memory(), "memory", "MemoryBytes")
     .with_flag("limit-memory", help="maximum memory per task, such as 64M", default="unlimited")
     .allow_deployers(),
-    Option("pids", amount(), "pids", "Pids")
+    Option("pids", limit(), "pids", "Pids")
     .with_flag("limit-pids", help="maximum number of processes per task", default="unlimited")
     .allow_deployers(),
 )
@@ -156,7 +157,7 @@ _RESERVATIONS = (
     Option("memory_bytes", memory(), "memory", "MemoryBytes")
     .with_flag("reserve-memory", help="memory to reserve for each task", default="none")
     .allow_deployers(),
-    Option("pids", amount(), "pids", "Pids").allow_deployers(),
+    Option("pids", limit(), "pids", "Pids").allow_deployers(),
 )
 _PLACEMENT = (
     Option("constraints", CONSTRAINTS, "constraints", "Constraints")

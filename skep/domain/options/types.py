@@ -81,6 +81,12 @@ def amount(minimum: int = 1, maximum: int = COUNT_LIMIT) -> Type:
     )
 
 
+def limit() -> Type:
+    """Return the type of an integer for which both 0 and -1 mean "unlimited", as in Docker."""
+    base = amount()
+    return replace(base, parse=lambda text: None if text == "-1" else base.parse(text))
+
+
 def size(minimum: int = 1) -> Type:
     """Return the type of a size in bytes.
 

@@ -1,7 +1,7 @@
 """Parsers for single values: durations, sizes, CPUs, ports. All raise BadValue.
 
-The formats are Docker's: Go durations ("1m30s"), sizes in powers of 1024 ("100M"), and CPUs as a
-decimal number ("0.5").
+The formats are Docker's: Go durations ("1m30s") with Compose's days and weeks, sizes in powers of
+1024 ("100M"), and CPUs as a decimal number ("0.5").
 """
 
 from __future__ import annotations
@@ -22,9 +22,12 @@ _UNITS_NS = {
     "s": 1_000_000_000,
     "m": 60_000_000_000,
     "h": 3_600_000_000_000,
+    "d": 86_400_000_000_000,
+    "w": 604_800_000_000_000,
 }
-_DURATION_PART = re.compile(r"([0-9]{1,18}(?:\.[0-9]{0,18})?|\.[0-9]{1,18})(ns|us|µs|μs|ms|s|m|h)")
-_SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,18})?) ?([kKmMgGtTpP]?)(?:i?[bB])?")
+_NUMBER = r"([0-9]{1,18}(?:\.[0-9]{0,18})?|\.[0-9]{1,18})"
+_DURATION_PART = re.compile(rf"{_NUMBER}(ns|us|µs|μs|ms|s|m|h|d|w)")
+_SIZE = re.compile(rf"{_NUMBER} ?([kKmMgGtTpP]?)(?:i?[bB])?")
 _SIZE_LETTERS = " kmgtp"
 _CPUS = re.compile(r"[0-9]{0,9}(?:\.[0-9]{0,18})?")
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
@@ -59,7 +62,7 @@ class BadValue(ValueError):
 
 
 def duration_ns(text: str) -> int:
-    """Parse a Go duration such as "1m30s" or "500ms" into nanoseconds. "0" needs no unit."""
+    """Parse a duration such as "1m30s", "500ms" or "1w2d" into nanoseconds. "0" needs no unit."""
     if text in ("0", "+0"):
         return 0
     total = Fraction(0)
@@ -136,9 +139,10 @@ def cpu_nano(text: str) -> int:
         )
     whole, _, part = text.partition(".")
     amount = Fraction(f"{whole or 0}.{part or 0}") * 1_000_000_000
-    if amount.denominator != 1:
+    if 0 < amount < 1:
         raise BadValue(f"'{text}' is too precise; the smallest unit is a billionth of a CPU")
-    return int(amount)
+    # Jsonnet writes 0.1 as 0.10000000000000001.
+    return round(amount)
 
 
 def integer(text: str, minimum: int, maximum: int) -> int:

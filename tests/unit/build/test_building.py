@@ -115,6 +115,8 @@ def test_engine_builds_directly_without_compose(programs: FakeBuilders, tmp_path
         "build --tag shop-web --target t --build-arg A=b --tag x --tag y --pull "
         f"--platform linux/arm64 --file {tmp_path}/web/D {tmp_path}/web"
     )
+    image_builds = read_builds("services: {web: {build: {no_cache_filter: [deps]}}}", tmp_path)
+    assert "--no-cache" in " ".join(programs.build("podman", image_builds)).split()
     image_builds = read_builds("services: {web: {build: {context: ., sbom: true}}}", tmp_path)
     with pytest.raises(OperationError, match=r"a.yml:1:25: 'sbom' requires Docker Compose"):
         programs.build("podman", image_builds)

@@ -52,6 +52,7 @@ KEPT_VERBATIM = {
 AS_SWARM = {
     "V10": "a missing host path is not created",
     "V06": "a missing host path is not created",
+    "V18": "a missing host path is not created",
     "B08": "a missing host path is not created",
     "N23": "a command continues after '|', '>' and '&&'",
     "K03": "a command continues after ';'",
@@ -63,10 +64,6 @@ AS_SWARM = {
 # Cases that the Docker tools print but Skep rejects: the expected message, and the reason.
 REJECTED = {
     "Y36": ("has a leading zero and could be read as octal", "the number is ambiguous"),
-    "Y46": (
-        "multiple YAML documents are not supported",
-        "Compose merges documents, Swarm drops all but the first",
-    ),
     "D06": ("must be at least 1ms", "Docker Engine rejects it"),
     "D07": ("invalid duration", "Docker Engine rejects it"),
     "M06": ("memory must be at least 4M", "Swarm managers reject it"),
@@ -74,7 +71,6 @@ REJECTED = {
     "N10": ("the stack has no services", "there is nothing to deploy"),
     "R33": ("sysctl is not namespaced", "the container would not start"),
     "V07": ("is a Windows path", "nodes run Linux"),
-    "V18": ("duplicate mount point /y", "Swarm managers reject it"),
     "Q02": (
         "port 8080 is already published",
         "a specific address overlaps with the wildcard address",

@@ -155,6 +155,7 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("runtime: runsc", {"runtime": "runsc"}),
     ("storage_opt: {size: 1G}", {"storage_options": (("size", "1G"),)}),
     ("pull_policy: always", {"pull_policy": PullPolicy.ALWAYS}),
+    ("pull_refresh_after: 1s", {"pull_refresh_ns": 10**9}),
     ("pull_policy: if_not_present", {}),
     (
         "logging: {driver: syslog, options: {syslog-address: 'udp://a:1'}}",
@@ -229,7 +230,6 @@ def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
         ("ulimits: {nofile: {soft: 5}}", "have both 'soft' and 'hard'"),
         ("devices: [ttyUSB0]", "invalid device 'ttyUSB0'"),
         ("devices: ['/dev/a:/dev/b:x']", "a combination of r, w and m"),
-        ("devices: [/dev/a, '/dev/b:/dev/a']", "duplicate entry '/dev/a'"),
         ("gpus: some", "gpus must be 'all' or a list"),
         ("gpus: [{count: 1, device_ids: ['0']}]", "count and device_ids are mutually exclusive"),
         (
@@ -252,7 +252,7 @@ def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
         ("pid: private", "pid: invalid value 'private': must be 'host'"),
         ("isolation: hyperv", "isolation: invalid value 'hyperv': must be 'default'"),
         ("pull_policy: build", "pull policy 'build' is not supported"),
-        ("pull_policy: daily", "use 'always'"),
+        ("pull_policy: hourly", "use 'always'"),
         ("security_opt: ['seccomp:none.json']", "a.yml:5:20: /srv/none.json: No such file"),
         ("security_opt: ['seccomp:site.conf']", "/srv/site.conf: not valid JSON"),
         ("blkio_config: {device_read_bps: [{path: /a}]}", "requires 'path' and 'rate'"),
@@ -437,7 +437,7 @@ def test_mac_address_applies_in_bridge_mode() -> None:
 # --------------------------------------------------------------------------------- ignored keys
 
 
-@pytest.mark.parametrize("key", sorted(keys.SERVICE.ignored))
+@pytest.mark.parametrize("key", sorted(keys.SERVICE.ignored.keys() & keys.HARMLESS))
 def test_ignored_key_produces_note(key: str) -> None:
     for text in (container(f"{key}: x"), service(f"{key}: {{a: {{condition: b}}}}")):
         (line,) = load(text).notes

@@ -277,7 +277,7 @@ def test_merged_files_share_one_node_limit() -> None:
 
 
 def test_errors_are_ranked_by_what_it_takes_to_fix_them() -> None:
-    lines = "frob: 1", "env_file: none.env", "provider: {}", "deploy: {replicas: x}"
+    lines = "frob: 1", "env_file: none.env", "provider: {type: x}", "deploy: {replicas: x}"
     errors = load_errors(service(*lines))
     assert [line.split(":")[1] for line in errors] == ["6", "5", "4", "7"]
 

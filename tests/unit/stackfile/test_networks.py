@@ -207,7 +207,7 @@ def test_duplicate_network_name_is_rejected_with_both_locations() -> None:
         ("{back: {aliases: ['a b']}}", "a.yml:5:33: aliases: 'a b' is not a valid DNS name"),
         ("{back: {alias: [a]}}", "unknown key 'alias' in back; did you mean"),
         ("{back: {interface_name: x}}", "a.yml:5:23: 'interface_name' is not supported"),
-        ("{back: {link_local_ips: []}}", "'link_local_ips' is not supported"),
+        ("{back: {link_local_ips: [169.254.0.1]}}", "'link_local_ips' is not supported"),
     ],
 )
 def test_invalid_network_attachment_is_rejected(networks: str, expected: str) -> None:

@@ -93,12 +93,6 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
         {"deploy": {"mode": "global", "replicas": 2}},
         "one task on each eligible node",
     ),
-    "duplicate target": (
-        [IMAGE, "tmpfs: [/a, /a]"],
-        "",
-        {"volumes": [{"type": "tmpfs", "target": "/a"}] * 2},
-        "/a",
-    ),
 }
 
 

@@ -107,11 +107,7 @@ PORT_KEYS = keys.item_section("ports", PORTS).supported
 AMBIGUOUS_SCALARS = (
     "yes",
     "True",
-    "0o17",
-    "0x1F",
-    "1_000",
     "22:22",
-    "1e2",
     "-1",
     ".inf",
     "''",
@@ -160,7 +156,8 @@ def test_scalar_key(path: str) -> None:
 @pytest.mark.parametrize("path", [path for path in SCALARS if path.startswith("deploy.")])
 def test_deploy_key_rejects_ambiguous_scalar(path: str, value: str) -> None:
     text, location = with_value(path, value)
-    if value == "''" and path.rpartition(".")[2] in keys.UNSET_IF_EMPTY:
+    key = path.rpartition(".")[2]
+    if (value == "''" and key in keys.UNSET_IF_EMPTY) or (key, value) == ("pids", "-1"):
         assert load(text)
         return
     (line,) = load_errors(text)

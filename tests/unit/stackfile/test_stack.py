@@ -294,7 +294,7 @@ def with_service(*lines: str) -> str:
         ("deploy: [a]", "s.yml:4:13: deploy must be a map, got a list"),
         ("user: [a]", "s.yml:4:11: user must be a string, got a list"),
         ("ports: 80", "ports must be a list, got a single value"),
-        ("ports: ['0:80']", "s.yml:4:13: ports[0]: port 0 is out of range"),
+        ("ports: ['80:0']", "s.yml:4:13: ports[0]: port 0 is out of range"),
         ("ports: ['80:70000']", "port 70000 is out of range: must be between 1 and 65535"),
         ("ports: ['80:x']", "'x' is not a port number; expected a port such as '8080:80'"),
         ("ports: ['localhost:80:80']", "invalid IP address 'localhost'"),
@@ -344,7 +344,7 @@ def with_service(*lines: str) -> str:
         ("environment: [[a]]", "must be a string, got a list"),
         ("entrypoint: 'x ${A:?no tag}'", "variable 'A' must be set: no tag"),
         ("working_dir: ${}", "s.yml:4:18: '${' must be followed by a variable name"),
-        ("user: !rest null", "s.yml:4:11: this tag is not supported"),
+        ("user: !rest null", "s.yml:4:11: unknown tag; did you mean '!reset'?"),
     ],
 )
 def test_invalid_service_is_rejected(line: str, expected: str) -> None:
@@ -392,7 +392,6 @@ def test_invalid_service_is_rejected(line: str, expected: str) -> None:
         ("a: &a [*a]", "alias '*a' is recursive"),
         ("[a]: b", "a key must be a non-empty string"),
         ("<<: 1", "the value of '<<' must be a map"),
-        ("a: 1\n---\nb: 2", "multiple YAML documents are not supported"),
         ("a: " + "[" * 40 + "]" * 40, "nested more than 32 levels deep"),
         ("a: " + "x" * 1048576, "1048579 bytes, but a stack file is limited to 1048576"),
     ],

@@ -154,8 +154,8 @@ def test_tmpfs(text: str, expected: Mount) -> None:
         ("volumes: ['data:c']", "a.yml:5:15: volumes: 'c' must start with /"),
         ("volumes: ['data:/']", "over the container's root"),
         (
-            "volumes: ['data:/c', '/a:/c/']",
-            "a.yml:5:26: volumes: duplicate mount point /c",
+            "volumes: ['data:/c']\n    tmpfs: /c/",
+            "duplicate mount point /c",
         ),
         ("volumes: ['data:/c:rw:x']", "invalid mount"),
         (r"volumes: ['C:\x:/c']", "nodes run Linux"),
@@ -298,7 +298,7 @@ def test_modes_are_octal(mode: str) -> None:
         ("configs: [{source: site, uid: me}]", "'me' is not an integer"),
         ("configs: [{source: site, mode: '888'}]", "invalid file mode '888'"),
         (
-            "configs: [site, {source: greet, target: site}]",
+            "configs: [site, {source: greet, target: /site}]",
             "duplicate mount point /site",
         ),
         ("configs: [{source: site, target: ../a}]", "is not a valid file path"),

@@ -337,4 +337,4 @@ def test_uninterpolated_output_is_equivalent() -> None:
     ],
 )
 def test_plain_scalars_round_trip(text: str, expected: list[object]) -> None:
-    assert tree_values(compose(text, "f")) == expected
+    assert [tree_values(tree) for tree in compose(text, "f", print)] == [expected]

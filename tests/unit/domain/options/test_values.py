@@ -69,7 +69,7 @@ def test_valid_values(parse: Callable[[str], Any], text: str, expected: object) 
         (values.duration_ns, "", "invalid duration"),
         (values.duration_ns, "1 m", "invalid duration"),
         (values.duration_ns, "-1s", "invalid duration"),
-        (values.duration_ns, "1d", "invalid duration"),
+        (values.duration_ns, "1y", "invalid duration"),
         (values.duration_ns, "s", "invalid duration"),
         (values.duration_ns, ".s", "invalid duration"),
         (values.duration_ns, "1s!", "invalid duration"),

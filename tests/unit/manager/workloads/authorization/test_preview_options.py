@@ -61,5 +61,5 @@ def test_every_build_key_is_classified() -> None:
     """Build keys are not part of the spec. These affect only the image that is built."""
     contained = """context dockerfile dockerfile_inline entitlements args ssh labels cache_from
     no_cache additional_contexts network provenance sbom pull target shm_size extra_hosts isolation
-    privileged secrets ulimits platforms"""
+    no_cache_filter privileged secrets ulimits platforms"""
     assert keys.BUILD.supported - set(contained.split()) == BUILD_OUTPUTS
