@@ -103,6 +103,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "StopStack": Method(control.StackServicesRequest, control.StackServicesResponse),
         "StartStack": Method(control.StackServicesRequest, control.StackServicesResponse),
         "RestartStack": Method(control.StackServicesRequest, control.StackServicesResponse),
+        "TakeDownStack": Method(control.StackServicesRequest, control.StackServicesResponse),
         "ListRevisions": Method(control.ListRevisionsRequest, control.ListRevisionsResponse),
         "RemoveService": Method(control.RemoveRequest, control.RemoveResponse),
         "GetTask": Method(control.GetRequest, objects.Task),

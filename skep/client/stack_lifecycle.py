@@ -1,4 +1,4 @@
-"""Stopping, starting and restarting the services of a stack."""
+"""Stopping, starting, restarting and taking down the services of a stack."""
 
 from __future__ import annotations
 
@@ -66,6 +66,31 @@ class StackLifecycle(ResourceClient):
             FailedPrecondition: The stack is being updated, or a named service is a job.
         """
         return await self._change_services("RestartStack", ref, services)
+
+    async def down(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
+        """Start removing services in reverse dependency order, as `docker compose down` does.
+
+        The stack keeps its history, configs, secrets and volumes, so the next deploy continues from
+        there. Taking all services down also ends a release in progress, and removes the networks
+        that nothing else uses.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            services: Service names, with or without the stack's prefix. Defaults to all services.
+
+        Returns:
+            The services that are being removed, and the named services that were already down.
+
+        Raises:
+            NotFound: The stack or a service does not exist.
+            FailedPrecondition: A release in progress needs a named service, or a migration is
+                running.
+
+        Example:
+            response = await cluster.stacks.down("shop")
+            await cluster.wait_removed(response.changed, timeout_s=60)
+        """
+        return await self._change_services("TakeDownStack", ref, services)
 
     async def _change_services(
         self, method: str, ref: str, services: Sequence[str]

@@ -326,6 +326,7 @@ class Stacks(Blocking[stacks.Stacks]):
     stop = blocking(stacks.Stacks.stop)
     start = blocking(stacks.Stacks.start)
     restart = blocking(stacks.Stacks.restart)
+    down = blocking(stacks.Stacks.down)
 
 
 class Networks(Blocking[objects.Networks]):

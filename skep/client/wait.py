@@ -120,6 +120,8 @@ class StackWaiter:
     def removed_error(self, name: str) -> Superseded:
         """Return the error for a stack that was removed during the wait."""
         services = () if self.view is None else self.view.services
+        if self.view is not None and self.view.stack.is_down:
+            return Superseded(f"{name}: stack has been taken down", services)
         return Superseded(f"{name}: stack was removed during the wait", services)
 
     def timeout_error(self, timeout_s: float) -> WaitError:

@@ -56,6 +56,8 @@ def evaluate(stack: Stack, services: Sequence[ServiceView]) -> StackView:
     verdict = _decide_verdict(stack, services, required)
     if stack.is_removing:
         status = StackStatus.REMOVING
+    elif stack.is_down:
+        status = StackStatus.REMOVING if services else StackStatus.DOWN
     elif update is not None and update.state in _UPDATE_STATUSES:
         status = _UPDATE_STATUSES[update.state]
     elif causes:
@@ -160,7 +162,7 @@ def _decide_verdict(
     stack: Stack, services: Sequence[ServiceView], required: Sequence[ServiceView]
 ) -> StackVerdict:
     update = stack.update
-    if stack.is_removing:
+    if stack.is_removing or stack.is_down:
         return StackVerdict.REMOVED
     if update is not None and update.state.is_active:
         return StackVerdict.PENDING

@@ -54,6 +54,18 @@ def explain(
         regressions: The problems that are attributed to a release.
     """
     stack = view.stack
+    if stack.is_down:
+        down = Observation(
+            subject="stack",
+            message="its services have been taken down",
+            advice=as_advice("to deploy it again, run 'skep up' in its project directory"),
+        )
+        return StackDiagnosis(
+            stack=stack.name,
+            is_healthy=False,
+            summary=f"revision {stack.revision}, down",
+            findings=render_findings([down], cli_flags),
+        )
     findings = [] if stack.update is None else _update_findings(stack, stack.update, now_ns)
     findings += [*regressions, *watch_findings(stack, now_ns)]
     is_rolled_back = stack.update is not None and is_automatic_rollback(stack.update)

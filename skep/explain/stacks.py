@@ -39,6 +39,7 @@ _STATUSES = {
     StackStatus.ROLLBACK_PAUSED: ("bad", "Rollback paused"),
     StackStatus.ROLLED_BACK: ("busy", "Converged, rolled back"),
     StackStatus.REMOVING: ("busy", "Removing"),
+    StackStatus.DOWN: ("", "Down"),
 }
 _CONDITIONS = {
     Condition.STARTED: "to start",
@@ -94,7 +95,7 @@ def _describe_status(view: StackView) -> tuple[str, str]:
     if silent and view.status is StackStatus.CONVERGED:
         return "busy", f"{title}; not listening: {join_names(silent)}"
     match view.status:
-        case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
+        case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING | StackStatus.DOWN:
             return severity, title
         case StackStatus.DEGRADED:
             return severity, with_reason(title, "; ".join(warning_lines(view)))
@@ -230,8 +231,11 @@ def suggest_rollback(stack: Stack) -> tuple[int, str] | None:
             nothing to roll back.
     """
     update = stack.update
-    if update is None or not update.base_revision:
+    if update is None or stack.is_down:
         return None
+    if not update.base_revision:
+        last = stack.complete_revision if update.state.is_on_trial else 0
+        return (last, f"start revision {last}, which was taken down") if last else None
     if update.partial is not None and update.state.is_rollback:
         return 0 if update.kept else update.partial.rollback_to, "roll back"
     if not update.state.is_on_trial:

@@ -156,7 +156,9 @@ def test_a_bind_mount_returns_by_itself_or_starts_empty(cluster: Cluster) -> Non
     stack.stop()
     stack.shell("rmdir /srv/bound")
     stack.wait_for_finding("is missing")
-    warning = re.findall(".*has disappeared.*", stack.project.run("deploy", "--detach").stdout)[0]
+    warning = re.findall(
+        ".*has disappeared.*", stack.project.run("stack", "deploy", "--detach").stdout
+    )[0]
     stack.shell("mkdir /srv/bound")
     stack.project.skep(*suggestion(warning), "-y")
     stack.start()

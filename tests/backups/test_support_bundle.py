@@ -53,7 +53,7 @@ def plant_secrets(cluster: LocalCluster, s3: S3Server, directory: Path) -> list[
     for kind in ("secret", "config"):
         cluster.skep(kind, "create", "token", str(directory / "value"))
     (directory / "stack.yaml").write_text(STACK)
-    cluster.skep("deploy", "-c", str(directory / "stack.yaml"), "--detach", "--keep")
+    cluster.skep("stack", "deploy", "-c", str(directory / "stack.yaml"), "--detach", "--keep")
     cluster.skep("service", "create", "--name=missing", "--detach", "--", "canary-executable")
 
     def has_leaks() -> bool:

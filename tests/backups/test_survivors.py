@@ -21,7 +21,7 @@ NAMES = ("db", "notes", "app")
 def deploy(manager: Machine, directory: Path, stack: str, **services: dict[str, Any]) -> None:
     volumes = dict.fromkeys(services)
     (directory / "stack.yml").write_text(json.dumps({"services": services, "volumes": volumes}))
-    manager.skep("deploy", "--detach", "-c", str(directory / "stack.yml"), "-p", stack)
+    manager.skep("stack", "deploy", "--detach", "-c", str(directory / "stack.yml"), stack)
 
 
 def writer(source: str, release: str = "v1", **keys: Any) -> dict[str, Any]:

@@ -82,7 +82,7 @@ def test_output_reaches_only_the_users_of_its_stack(
     (tmp_path / "stack.yaml").write_text(STACK)
     with http_receiver() as webhook:
         cluster.skep("notify", "add", f"http://{webhook.address}/")
-        cluster.skep("deploy", "-c", str(tmp_path / "stack.yaml"), "--detach", "--keep")
+        cluster.skep("stack", "deploy", "-c", str(tmp_path / "stack.yaml"), "--detach", "--keep")
         eventually(lambda: cluster.running("shop_db") and cluster.running("shop_files"), WITHIN_S)
         assert "canary-dump" in cluster.run("backup", "run", "shop", within_s=WITHIN_S).stderr
         missing = set(SOURCES)

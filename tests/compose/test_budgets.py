@@ -46,7 +46,7 @@ def test_update_and_drain_wait_for_a_lost_member(cluster: Cluster) -> None:
     try:
         # The managers have not noticed the loss yet.
         assert "(node n3 is down)" in project.skep(
-            "deploy", "quorum", "--timeout", "12s", codes=(3,)
+            "stack", "deploy", "quorum", "--timeout", "12s", codes=(3,)
         )
         assert containers(cluster) == before
     finally:
@@ -94,7 +94,7 @@ def test_deploy_waits_for_the_safe_to_stop_check(cluster: Cluster) -> None:
     project.skep("deploy", "quorum")
     before = containers(cluster)
     project.write({".env": "VERSION=2"})
-    output = project.skep("deploy", "quorum", "--timeout", "6s", codes=(3,))
+    output = project.skep("stack", "deploy", "quorum", "--timeout", "6s", codes=(3,))
     assert "repeat the deploy with --force" in output
     assert "can't open '/tmp/safe'" in output
     assert containers(cluster) == before

@@ -81,7 +81,7 @@ services:
 """
     name = f"leader{engine}"
     project = cluster.project(name, {"compose.yaml": text})
-    project.skep("deploy", name, "--detach")
+    project.skep("stack", "deploy", name, "--detach")
 
     def task() -> dict[str, object]:
         rows = project.rows("service", "ps", f"{name}_db")

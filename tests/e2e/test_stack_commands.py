@@ -38,7 +38,7 @@ def test_stack_commands_and_preview(
 ) -> None:
     file = tmp_path / "shop.yaml"
     file.write_text(STACK.replace("SITE", str(public_path / "site")))
-    cluster.skep("deploy", "-c", str(file), "-d")
+    cluster.skep("stack", "deploy", "-c", str(file), "-d")
     cluster.skep("stack", "wait", "shop")
     assert cluster.skep("stack", "why", "shop") == "shop: revision 1, 2 of 2 services converged\n"
     assert cluster.run("stack", "plan", "-c", str(file)).returncode == 0

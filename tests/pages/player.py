@@ -23,6 +23,7 @@ DEFAULT_INPUTS = (
         r"^skep cluster export (?!.*--key-file)",
         (KeyInput("assphrase", "correct horse\n"), KeyInput("Confirm", "correct horse\n")),
     ),
+    (r"^skep down .*(-v|--volumes)\b", (KeyInput("?", "y\n"),)),
     (r"^skep (volume rm|stack rm --volumes) (?!.*--force)", (KeyInput("?", "y\n"),)),
 )
 # Parts of the output that vary between runs: numbers and IDs.
@@ -73,7 +74,7 @@ def deploys(steps: Sequence[text.Step]) -> bool:
     for step in steps:
         if isinstance(step, text.StackFile):
             return False
-        if isinstance(step, text.Command) and re.match("skep (stack )?deploy", step.text):
+        if isinstance(step, text.Command) and re.match(r"skep (up\b|(stack )?deploy)", step.text):
             return True
     return False
 

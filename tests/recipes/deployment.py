@@ -70,7 +70,7 @@ class Deployment:
 
     def deploy(self, *options: str) -> str:
         """Run `skep deploy`, and return its output."""
-        return self.project.skep("deploy", "--timeout", f"{3 * DEADLINE_S:.0f}s", *options)
+        return self.project.skep("deploy", "--wait-timeout", f"{3 * DEADLINE_S:.0f}s", *options)
 
     def change(self, *keys: str) -> None:
         """Write an override file that makes the next deploy replace the services' tasks.

@@ -54,6 +54,7 @@ SCENARIOS = {
     "damaged-records": "tests.sim.scenarios.damaged_records:damaged_records",
     "disk-pressure": "tests.sim.scenarios.disk_pressure:disk_pressure",
     "files": "tests.sim.scenarios.files:files",
+    "teardown": "tests.sim.scenarios.teardown:teardown",
     "project-mounts": "tests.sim.scenarios.project_mounts:project_mounts",
     "lost-volumes": "tests.sim.scenarios.files:lost_volumes",
     "removed-volumes": "tests.sim.scenarios.files:removed_volumes",

@@ -243,6 +243,7 @@ STEPS = (
     "outages",
     "previews",
     "project-mounts",
+    "teardown",
     "rare-tests",
     "repaired-jobs",
     "restart-loop",

@@ -55,7 +55,7 @@ def start_leak(cluster: SkepCluster, name: str) -> None:
         },
     }
     (RUN_DIR / "m1/root/root/leak.yml").write_text(json.dumps({"services": {"leak": leak}}))
-    cluster.skep("deploy", "--detach", "-c", "/root/leak.yml", f"leak-{name}")
+    cluster.skep("stack", "deploy", "--detach", "-c", "/root/leak.yml", f"leak-{name}")
 
 
 def stop_leak(name: str) -> None:

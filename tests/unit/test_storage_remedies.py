@@ -68,7 +68,7 @@ REMEDIES = {
         "volume export",
     ),
     "backups/test_survivors.py::test_surviving_copies_win_over_their_backups": (
-        "deploy --detach",
+        "stack deploy --detach",
         "leave --force",
         "volume recover --existing --node",
     ),

@@ -102,6 +102,7 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         lifecycle.stop_stack,
         lifecycle.start_stack,
         lifecycle.restart_stack,
+        lifecycle.take_down_stack,
         networks.create_network,
         networks.update_network,
         networks.remove_network,
@@ -260,7 +261,9 @@ class Control:
                     if change is not users.renew_user:
                         writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
-                    if isinstance(response, DeployStackResponse) and not request.rollback:
+                    if isinstance(response, DeployStackResponse) and stack_updates.is_ordered(
+                        tx, request
+                    ):
                         stack = tx.get(Stack, response.stack.id)
                         assert stack is not None, response
                         return replace(response, stack=stack_updates.hold_back(tx, stack))

@@ -52,7 +52,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             SMALL,
             "PromoteService AbortService "
             "RollbackService RemoveService RemoveTask RestartTask RunJob PauseJob RemoveStack "
-            "StopStack StartStack RestartStack OverrideBudget RunBackup RemoveBackup "
+            "StopStack StartStack RestartStack TakeDownStack OverrideBudget RunBackup RemoveBackup "
             "RemoveNetwork RemoveConfig RemoveSecret RemoveVolume "
             "RenewVolume SetRegistry RemoveRegistry RemoveImage",
         ),

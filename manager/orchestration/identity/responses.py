@@ -62,6 +62,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
             "GetCluster UpdateCluster GetNode UpdateNode RemoveNode AcceptDuplicate "
             "DismissDuplicate CreateService GetService UpdateService RollbackService "
             "PromoteService AbortService RemoveService RunJob PauseJob StopStack StartStack "
+            "TakeDownStack "
             "RestartStack GetTask RemoveTask RestartTask OverrideBudget StartOneOff GetOneOff "
             "DeployStack GetStack RemoveStack CreateNetwork GetNetwork UpdateNetwork RemoveNetwork "
             "CreateConfig GetConfig RemoveConfig CreateSecret GetSecret RemoveSecret SetRegistry "

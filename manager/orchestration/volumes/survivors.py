@@ -116,7 +116,8 @@ def _list_doubts(
         image = f" ({writer.image})" if writer.image else ""
         yield (
             f"it was last written by a release of {writer.service_name}{image} that the restored "
-            "state does not know, so first deploy the latest files with 'skep deploy --detach'"
+            "state does not know, so first deploy the latest files with "
+            "'skep stack deploy --detach'"
         )
     for service in services:
         if not are_met(service.spec.task.placement.constraints, node):

@@ -72,4 +72,5 @@ class StackUpdater(Reconciler):
 
 
 def _is_active(stack: Stack) -> bool:
-    return stack.is_removing or (stack.update is not None and stack.update.state.is_active)
+    is_updating = stack.update is not None and stack.update.state.is_active
+    return is_updating or stack.is_removing or bool(stack.leaving)

@@ -10,9 +10,9 @@ from skep.cli.cluster.session import POLL_INTERVAL_S
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
-from skep.client import Cluster
+from skep.client import Cluster, teardown
 from skep.domain.base import NodeId, replace
-from skep.domain.messages.files import VolumeView
+from skep.domain.messages.control import StackView
 from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
@@ -20,7 +20,7 @@ from skep.domain.spec.storage import LOCAL, SHARED
 from skep.explain.text import short_id
 
 
-def confirm(question: str, declined: str = "nothing was deleted") -> None:
+def confirm(question: str, declined: str = "nothing was deleted", *, flag: str = "--force") -> None:
     """Prompt the user for confirmation.
 
     Raises:
@@ -28,17 +28,32 @@ def confirm(question: str, declined: str = "nothing was deleted") -> None:
             `declined`.
     """
     if not sys.stdin.isatty():
-        raise Failure(f"{question} Cannot prompt without a terminal; use --force", Exit.USAGE)
+        raise Failure(f"{question} Cannot prompt without a terminal; use {flag}", Exit.USAGE)
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise Failure(declined, Exit.REFUSED)
 
 
-async def describe_volume_data(cluster: Cluster, views: Sequence[VolumeView]) -> list[str]:
-    """Describe the volume data to be deleted, such as "data on w1, w2"."""
+async def select_volumes(
+    cluster: Cluster, stacks: Sequence[StackView], services: Sequence[str] = ()
+) -> tuple[Volume, ...]:
+    """Return the volumes to delete with stacks or their services, and say why others are kept."""
+    selection = teardown.select_volumes(await cluster.volumes.list(), stacks, services)
+    for note in selection.notes:
+        output.note(note)
+    return selection.deleted
+
+
+async def describe_volume_data(
+    cluster: Cluster, volumes: Sequence[Volume], *, is_complete: bool = False
+) -> list[str]:
+    """Describe the volume data to be deleted, such as "data on w1, w2".
+
+    With `is_complete`, volumes without recorded data are listed too.
+    """
     names = {node.id: node.name for node in await cluster.nodes.list()}
     descriptions = []
-    for volume in (view.volume for view in views):
+    for volume in volumes:
         node_ids = {location.node_id for location in (*volume.locations, *volume.former_locations)}
         node_ids |= {copy.node_id for copy in volume.retained_copies if volume.is_per_node}
         nodes = sorted(names[node_id] for node_id in node_ids if node_id in names)
@@ -46,6 +61,8 @@ async def describe_volume_data(cluster: Cluster, views: Sequence[VolumeView]) ->
             descriptions.append(f"{volume.name} on {', '.join(nodes)}")
         elif volume.driver == SHARED:
             descriptions.append(f"{volume.name} (shared by all nodes)")
+        elif is_complete:
+            descriptions.append(volume.name)
     return descriptions
 
 

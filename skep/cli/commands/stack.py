@@ -51,7 +51,7 @@ from skep.domain.messages.control import (
     StackVerdict,
     StackView,
 )
-from skep.domain.messages.files import VolumeView
+from skep.domain.rows.objects import Volume
 from skep.explain import images
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
@@ -310,48 +310,21 @@ async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
     if networks and not options.detach:
         # Wait for the networks too, so that an immediate redeploy does not race with their removal.
         await service_wait.wait_until_networks_removed(cluster, networks, options.timeout)
-    for view in volumes:
-        await deletion.remove_volume(cluster, view.volume, options.timeout)
+    for volume in volumes:
+        await deletion.remove_volume(cluster, volume, options.timeout)
 
 
-async def _volumes_to_remove(
-    cluster: Cluster, options: StackRemoveOptions
-) -> tuple[VolumeView, ...]:
-    """Return the volumes to remove with the stacks, after asking for confirmation.
-
-    Only volumes that the stacks have created are included. Raises Failure if the user declines.
-    """
+async def _volumes_to_remove(cluster: Cluster, options: StackRemoveOptions) -> tuple[Volume, ...]:
+    """Return the volumes to remove with the stacks. Raises Failure if the user declines."""
     if options.detach:
         raise Failure(
             "--volumes cannot be used with --detach, because it must wait for the stack's tasks "
             "to stop",
             Exit.USAGE,
         )
-    stack_services = {
-        view.service.name
-        for name in options.names
-        for view in await cluster.services.list(stack=name)
-    }
-    volumes = []
-    for view in await cluster.volumes.list():
-        stack, name = view.volume.stack, view.volume.name
-        is_mounted = not stack_services.isdisjoint(view.services)
-        if view.volume.is_bind or not (stack in options.names or is_mounted):
-            continue
-        if other_services := set(view.services) - stack_services:
-            output.note(
-                f"kept volume {name}, which is also used by {', '.join(sorted(other_services))}"
-            )
-        elif stack and stack not in options.names:
-            output.note(f"kept volume {name}, which belongs to stack {stack}")
-        elif not stack or not view.volume.is_stack_owned:
-            reason = "its name does not have the stack prefix"
-            if view.volume.is_external or not stack:
-                reason = "it is external, or the stack did not create it"
-            output.note(f"kept volume {name}: {reason}; to delete it: skep volume rm {name}")
-        else:
-            volumes.append(view)
+    stacks = [await cluster.stacks.status(name) for name in options.names]
+    volumes = await deletion.select_volumes(cluster, stacks)
     files = await deletion.describe_volume_data(cluster, volumes)
     if files and not options.force:
         deletion.confirm(f"Delete all data in volumes {'; '.join(files)}?")
-    return tuple(volumes)
+    return volumes

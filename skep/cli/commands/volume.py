@@ -194,7 +194,7 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
         # Managers refuse to remove a named volume that a service uses, even if the service is
         # scaled to zero.
         if not options.force and (not view.services or view.volume.anonymous is not None):
-            for description in await deletion.describe_volume_data(cluster, [view]):
+            for description in await deletion.describe_volume_data(cluster, [view.volume]):
                 deletion.confirm(f"Delete all data in volume {description}?")
         await deletion.remove_volume(cluster, view.volume, timeout_s)
 

@@ -41,7 +41,8 @@ _TOP_LEVEL_COMMANDS = (
     ("node", "", "machine.node", "manage nodes"),
     ("service", "", "service.add", "manage services"),
     ("job", "", "service.job", "list jobs, and pause or resume their schedules"),
-    ("deploy", "stack.deploy", "stack.deploy", "deploy or update a stack from a Compose file"),
+    ("up", "stack.deploy", "updown.up", "deploy or update the project (also: 'skep deploy')"),
+    ("down", "down.down", "updown.down", "remove the project's services, but keep its data"),
     ("stop", "lifecycle.stop", "lifecycle.in_project", "stop some or all services of a project"),
     ("start", "lifecycle.start", "lifecycle.in_project", "start some or all services of a project"),
     (
@@ -129,7 +130,7 @@ def root_parser() -> Parser:
     parser.add_argument("--version", action=_Version, nargs=0, help="show the Skep version")
     commands = parser.add_commands(Parser)
     for name, target, options, text in _TOP_LEVEL_COMMANDS:
-        subparser = add_parser(commands, name, text)
+        subparser = add_parser(commands, name, text, ("deploy",) if name == "up" else ())
         if target:
             subparser.set_defaults(run=loader(target))
         if options:

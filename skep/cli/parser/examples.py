@@ -5,7 +5,7 @@ from __future__ import annotations
 GROUPS = (
     (
         "common commands",
-        "deploy stop start restart ps logs scale exec run cp port-forward top ui",
+        "up down stop start restart ps logs scale exec run cp port-forward top ui",
     ),
     (
         "workload commands",
@@ -23,7 +23,7 @@ GROUPS = (
 _EXAMPLES = {
     "skep": (
         ("skep local up compose.yaml", "start a local cluster and deploy a stack"),
-        ("skep deploy", "apply the changes in compose.yaml"),
+        ("skep up", "apply the changes in compose.yaml"),
         ("skep ps", "list tasks and their nodes"),
         ("skep logs -f shop", "follow the logs of a stack"),
         ("skep help service create", "show help for a command"),
@@ -35,10 +35,14 @@ _EXAMPLES = {
             "start a cluster with one worker, and deploy a stack",
         ),
     ),
-    "skep deploy": (
-        ("skep deploy", "deploy the stack in compose.yaml"),
-        ("skep deploy web", "deploy only the service web and its dependencies"),
-        ("skep deploy -c shop.yaml", "deploy the stack in another file"),
+    "skep up": (
+        ("skep up", "deploy the project in compose.yaml"),
+        ("skep up web", "deploy only the service web and its dependencies"),
+        ("skep up -f shop.yaml", "deploy the project in another file"),
+    ),
+    "skep down": (
+        ("skep down", "remove all services; the next 'skep up' finds their data"),
+        ("skep down --volumes db", "remove the service db, and delete its data"),
     ),
     "skep ps": (
         ("skep ps", "list all tasks that should be running"),

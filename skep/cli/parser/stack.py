@@ -1,4 +1,4 @@
-"""Flags for `skep stack`, `skep deploy` and `skep import`."""
+"""Flags for `skep stack` and `skep import`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from skep.cli.parser.options import (
     wait_only_flags,
     waiting,
 )
-from skep.cli.parser.project import file_context_flags, project_flags
+from skep.cli.parser.project import file_context_flags
 
 
 class StackChangeOptions(ClusterOptions, ProjectOptions):
@@ -250,7 +250,7 @@ def _add_history_commands(stack: Subparsers) -> None:
 
 
 class StackDeployOptions(RolloutOptions, StackChangeOptions):
-    """Options for `skep deploy` and `skep stack deploy`."""
+    """Options for `skep up` and `skep stack deploy`."""
 
     keep: bool = False
     no_deps: bool = False
@@ -259,20 +259,14 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
     build_only: bool = False
 
 
-def deploy(deploy: Parser) -> None:
-    """Add the options of `skep deploy`."""
-    project_flags(deploy, file_flags="-f --file -c")
-    _add_deploy_flags(deploy)
-
-
 def _add_stack_deploy_flags(deploy: Parser) -> None:
-    _add_file_flags(target(deploy))
-    _add_deploy_flags(deploy)
+    _add_file_flags(waiting(target(deploy), for_updates=True))
+    add_deploy_flags(deploy)
 
 
-def _add_deploy_flags(deploy: Parser) -> None:
+def add_deploy_flags(deploy: Parser) -> None:
+    """Add the options that `skep up` and `skep stack deploy` share."""
     deploy.options_type = StackDeployOptions
-    waiting(deploy, for_updates=True)
     deploy.argument("services", "SERVICE", "only deploy these services", nargs="*")
     deploy.switch("--no-deps", "do not also deploy the dependencies of the named services")
     deploy.switch("-q --quiet", "suppress progress output")
@@ -343,7 +337,8 @@ def _add_image_flags(command: Parser) -> None:
 
 
 def _add_apply_flags(command: Parser) -> None:
-    command.switch("--prune", "remove services that are no longer in the stack file")
+    text = "remove services that are no longer in the stack file"
+    command.switch("--prune --remove-orphans", text)
     text = "when to query the registry to resolve image digests (default: always)"
     command.choice("--resolve-image", "always|changed|never", text, default="always")
 

@@ -96,8 +96,9 @@ class Home:
             hint = f"use {options}" if options else "there are no local clusters"
             raise OperationError(
                 f"cluster '{self.name}' not found in {root()}; {hint}; start one with "
-                "'skep local up', "
-                "or connect to another cluster with --managers-address",
+                "'skep local up' (for containers, as root with '--engine docker --plane kernel'), "
+                "make this machine a server with 'skep init', or connect to a cluster with 'skep "
+                "context import FILE' or --managers-address",
                 ErrorKind.INVALID,
             )
         return cluster

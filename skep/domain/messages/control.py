@@ -372,7 +372,8 @@ class StackStatus(enum.Enum):
     """The current state of a stack.
 
     CONVERGING means that a required service does not match its spec although no update is in
-    progress. DEGRADED means that the stack has converged with warnings.
+    progress. DEGRADED means that the stack has converged with warnings. DOWN means that its
+    services have been taken down, and that everything else is kept for its next deploy.
     """
 
     EMPTY = "empty"
@@ -385,6 +386,7 @@ class StackStatus(enum.Enum):
     ROLLBACK_PAUSED = "rollback_paused"
     ROLLED_BACK = "rolled_back"
     REMOVING = "removing"
+    DOWN = "down"
 
 
 class StackVerdict(enum.Enum):
@@ -791,7 +793,7 @@ class RunJobResponse(Struct, frozen=True, kw_only=True):
 
 
 class StackServicesRequest(Struct, frozen=True, kw_only=True):
-    """Stops, starts or restarts services of a stack."""
+    """Stops, starts, restarts or takes down services of a stack."""
 
     request_id: str
     ref: str

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.base import NodeId, StackId, Struct
+from skep.domain.base import NodeId, ServiceId, StackId, Struct
 from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import PartialRollback, RevisionOutcome, ServiceChange, StackUpdate
@@ -84,14 +84,28 @@ class Stack(Object, frozen=True, kw_only=True):
     preview: PreviewSpec | None = None
     """For a preview, the settings of its last deploy."""
     removed_by: str = ""
-    """The user who requested the removal, such as "deployer anna". The remaining steps run on
-    behalf of this user.
+    """The user who removed the stack or took services down, such as "deployer anna". The remaining
+    steps run on behalf of this user.
     """
     host_paths: tuple[HostPath, ...] = ()
     watch: ReleaseWatch | None = None
     """The watch of the latest release, if it has one."""
     unreleased: tuple[str, ...] = ()
     """The services that were last deleted without having released their version in `spec`."""
+    leaving: tuple[ServiceId, ...] = ()
+    """The services that are being taken down, and wait for their dependents to stop."""
+    down_revision: int = 0
+    """The revision at which all services were last taken down, or 0."""
+
+    @property
+    def is_down(self) -> bool:
+        """Whether all services have been taken down, and nothing has been deployed since."""
+        return self.down_revision == self.revision
+
+    @property
+    def fallback_revision(self) -> int | None:
+        """The revision that a failed deploy returns to. What has been taken down is never one."""
+        return self.complete_revision if self.complete_revision > self.down_revision else None
 
     @property
     def active_watch(self) -> ReleaseWatch | None:

@@ -70,6 +70,8 @@ class RevisionOutcome(enum.Enum):
     """A manual or automatic rollback replaced it."""
     PARTIALLY_ROLLED_BACK = "partially_rolled_back"
     """An automatic rollback replaced it, except for services that had to keep their version."""
+    DOWN = "down"
+    """It is the latest revision, and its services have been taken down."""
 
 
 class UpdateStatus(Struct, frozen=True, kw_only=True):
@@ -233,6 +235,8 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """When it last stopped waiting for a promotion or a rollback. Its time limits restart then."""
     is_aborted: bool = False
     """Whether `failed` did not fail by itself, but a user aborted its release."""
+    absent: tuple[str, ...] = ()
+    """The services in the stack's spec that the update leaves down. Nothing waits for them."""
 
     def list_names(self) -> set[str]:
         """Return the services that the update changes or removes."""

@@ -39,7 +39,9 @@ class Outcome:
 def deploy(stack: Stack, *files: str) -> tuple[int, str]:
     """Run `skep deploy` with these files, or the application's. Return its exit code and output."""
     options = [word for file in files or stack.application.files for word in ("-f", file)]
-    result = stack.project.run("deploy", *options, "--timeout", DEPLOY_TIMEOUT, "-p", stack.name)
+    result = stack.project.run(
+        "deploy", *options, "--wait-timeout", DEPLOY_TIMEOUT, "-p", stack.name
+    )
     return result.returncode, result.stdout
 
 

@@ -12,8 +12,10 @@ from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.stacks.core import (
     dependencies,
     partial_rollback,
+    removal,
     stack_rollback,
     stack_updates,
+    teardown,
 )
 from tests.sim.ablations.ablation import Ablation
 
@@ -63,7 +65,31 @@ def _counting_separately(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(revisions, "next_service_number", lambda _, __, current, ___: current + 1)
 
 
+def _continuing_release(patch: pytest.MonkeyPatch) -> None:
+    """Let a release continue after its stack has been taken down."""
+    patch.setattr(teardown, "_end_release", lambda _, stack: stack)
+
+
+def _unordered_teardown(patch: pytest.MonkeyPatch) -> None:
+    """Remove services without waiting for their dependents."""
+    patch.setattr(removal, "find_needed", lambda *_: set())
+
+
+def _deploying_during_teardown(patch: pytest.MonkeyPatch) -> None:
+    """Accept a deploy of a service that is about to be removed."""
+    patch.setattr(removal, "check_finished", lambda *_: None)
+
+
 STACKS = {
+    "taking a stack down ends its release": Ablation(
+        _continuing_release, "teardown", range(2), ("did not stay down",)
+    ),
+    "a service is taken down after its dependents": Ablation(
+        _unordered_teardown, "teardown", range(2), ("before its dependent",)
+    ),
+    "a deploy waits until the stack is down": Ablation(
+        _deploying_during_teardown, "teardown", range(2), ("about to be removed",)
+    ),
     "a stack and its services share one sequence of numbers": Ablation(
         _counting_separately, "stacks", range(4), ("of an earlier stack revision",)
     ),

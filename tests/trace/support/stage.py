@@ -242,7 +242,8 @@ class Stage:
 
         def write(tx: Transaction) -> Stack:
             stack = stacks.deploy_stack(tx, request, new_id).stack
-            return stack if request.rollback else stack_updates.hold_back(tx, stack)
+            is_ordered = stack_updates.is_ordered(tx, request)
+            return stack_updates.hold_back(tx, stack) if is_ordered else stack
 
         return self.store.commit(write)
 

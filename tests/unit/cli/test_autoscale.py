@@ -307,7 +307,7 @@ def test_starting_dependent_keeps_a_consumer_awake(shell: Shell, queue: Queue) -
     text = STACK.format(version="v1", min=0, max=1) + "  web: {command: web, depends_on: [mail]}"
     shell.cluster.agents.script("shop_web", Hold())
     queue.length = 0
-    succeed(shell, f"deploy -d shop -c {shell.file(text)}")
+    succeed(shell, f"stack deploy -d shop -c {shell.file(text)}")
     shell.cluster.advance(25)
     assert "autoscaled" not in succeed(shell, f"service why {NAME}")
     shell.cluster.agents.reset()
@@ -345,7 +345,7 @@ def test_dependent_waits_until_an_updated_service_has_woken(shell: Shell, queue:
     queue.expect(0, 0)
     shell.cluster.agents.script(NAME, Hold())
     text = STACK.format(version="v2", min=0, max=6) + "  web: {command: web, depends_on: [mail]}"
-    succeed(shell, f"deploy -d shop -c {shell.file(text)}")
+    succeed(shell, f"stack deploy -d shop -c {shell.file(text)}")
     queue.expect(0, 1)
     shell.cluster.advance(3)
     assert shell.cluster.tables.named(Service, "shop_web") is None
@@ -359,7 +359,7 @@ def test_scale_up_during_a_long_deploy_gets_time_to_start(shell: Shell, queue: Q
     text += "  import: {command: import, deploy: {mode: replicated-job}}"
     cluster.agents.script("shop_import", Hold())
     text = text.replace("monitor: 0s", "monitor: 0s, x-healthy-deadline: 10s")
-    succeed(shell, f"deploy -d shop -c {shell.file(text)}")
+    succeed(shell, f"stack deploy -d shop -c {shell.file(text)}")
     cluster.advance(15)
     cluster.agents.script(NAME, Hold(), slot=2)
     queue.expect(20, 2)

@@ -359,7 +359,7 @@ def deploy_preview(shell: Shell, service: str, *options: str) -> None:
     fields = ", ".join(('image: app, x-engine: docker, volumes: ["data:/data:ro"]', *options))
     volumes = "volumes: {data: {external: true, name: shop_data}}"
     path = shell.file(f"services: {{{service}: {{{fields}}}}}\n{volumes}")
-    succeed(shell, f"deploy shop --preview pr -d -c {path}")
+    succeed(shell, f"stack deploy shop --preview pr -d -c {path}")
     shell.cluster.wait_until(lambda: is_running(shell, f"shop-pr_{service}"))
 
 

@@ -49,7 +49,7 @@ def run(shell: Shell, line: str) -> int:
 def test_blocked_deploy_is_predicted_and_explained(shell: Shell, survivor: Task) -> None:
     assert run(shell, "stack plan shop -c FILE") == 8
     assert f"would wait: {REASON}" in shell.out
-    assert run(shell, "deploy shop -c FILE --timeout 12s") == 3
+    assert run(shell, "stack deploy shop -c FILE --timeout 12s") == 3
     assert f"shop_db 1/2: waiting to stop shop_db.1: {REASON}" in shell.err
     for line in ("service why shop_db", "service ls", "stack why shop"):
         shell.skep(line)
@@ -114,10 +114,10 @@ def test_only_an_explicit_override_stops_the_survivor(
 
 
 @pytest.mark.parametrize(
-    "line", ["deploy shop -c FILE -d --force", "service update -d --ignore-budget shop_db"]
+    "line", ["stack deploy shop -c FILE -d --force", "service update -d --ignore-budget shop_db"]
 )
 def test_waiting_deploy_can_be_overridden(shell: Shell, survivor: Task, line: str) -> None:
-    run(shell, "deploy shop -c FILE -d")
+    run(shell, "stack deploy shop -c FILE -d")
     assert is_kept(shell, survivor)
     assert run(shell, line) == 0
     assert not is_kept(shell, survivor)
@@ -126,13 +126,13 @@ def test_waiting_deploy_can_be_overridden(shell: Shell, survivor: Task, line: st
 
 
 def test_stop_pauses_a_blocked_deploy(shell: Shell, survivor: Task) -> None:
-    run(shell, "deploy shop -c FILE -d")
+    run(shell, "stack deploy shop -c FILE -d")
     assert is_kept(shell, survivor)
     assert shell.skep("stack stop shop") == 0
     assert not is_kept(shell, survivor)
     assert shell.skep("stack wait shop") != 0
     assert "paused because shop_db was stopped" in shell.err
-    assert run(shell, "deploy shop -c FILE -d") == 0
+    assert run(shell, "stack deploy shop -c FILE -d") == 0
     shell.cluster.advance(5.0)
     task = shell.cluster.task("shop_db.1")
     assert (task.revision, task.status.state) == (3, TaskState.RUNNING)

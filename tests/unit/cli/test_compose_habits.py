@@ -17,16 +17,15 @@ services:
   debug: {command: debug, profiles: [tools]}
 """
 REJECTED = (
-    *("up", "up -d", "up web", "up -d web", "up --build", "up --wait", "up --watch"),
-    *("up --force-recreate", "up --remove-orphans", "up -f compose.yaml", "up --timeout 5"),
-    *("down", "down -v", "down web", "down --remove-orphans", "down -t 5", "down --rmi all"),
+    *("up --watch", "up --force-recreate", "up --timeout 5", "up --scale web=2", "up wbe"),
+    *("down wbe", "down -t 5", "down --rmi all", "down --preview pr"),
     *("stop -t 5", "stop --timeout 5", "restart -t 5", "restart --timeout 5", "start --wait"),
     *("config", "config --services", "config -q", "top web", "events web", "ps --services"),
     *("ps --status running", "ps --filter status=running", "logs --no-log-prefix web"),
     *("exec -d web true", "exec --index 2 web true", "scale --no-deps web=2"),
     *("pull", "push", "build", "kill", "rm", "create", "pause", "unpause", "port web 80", "ls"),
     *("deploy wbe", "deploy staging", "deploy -c compose.yaml webb", "-p shop node ls"),
-    *("deploy --force-recreate", "deploy --remove-orphans", "deploy --pru", "deploy -t 5"),
+    *("deploy --force-recreate", "deploy --pru", "deploy -t 5"),
     *("deploy webb", "deploy shop_web", "deploy web typo", "deploy web --prune"),
 )
 

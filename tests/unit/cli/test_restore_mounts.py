@@ -129,7 +129,7 @@ def test_recovery_does_not_wait_for_a_service_that_is_renamed(shell: Shell) -> N
     node = get_volume(shell, "lab_d").locations[0].node_id.removesuffix("-id")
     shell.cluster.kill_node(node)
     succeed(shell, f"node rm --force {node}")
-    succeed(shell, f"deploy lab --prune -d -c {shell.file(text % 'db')}")
+    succeed(shell, f"stack deploy lab --prune -d -c {shell.file(text % 'db')}")
     assert "recovered lab_d" in succeed(shell, "service recover lab_db --empty -y")
     assert "lab_pg" not in shell.out
     assert is_running(shell, "lab_db")

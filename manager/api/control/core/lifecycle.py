@@ -1,12 +1,13 @@
-"""Stops, starts and restarts some or all services of a stack, each in one transaction."""
+"""Stops, starts, restarts and takes down some or all services of a stack."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from skep.domain.base import replace
 from skep.domain.messages.control import StackServicesRequest, StackServicesResponse
 from skep.domain.options.option import with_value
+from skep.domain.releases import step_jobs
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
@@ -22,6 +23,7 @@ from skep.manager.orchestration.services.stopped import as_started, as_stopped
 from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core import teardown
 
 
 def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
@@ -152,6 +154,28 @@ def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServic
     return _respond(changed, services)
 
 
+def take_down_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
+    """Remove services, but keep the stack with its history, configs, secrets and volumes.
+
+    Raises:
+        CallError: A service is not in the stack, a release in progress needs a named service, or a
+            run that must not be interrupted is active.
+    """
+    stack = _find_stack(tx, request)
+    live = _services_of(tx, stack)
+    specs = {spec.name: spec for spec in (*stack.spec.services, *(row.spec for row in live))}
+    named = {_resolve_name(stack, name, specs) for name in request.services}
+    names = {*named, *(job.name for name in named for job in step_jobs(specs[name]))}
+    teardown.check_not_updating(stack, names)
+    services = [row for row in live if row.name in names or not named]
+    teardown.check_no_exclusive_run(tx, services)
+    is_updating = stack.update is not None and stack.update.state.is_active
+    is_all = not named or (len(services) == len(live) and not is_updating)
+    teardown.take_down(tx, stack, services, is_all=is_all)
+    changed = tuple(row.name for row in services)
+    return StackServicesResponse(changed=changed, unchanged=tuple(sorted(named - {*changed})))
+
+
 def _as_restarted(tx: Transaction, service: Service, number: int) -> Service:
     """Return the service with revision `number`, which replaces its tasks, queued for its turn."""
     spec = with_value(service.spec, "task.force_update", service.spec.task.force_update + 1)
@@ -190,9 +214,9 @@ def _select(
     tx: Transaction, request: StackServicesRequest, *, allow_update: bool = False
 ) -> tuple[Stack, list[Service]]:
     """Return the stack and the requested services."""
-    stack = find(tx, Stack, request.ref)
-    if stack.is_removing:
-        raise failed_precondition(f"stack {stack.name!r} is being removed")
+    stack = _find_stack(tx, request)
+    if stack.is_down:
+        raise failed_precondition(f"stack {stack.name!r} is down; to deploy it, run 'skep up'")
     if stack.update is not None and stack.update.state.is_active and not allow_update:
         for name in stack.update.awaiting_promotion:
             raise _awaiting_promotion_error(name)
@@ -202,18 +226,31 @@ def _select(
                 f"wait {stack.name}"
             )
     by_name = {service.name: service for service in _services_of(tx, stack)}
-    selected: dict[str, Service] = {}
-    for name in request.services:
-        service = by_name.get(f"{stack.name}_{name}") or by_name.get(name)
-        if service is None:
-            available = ", ".join(full.removeprefix(f"{stack.name}_") for full in by_name)
-            raise CallError(
-                Code.NOT_FOUND,
-                f"service {name[:SHOWN_CHARACTERS]!r} not found in stack {stack.name}; available "
-                f"services: {available or 'none'}",
-            )
-        selected[service.name] = service
-    return stack, list((selected or by_name).values())
+    selected = dict.fromkeys(_resolve_name(stack, name, by_name) for name in request.services)
+    return stack, [by_name[name] for name in selected or by_name]
+
+
+def _find_stack(tx: Transaction, request: StackServicesRequest) -> Stack:
+    stack = find(tx, Stack, request.ref)
+    if stack.is_removing:
+        raise failed_precondition(f"stack {stack.name!r} is being removed")
+    return stack
+
+
+def _resolve_name(stack: Stack, name: str, known: Collection[str]) -> str:
+    """Return the full name of one of the `known` services. Raise CallError if there is none."""
+    candidates, prefix = (f"{stack.name}_{name}", name), f"{stack.name}_"
+    for full in (full for full in candidates if full in known):
+        return full
+    for spec in (spec for spec in stack.spec.services if spec.name in candidates):
+        key = spec.name.removeprefix(prefix)
+        raise failed_precondition(f"{spec.name!r} is down; to deploy it, run 'skep up {key}'")
+    available = ", ".join(sorted(full.removeprefix(prefix) for full in known))
+    raise CallError(
+        Code.NOT_FOUND,
+        f"service {name[:SHOWN_CHARACTERS]!r} not found in stack {stack.name}; available "
+        f"services: {available or 'none'}",
+    )
 
 
 def _respond(changed: list[Service], selected: list[Service]) -> StackServicesResponse:

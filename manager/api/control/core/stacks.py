@@ -34,7 +34,6 @@ from skep.manager.api.control.core.services import (
     change_service,
     check_published,
 )
-from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images
@@ -120,7 +119,7 @@ def deploy_stack(
     pruned = scope.list_pruned(names, pending, prune=request.prune)
     # Pruned services release their ports, for example to a renamed service.
     check_published(tx, specs, ignored=pruned)
-    _reject_if_removing(old)
+    removal.check_finished(old)
     removed = pruned if request.prune else tuple(sorted({*pruned, *_list_steps(old, names)}))
     written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}
     applied = {spec.name for spec in written.values()}
@@ -166,7 +165,7 @@ def deploy_stack(
         updated=tuple(writer.updated),
         unchanged=tuple(writer.unchanged),
         removed=removed,
-        retained=tuple(name for name in names if name not in removed),
+        retained=tuple(sorted({*names} - {*removed, *request.spec.omitted})),
         networks_created=tuple(networks_created),
         scaled_down=tuple(writer.scaled_down),
         retained_jobs=tuple(writer.retained_jobs),
@@ -174,11 +173,6 @@ def deploy_stack(
         mounts=mounts,
         handovers=handovers,
     )
-
-
-def _reject_if_removing(stack: Stack | None) -> None:
-    if stack is not None and stack.is_removing:
-        raise failed_precondition(f"stack {stack.name!r} is still being removed; try again shortly")
 
 
 def _plan_handovers(
@@ -260,7 +254,7 @@ class _ServiceWriter:
         if spec.name in self._waiting:
             # This repeats a deploy that is still in progress, so just wait for it.
             (self.created if service is None else self.updated).append(spec.name)
-        elif service is None and self._is_rollback and spec.mode.is_job:
+        elif service is None and self._is_rollback and _runs_on_creation(spec):
             self.retained_jobs.append(spec.name)
         elif service is None:
             add_service(
@@ -395,6 +389,11 @@ def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:
     ]
 
 
+def _runs_on_creation(spec: ServiceSpec) -> bool:
+    """Return whether creating a service runs a job, which a rollback must not do."""
+    return spec.mode.is_job and spec.schedule is None
+
+
 def _has_diverged(
     tx: Transaction, stack: Stack, specs: Iterable[ServiceSpec], *, is_rollback: bool
 ) -> bool:
@@ -405,7 +404,7 @@ def _has_diverged(
     waiting = set(list_pending(tx, stack))
     services = ((spec, tx.named(Service, spec.name)) for spec in specs if spec.name not in waiting)
     return any(
-        not (is_same_release(row.spec, spec) if row else is_rollback and spec.mode.is_job)
+        not (is_same_release(row.spec, spec) if row else is_rollback and _runs_on_creation(spec))
         for spec, row in services
     )
 

@@ -223,7 +223,9 @@ def _check_canary(service: Service) -> Condition:
 
 
 def _is_monitored(stack: Stack | None, service: Service | None = None) -> bool:
-    if stack is not None and (stack.expires_at_ns is not None or stack.is_removing):
+    if stack is not None and (
+        stack.expires_at_ns is not None or stack.is_removing or stack.is_down
+    ):
         return False
     if service is None:
         return True

@@ -90,7 +90,8 @@ def discard_newer_state(
         raise failed_precondition(
             "the managers' state differs from what the nodes run:\n"
             + "".join(f"  {effect}\n" for effect in effects)
-            + "Deploy the latest files with 'skep deploy --detach' and try again, or accept this "
+            + "Deploy the latest files with 'skep stack deploy --detach' and try again, or "
+            "accept this "
             "with 'skep cluster resume --force'"
         )
     save_settings(tx, replace(get_settings(tx), restored_at_ns=tx.now_ns))

@@ -256,6 +256,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "StopStack": _by_ref(Stack),
         "StartStack": _by_ref(Stack),
         "RestartStack": _by_ref(Stack),
+        "TakeDownStack": _by_ref(Stack),
         "CreateService": _new_service,
         "UpdateService": _updated_service,
         "RollbackService": _by_ref(Service),

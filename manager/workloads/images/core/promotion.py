@@ -94,6 +94,8 @@ def _key(stack: StackSpec, service: ServiceSpec) -> str:
 
 def _find_source_problem(view: View, stack: Stack, revision: StackRevision | None) -> str:
     state = UpdateState.COMPLETED if stack.update is None else stack.update.state
+    if stack.is_down:
+        return "it is down"
     if stack.is_removing or state.is_active:
         return f"it is being {'removed' if stack.is_removing else 'rolled out'}"
     if state is not UpdateState.COMPLETED or (revision and revision.abandoned_at_ns is not None):
@@ -123,7 +125,7 @@ def _current_spec(view: View, stack: Stack | None, name: str) -> StackSpec:
             specs.append(service.spec)
         elif spec.name in waiting or spec.mode.is_job:
             specs.append(spec)
-    if not specs:
+    if not specs or stack.is_down:
         raise failed_precondition(f"stack {name!r} has no services; pass its stack file with -c")
     # A service without steps is passed as the release, so that no job is derived again.
     unchanged = next((spec for spec in specs if not step_jobs(spec)), specs[0])

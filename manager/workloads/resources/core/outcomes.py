@@ -125,6 +125,8 @@ def _evaluate_latest(
 ) -> RevisionOutcome:
     """Return the outcome of a stack's latest revision, unless that has failed."""
     update = stack.update
+    if stack.is_down:
+        return RevisionOutcome.DOWN
     if update is None:
         # A Docker client has deployed it, so each service is updated independently.
         return decisive or RevisionOutcome.CURRENT

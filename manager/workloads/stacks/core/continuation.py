@@ -19,6 +19,7 @@ from skep.manager.workloads.stacks.core.release_watch import continue_watch
 from skep.manager.workloads.stacks.core.removal import continue_removal
 from skep.manager.workloads.stacks.core.stack_changes import StackTransaction
 from skep.manager.workloads.stacks.core.stack_updates import advance
+from skep.manager.workloads.stacks.core.teardown import continue_teardown
 from skep.manager.workloads.stacks.core.watch_actions import pause_release
 
 
@@ -39,6 +40,12 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
         if not tx.is_empty:
             audit_deferred(tx, "ContinueRemoval", stack.name)
         return None
+    if stack.leaving:
+        act_for(tx, stack.removed_by)
+        continue_teardown(tx, stack)
+        if not tx.is_empty:
+            audit_deferred(tx, "ContinueRemoval", stack.name)
+            return None
     if stack.update is None:
         return None
     if not stack.update.state.is_active and (watch := stack.active_watch) is not None:

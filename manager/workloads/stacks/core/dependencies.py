@@ -8,6 +8,7 @@ is met, the service keeps running unchanged. `overlap` decides who waits for a m
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from graphlib import TopologicalSorter
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
@@ -72,6 +73,8 @@ class DependencyChecker:
         # dependents.
         self._unmet: dict[tuple[str, Condition, bool], str] = {}
         self._stable_at_ns: dict[str, int] = {}
+        self._absent = frozenset(update.absent)
+        self._unmet_behind: dict[str, str] = {}
 
     def service(self, name: str) -> ServiceView | None:
         """Return the status of one of the stack's services, or None if it does not exist."""
@@ -84,6 +87,7 @@ class DependencyChecker:
         """Discard the cached state of a service that has changed."""
         self._statuses.pop(name, None)
         self._unmet.clear()
+        self._unmet_behind.clear()
         self._stable_at_ns.pop(name, None)
 
     # ------------------------------------------------------------------------ service changes
@@ -310,6 +314,8 @@ class DependencyChecker:
         change, status = self._changes.get(on), self.service(on)
         if not self.has_turn(on):
             return message
+        if status is None and on in self._absent:
+            return self._find_unmet_behind(on)
         if status is None:
             return message if on in self.specs and dependency.is_required else ""
         if self._is_met(status, condition, is_changed=change is not None):
@@ -318,6 +324,18 @@ class DependencyChecker:
             self._timeout_reason(change, status)
         )
         return "" if has_failed and not dependency.is_required else message
+
+    def _find_unmet_behind(self, name: str) -> str:
+        """Return which of the update's services an absent service would still be waiting for."""
+        if name not in self._unmet_behind:
+            graph = {key: [d.on for d in self._dependencies_of(key)] for key in self._update.absent}
+            # In this order, long chains need no recursion.
+            for key in (key for key in TopologicalSorter(graph).static_order() if key in graph):
+                related = (
+                    d for d in self._dependencies_of(key) if d.on in graph or d.on in self._changes
+                )
+                self._unmet_behind[key] = next(filter(None, map(self._unmet_reason, related)), "")
+        return self._unmet_behind[name]
 
     def _is_met(self, status: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
         if status.service.spec.mode.is_job:
@@ -365,7 +383,7 @@ class DependencyChecker:
             if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
             if status is None or status.phase is Phase.REMOVING:
-                if not self.is_waiting(dependency.on):
+                if not (self.is_waiting(dependency.on) or dependency.on in self._absent):
                     return dependency.on, "it was removed"
                 continue
             if status.phase is Phase.GAVE_UP:

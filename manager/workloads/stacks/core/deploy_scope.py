@@ -56,12 +56,16 @@ class DeployScope:
     def list_pruned(
         self, orphans: Iterable[str], pending: Pending, *, prune: bool
     ) -> tuple[str, ...]:
-        """Return the services outside `spec` that this deploy, or an unfinished one, removes."""
+        """Return the services outside `spec` that this deploy, or an unfinished one, removes.
+
+        As in Compose, a deploy leaves the services of inactive profiles alone.
+        """
+        inactive = set(() if self.restored else self.spec.omitted)
         return tuple(
             name
             for name in orphans
             if pending.is_pruning(name)
-            or (prune and (self.prunable is None or name in self.prunable))
+            or (prune and name not in inactive and (self.prunable is None or name in self.prunable))
         )
 
 
@@ -124,7 +128,8 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
     return DeployScope(
         spec=replace(undo.spec, services=tuple(specs.values())),
         is_checked=undo.is_checked,
-        written=frozenset(written),
+        # Starting only the changed services would leave them without their dependencies.
+        written=None if stack.is_down else frozenset(written),
         prunable=frozenset((*reverter.names, *(() if update is None else update.removed))),
         restored=undo.base,
         undoes=undo.deploys,

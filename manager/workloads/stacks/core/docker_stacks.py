@@ -139,6 +139,8 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
         add_revision(tx, stack, NOTE, is_from_docker_api=True)
     if stack.is_removing:
         raise failed_precondition(f"stack {name!r} is still being removed; try again shortly")
+    if stack.is_down:
+        tx.update(stack := replace(stack, down_revision=0, update=None))
     return stack.id, _change(tx, stack, spec.name, spec)
 
 

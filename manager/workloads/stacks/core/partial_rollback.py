@@ -141,7 +141,7 @@ def with_rollback_notes(view: View, old: Stack | None, planned: PlannedService) 
     partial = None if old.update is None else old.update.partial
     return replace(
         planned,
-        is_retained_on_failure=bool(stack.complete_revision)
+        is_retained_on_failure=stack.fallback_revision is not None
         and planned.name not in steps
         and (planned.old is None or not is_same_version(planned.old, service.spec))
         and has_writable_storage(service.spec, tuple(view.tasks_of_service(service.id)))

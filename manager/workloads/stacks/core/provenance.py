@@ -108,7 +108,7 @@ def find_lineage(
             replaced.add(service.update.revision)
         row = _find_released(tx, service, change)
         if row is None:
-            entries.append(ReleasedService(name=name))
+            entries += _list_recreated(tx, stack, old, change)
         elif not is_same_definition(row.spec, old):
             entries.append(_describe(row, old))
     entries = entries if replaced else _without_adopted(tx, stack, spec, entries)
@@ -144,14 +144,35 @@ def _list_deleted(
     for row, previous in pairwise(revisions_of(tx, stack)):
         if row.restores or row.predecessor != previous.number or not previous.is_checked:
             break
-        listed = by_name(previous.spec.services).get(old.name)
-        authors = (entry.principal for entry in previous.principals if entry.service == old.name)
-        author = next(authors, caller_principal(tx.caller))
-        default = ReleasedService(name=old.name, spec=listed, principal=author)
-        entry = next((entry for entry in row.released if entry.name == old.name), default)
+        entry = _find_entry(tx, row, previous, old.name)
         if entry.spec is None or not is_same_version(entry.spec, old):
             return [entry]
     return [ReleasedService(name=old.name)]
+
+
+def _list_recreated(
+    tx: Transaction, stack: Stack, old: ServiceSpec, change: ServiceChange | None
+) -> list[ReleasedService]:
+    """Return what a service had released before it was taken down, if `change` recreates it."""
+    rows = {row.number: row for row in revisions_of(tx, stack)} if change else {}
+    row = rows.get(change.revision) if change and change.before is None else None
+    previous = None if row is None else rows.get(row.predecessor)
+    if row is not None and previous is not None and previous.is_checked:
+        entry = _find_entry(tx, row, previous, old.name)
+        if entry.spec is not None:
+            return [] if is_same_definition(entry.spec, old) else [entry]
+    return [ReleasedService(name=old.name)]
+
+
+def _find_entry(
+    tx: Transaction, row: StackRevision, previous: StackRevision, name: str
+) -> ReleasedService:
+    """Return what a service had released before revision `row`, which follows `previous`."""
+    listed = by_name(previous.spec.services).get(name)
+    authors = (entry.principal for entry in previous.principals if entry.service == name)
+    author = next(authors, caller_principal(tx.caller))
+    default = ReleasedService(name=name, spec=listed, principal=author)
+    return next((entry for entry in row.released if entry.name == name), default)
 
 
 def _list_edits(

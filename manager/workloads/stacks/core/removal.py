@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from skep.domain.base import replace
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Network, Secret, Service, Task
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.stacklabel import labeled_stack
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -28,6 +31,13 @@ def remove(tx: Transaction, stack: Stack) -> None:
     _hold_back(tx, stack)
 
 
+def check_finished(stack: Stack | None) -> None:
+    """Raise CallError if a removal is in progress, which would remove what is deployed now."""
+    if stack is not None and (stack.is_removing or stack.leaving):
+        state = "removed" if stack.is_removing else "taken down"
+        raise failed_precondition(f"stack {stack.name!r} is still being {state}; try again shortly")
+
+
 def _remove_all(tx: Transaction, stack: Stack) -> None:
     """Remove a whole stack at once. Raise CallError if its resources are used elsewhere."""
     for service in tx.all(Service):
@@ -43,7 +53,7 @@ def _remove_all(tx: Transaction, stack: Stack) -> None:
 
 def _hold_back(tx: Transaction, stack: Stack) -> None:
     """Defer the removal of services that still have dependents, and of the stack's resources."""
-    names = _find_needed(tx, stack)
+    names = find_needed(tx, stack)
     needed = [
         service
         for service in tx.all(Service)
@@ -66,7 +76,7 @@ def continue_removal(tx: Transaction, stack: Stack) -> None:
         for service in tx.all(Service)
         if service.stack_id == stack.id and not service.is_removing
     ]
-    needed = _find_needed(tx, stack)
+    needed = find_needed(tx, stack)
     removable = [service for service in remaining if service.name not in needed]
     if len(removable) == len(remaining):
         _remove_all(tx, stack)
@@ -75,12 +85,13 @@ def continue_removal(tx: Transaction, stack: Stack) -> None:
         mark_removed(tx, service)
 
 
-def _find_needed(view: View, stack: Stack) -> set[str]:
-    """Return the names of the services that tasks of other services may still need."""
+def find_needed(view: View, stack: Stack, users: Container[str] | None = None) -> set[str]:
+    """Return the names of the services that tasks of `users`, or of any service, may still need."""
     dependencies: dict[str, list[str]] = {}
     for dependency in stack.spec.dependencies:
         dependencies.setdefault(dependency.service, []).append(dependency.on)
-    pending = [name for name in dependencies if _has_live_tasks(view, name)]
+    names = (name for name in dependencies if users is None or name in users)
+    pending = [name for name in names if has_live_tasks(view, name)]
     needed: set[str] = set()
     while pending:
         # The dependency may be indirect, through a job that finished long ago.
@@ -90,7 +101,7 @@ def _find_needed(view: View, stack: Stack) -> set[str]:
     return needed
 
 
-def _has_live_tasks(view: View, name: str) -> bool:
+def has_live_tasks(view: View, name: str) -> bool:
     """Return whether a service has non-terminal tasks, ignoring tasks on lost nodes."""
     service = view.named(Service, name)
     tasks = () if service is None else view.tasks_of_service(service.id, include_extra=True)

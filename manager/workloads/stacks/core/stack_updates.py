@@ -89,7 +89,7 @@ def start_update(  # noqa: PLR0913 - independent inputs
     update = StackUpdate(
         state=UpdateState.UPDATING,
         revision=stack.revision,
-        base_revision=stack.complete_revision or None,
+        base_revision=stack.fallback_revision,
         services=tuple(changes.values()),
         removed=removed,
         removed_writers=writers,
@@ -98,6 +98,7 @@ def start_update(  # noqa: PLR0913 - independent inputs
         message="update in progress",
         author=author_of(tx),
         restorable=_find_restorable(tx, stack, removed, writers),
+        absent=tuple(name for name in specs if name not in changes and not tx.named(Service, name)),
     )
     if old is None:
         return update
@@ -217,7 +218,7 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
         update = StackUpdate(
             state=UpdateState.UPDATING,
             revision=stack.revision,
-            base_revision=stack.complete_revision or None,
+            base_revision=stack.fallback_revision,
             started_at_ns=tx.now_ns,
             is_restart=True,
             message="update in progress",
@@ -230,6 +231,12 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
     update = replace(update, services=tuple(changes.values()))
     slot = "update" if stack.suspended_update is None else "suspended_update"
     tx.update(replace(stack, **{slot: update}))
+
+
+def is_ordered(tx: Transaction, request: DeployStackRequest) -> bool:
+    """Return whether `hold_back` applies. A rollback skips it, unless the stack was down."""
+    old = tx.base.named(Stack, request.spec.name)
+    return not request.rollback or (old is not None and old.is_down)
 
 
 def hold_back(tx: Transaction, stack: Stack) -> Stack:

@@ -206,6 +206,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "StopStack": StackServicesRequest(request_id="", ref="bank"),
                 "StartStack": StackServicesRequest(request_id="", ref="bank"),
                 "RestartStack": StackServicesRequest(request_id="", ref="bank"),
+                "TakeDownStack": StackServicesRequest(request_id="", ref="bank"),
                 "RemoveRetainedCopy": RemoveRetainedCopyRequest(
                     request_id="", ref="bank_data", copy="w1"
                 ),

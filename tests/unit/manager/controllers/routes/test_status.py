@@ -112,7 +112,7 @@ def test_release_is_not_blamed_for_earlier_failures_or_an_outage(
 
 def test_deploy_warns_of_failures_unless_it_may_have_fixed_them(shop: Shell) -> None:
     report(shop, [0.9] * 6)
-    for command in ("deploy", "deploy --detach"):
+    for command in ("deploy", "stack deploy --detach"):
         assert shop.skep(f"{command} -c", shop.file(STACK.replace("VERSION", "v1"))) == 0
         assert "warning: shop_web: 90% of requests to shop.test are failing" in shop.err
     deploy(shop, "v2")

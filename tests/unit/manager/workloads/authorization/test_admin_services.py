@@ -42,7 +42,8 @@ TOP = ExecMessage(job=TaskJob(task=TASK_ID, action=TaskAction.PROCESSES))
 # in a service, nor reads from it, nor exposes it.
 ALLOWED = {
     "operate": "AbortService OverrideBudget PauseJob RestartStack RestartTask RollbackService "
-    "StartStack StopStack RemoveService RemoveStack RemoveTask RemoveVolume PlanRecovery",
+    "StartStack StopStack RemoveService RemoveStack RemoveTask RemoveVolume PlanRecovery "
+    "TakeDownStack",
     "store a spec": "CreateService DeployStack PlanStack UpdateService",
     "concern other objects": "CancelOperation CreateConfig CreateNetwork CreateSecret Push "
     "RemoveBackup RemoveConfig RemoveImage RemoveNetwork RemoveRegistry RemoveSecret SetRegistry "

@@ -1,0 +1,156 @@
+"""`skep down`: removes a project's services, and keeps what its next deploy needs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from skep.cli.cluster import deletion, service_wait, session
+from skep.cli.context import contextfile
+from skep.cli.errors import Exit, Failure
+from skep.cli.files.project import NO_FILES, Project, find_project, reject_service
+from skep.cli.parser.options import TIMEOUT_S
+from skep.cli.parser.updown import DownOptions
+from skep.cli.terminal import output
+from skep.client import Cluster, NotFound, teardown
+from skep.domain.base import SECOND_NS, StackId
+from skep.domain.messages.control import StackStatus, StackVerdict, StackView
+from skep.domain.releases import step_jobs
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import StackSpec
+from skep.explain.text import join_names
+
+
+def down(options: DownOptions) -> None:
+    """Remove the selected services, and wait until their tasks have exited."""
+    project = find_project(options)
+    if project is None:
+        raise Failure(f"{NO_FILES}; select a project with -p NAME", Exit.USAGE)
+    session.run(options, lambda cluster: _take_down(cluster, project, options))
+
+
+async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -> None:
+    view = await _read_stack(cluster, project.name)
+    selected = _select_services(project, view, options.services)
+    names = set() if selected == () else teardown.list_names(view, selected or ())
+    live = [item.service for item in view.services if item.service.name in names]
+    volumes: Sequence[Volume] = ()
+    if options.volumes and selected != ():
+        volumes = await deletion.select_volumes(cluster, [view], selected or ())
+    is_deployed = bool(view.stack.id) and not (view.stack.is_down and not view.services)
+    if not (volumes or live or (is_deployed and selected is None)):
+        where = await _describe_cluster(cluster, options)
+        output.note(f"nothing of project {project.name} to remove on {where}")
+        return
+    _warn_of_dependents(view, names)
+    await _confirm(cluster, view, [service.name for service in live], volumes, options)
+    await _warn_of_lost_nodes(cluster, {service.id for service in live})
+    if is_deployed:
+        await cluster.stacks.down(view.stack.id, selected or ())
+    grace_s = sum(service.spec.task.run.stop_grace_ns for service in live) / SECOND_NS
+    timeout_s = options.timeout or TIMEOUT_S + grace_s
+    if is_deployed:
+        await _wait(cluster, view.stack, names, timeout_s)
+    for service in live:
+        print(service.name)
+    for volume in volumes:
+        await deletion.remove_volume(cluster, volume, timeout_s)
+    if is_deployed and not options.volumes:
+        output.note(f"the volumes, secrets and history of {project.name} are kept")
+
+
+async def _read_stack(cluster: Cluster, name: str) -> StackView:
+    """Return a stack. If it does not exist, return an empty one, whose volumes may remain."""
+    try:
+        view = await cluster.stacks.status(name)
+        if view.stack.name == name:
+            return view
+    except NotFound:
+        pass
+    stack = Stack(id=StackId(""), name=name, spec=StackSpec(name=name))
+    return StackView(stack=stack, status=StackStatus.EMPTY, verdict=StackVerdict.REMOVED)
+
+
+def _select_services(
+    project: Project, view: StackView, words: Sequence[str]
+) -> tuple[str, ...] | None:
+    """Return the full names of the stack's services to remove, or None for all. Raises Failure."""
+    known, prefix = teardown.list_names(view), f"{project.name}_"
+    keys = {name.removeprefix(prefix): name for name in known}
+    for word in words:
+        if word not in keys and word not in project.services:
+            raise reject_service(word, project.name, {*keys, *project.services})
+    if words:
+        return tuple(keys[word] for word in words if word in keys)
+    # As in Compose, the services of inactive profiles stay.
+    kept = {
+        item.service.name: item.service.spec
+        for item in view.services
+        if (key := item.service.name.removeprefix(prefix)) in project.services
+        and not project.is_enabled(key)
+    }
+    for key in (name.removeprefix(prefix) for name in kept):
+        output.note(f"kept {key}, whose profile is not active; to remove it: skep down {key}")
+    steps = {job.name for spec in kept.values() for job in step_jobs(spec)}
+    return tuple(sorted(known - kept.keys() - steps)) if kept else None
+
+
+def _warn_of_dependents(view: StackView, removed: Collection[str]) -> None:
+    live = {item.service.name for item in view.services}
+    for item in view.stack.spec.dependencies:
+        if item.on in removed and item.service not in removed and {item.on, item.service} <= live:
+            output.warn(f"{item.service} depends on {item.on}, and is not removed with it")
+
+
+async def _describe_cluster(cluster: Cluster, options: DownOptions) -> str:
+    target = contextfile.target(options)
+    if target.managers is None:
+        return f"local cluster '{target.cluster}'"
+    managers = join_names([manager.name for manager in await cluster.managers.list()])
+    name = f"cluster '{target.context}'" if target.context else "the cluster"
+    return f"{name} at {target.managers[0]} (managers: {managers})"
+
+
+async def _confirm(
+    cluster: Cluster,
+    view: StackView,
+    services: Sequence[str],
+    volumes: Sequence[Volume],
+    options: DownOptions,
+) -> None:
+    """Ask, unless only services of a local cluster are removed. Raises Failure."""
+    is_local = contextfile.target(options).managers is None
+    if is_local and not options.volumes:
+        return
+    actions = [f"remove {', '.join(services) or f'the services of {view.stack.name}'}"]
+    if volumes:
+        data = "; ".join(await deletion.describe_volume_data(cluster, volumes, is_complete=True))
+        actions = [*(actions if services else ()), f"delete all data in volumes {data}"]
+    where = await _describe_cluster(cluster, options)
+    if options.yes:
+        output.note(f"taking {view.stack.name} down on {where}")
+    else:
+        question = f"On {where}, {', and '.join(actions)}?"
+        deletion.confirm(question, "nothing was removed", flag="--yes")
+
+
+async def _warn_of_lost_nodes(cluster: Cluster, service_ids: Collection[str]) -> None:
+    for node in await cluster.nodes.list() if service_ids else ():
+        tasks = () if node.is_responsive else await cluster.tasks.list(node=node.id, all=True)
+        names = {t.name for t in tasks if t.service_id in service_ids and not t.is_terminal}
+        if names:
+            output.warn(
+                f"node {node.name} is not responding; {join_names(sorted(names))} may keep running "
+                "there until it reconnects"
+            )
+
+
+async def _wait(cluster: Cluster, stack: Stack, names: Collection[str], timeout_s: float) -> None:
+    """Wait for the services, and for the networks, which a deploy could not use meanwhile."""
+    rows = (item.service for item in await cluster.services.list(stack=stack.id))
+    remaining = {row.id: row.name for row in rows if row.name in names}
+    if remaining:
+        await service_wait.wait_until_removed(cluster, {**remaining}, timeout_s)
+    owned = (item.network for item in await cluster.networks.list(stack=stack.id))
+    networks = {str(row.id): row.name for row in owned if row.is_removing}
+    await service_wait.wait_until_networks_removed(cluster, networks, timeout_s)

@@ -1,0 +1,85 @@
+"""Selects the volumes that are deleted along with a stack, or with some of its services."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+from skep.domain.messages.control import StackView
+from skep.domain.messages.files import VolumeView
+from skep.domain.options.templates import may_expand_to
+from skep.domain.releases import step_jobs
+from skep.domain.rows.objects import Volume
+from skep.domain.spec.service import ServiceSpec
+
+
+@dataclass(frozen=True)
+class VolumeSelection:
+    """The volumes of services that are removed."""
+
+    deleted: tuple[Volume, ...]
+    """The volumes that the stack has created, and that no other service uses."""
+    notes: tuple[str, ...]
+    """Why each of the other volumes is kept."""
+
+
+def list_names(view: StackView, services: Sequence[str] = ()) -> set[str]:
+    """Return the full names of some or all services of a stack, including those that are down."""
+    specs = (*view.stack.spec.services, *(item.service.spec for item in view.services))
+    known = {spec.name for spec in specs}
+    if not services:
+        return known
+    names = {full if (full := f"{view.stack.name}_{name}") in known else name for name in services}
+    return names | {job.name for spec in specs if spec.name in names for job in step_jobs(spec)}
+
+
+def select_volumes(
+    volumes: Iterable[VolumeView], stacks: Sequence[StackView], services: Sequence[str] = ()
+) -> VolumeSelection:
+    """Select among the cluster's volumes those to delete with `stacks`, or with their `services`.
+
+    A service that is down still uses the volumes of its spec.
+    """
+    owners = {view.stack.name for view in stacks}
+    removed = {name for view in stacks for name in list_names(view, services)}
+    specs = [spec for view in stacks for spec in view.stack.spec.services]
+    deleted, notes = [], []
+    for view in (view for view in volumes if not view.volume.is_bind):
+        volume = view.volume
+        users = {*view.services, *(spec.name for spec in specs if _may_use(spec, volume))}
+        if users.isdisjoint(removed) and (services or volume.stack not in owners):
+            continue
+        if reason := _find_reason_to_keep(volume, users - removed, owners):
+            notes.append(f"kept volume {volume.name}{reason}")
+        else:
+            deleted.append(volume)
+    return VolumeSelection(tuple(deleted), tuple(notes))
+
+
+def _may_use(spec: ServiceSpec, volume: Volume) -> bool:
+    if volume.anonymous is not None:
+        return spec.name in volume.anonymous.services
+    return any(
+        mount.source == volume.name
+        or ("{{" in mount.source and _has_slot(spec, volume, mount.source))
+        for mount in spec.task.run.mounts
+    )
+
+
+def _has_slot(spec: ServiceSpec, volume: Volume, template: str) -> bool:
+    """Return whether a template names a volume. Several services can have the same template."""
+    users = {location.service_name for location in volume.locations}
+    return (not users or spec.name in users) and may_expand_to(template, volume.name)
+
+
+def _find_reason_to_keep(volume: Volume, others: Collection[str], owners: Collection[str]) -> str:
+    if others:
+        return f", which is also used by {', '.join(sorted(others))}"
+    if volume.stack and volume.stack not in owners:
+        return f", which belongs to stack {volume.stack}"
+    if volume.stack and volume.is_stack_owned:
+        return ""
+    reason = "its name does not have the stack prefix"
+    if volume.is_external or not volume.stack:
+        reason = "it is external, or the stack did not create it"
+    return f": {reason}; to delete it: skep volume rm {volume.name}"
