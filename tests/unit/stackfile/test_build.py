@@ -124,6 +124,12 @@ def test_rendered_stack_keeps_build_section() -> None:
     assert values["secrets"] == {"t": {"environment": "TOKEN"}}
 
 
+def test_job_is_built_like_a_service() -> None:
+    stack = load("jobs: {seed: {build: ., triggers: {manual: true}}}")
+    values = with_builds(stack_values(stack.spec, stack.origins), stack.builds)
+    assert values["jobs"] == {"seed": {"build": {"context": "/srv"}, "triggers": {"manual": True}}}
+
+
 def test_image_names_are_lowercase() -> None:
     assert load("services: {Web_-1: {build: .}}").builds[0].repository == "shop/web-1"
     text = "services: {web: {build: .}}"

@@ -17,6 +17,7 @@ from tests.unit.stackfile.files import append_text
 ROOT = Path(__file__).parents[3]
 EXAMPLES = [
     ("timecheck.yaml",),
+    ("jobs.yaml",),
     ("rolling.yaml",),
     ("rolling.yaml", "rolling-prod.yaml"),
 ]
