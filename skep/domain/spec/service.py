@@ -471,6 +471,11 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
         return self.autoscale is not None and self.autoscale.min_replicas == 0
 
     @property
+    def runs_on_deploy(self) -> bool:
+        """Whether this is a job that runs whenever it is created or gets a new spec."""
+        return self.mode.is_job and self.schedule is None
+
+    @property
     def is_scheduled(self) -> bool:
         """Whether this is a job that runs at the times of a cron expression."""
         return self.schedule is not None and bool(self.schedule.cron)

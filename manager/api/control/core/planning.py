@@ -186,11 +186,13 @@ def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -
     service = tx.named(Service, change.name)
     assert service is not None, change
     spec, update = service.spec, service.update
-    if spec.mode.is_job:
+    if spec.runs_on_deploy:
         has_run = old is None or old.job is None or service.job != old.job
         kind = PlannedChange.RUN if has_run else PlannedChange.ADJUST
     elif old is None:
         kind = PlannedChange.CREATE
+    elif spec.mode.is_job:
+        kind = PlannedChange.ADJUST
     elif change.is_restarted:
         kind = PlannedChange.RESTART
     else:

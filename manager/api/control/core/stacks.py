@@ -254,7 +254,7 @@ class _ServiceWriter:
         if spec.name in self._waiting:
             # This repeats a deploy that is still in progress, so just wait for it.
             (self.created if service is None else self.updated).append(spec.name)
-        elif service is None and self._is_rollback and _runs_on_creation(spec):
+        elif service is None and self._is_rollback and spec.runs_on_deploy:
             self.retained_jobs.append(spec.name)
         elif service is None:
             add_service(
@@ -275,7 +275,7 @@ class _ServiceWriter:
         changed = change_service(
             self._tx, service, spec, field, start_run=is_run, release=self._stack.revision
         )
-        if not is_run and changed is not service and spec.mode.is_job:
+        if not is_run and changed is not service and spec.runs_on_deploy:
             self.retained_jobs.append(spec.name)
         if is_run and changed is service:
             tasks = self._tx.tasks_of_service(service.id)
@@ -389,11 +389,6 @@ def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:
     ]
 
 
-def _runs_on_creation(spec: ServiceSpec) -> bool:
-    """Return whether creating a service runs a job, which a rollback must not do."""
-    return spec.mode.is_job and spec.schedule is None
-
-
 def _has_diverged(
     tx: Transaction, stack: Stack, specs: Iterable[ServiceSpec], *, is_rollback: bool
 ) -> bool:
@@ -404,7 +399,7 @@ def _has_diverged(
     waiting = set(list_pending(tx, stack))
     services = ((spec, tx.named(Service, spec.name)) for spec in specs if spec.name not in waiting)
     return any(
-        not (is_same_release(row.spec, spec) if row else is_rollback and _runs_on_creation(spec))
+        not (is_same_release(row.spec, spec) if row else is_rollback and spec.runs_on_deploy)
         for spec, row in services
     )
 

@@ -185,8 +185,8 @@ def _roll_back_services(
     for scaled, count in counts.items():
         if scaled not in plan.retained and (service := tx.named(Service, scaled)) is not None:
             scale(tx, service, count)
-    # Recreating a removed job would run it again.
-    services = {spec.name for spec in plan.spec.services if not spec.mode.is_job}
+    # Recreating a removed job would run it again, unless it has triggers.
+    services = {spec.name for spec in plan.spec.services if not spec.runs_on_deploy}
     return changes + tuple(
         ServiceChange(name=gone, message="being restored")
         for gone in dict.fromkeys((*update.removed, *update.restorable))
