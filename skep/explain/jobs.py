@@ -7,7 +7,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import Gap, JobStatus, Run, RunState
 from skep.explain import slots, state
-from skep.explain.advice import command, restart_command
+from skep.explain.advice import Advice, command, restart_command
 from skep.explain.services import (
     Diagnosis,
     DiagnosisInput,
@@ -159,7 +159,7 @@ def _missed_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
             f"skep service update --force {inputs.name}"
         )
     if (schedule := inputs.service.spec.schedule) is not None and schedule.manual is False:
-        advice = ""
+        advice = Advice()
     return [
         Observation(
             subject="schedule",

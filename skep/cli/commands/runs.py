@@ -16,6 +16,7 @@ from skep.domain.messages.oneoffs import OneOffView
 from skep.domain.rows.objects import Service
 from skep.domain.spec.jobs import JobStatus, RunState
 from skep.domain.spec.stacklabel import labeled_stack
+from skep.domain.tasktext import Text
 from skep.explain.jobs import schedule_text
 from skep.explain.text import age, format_time, to_seconds
 from skep.listing.fields import Field, Fields
@@ -28,7 +29,7 @@ class _Row(NamedTuple):
     run: int | str | None
     state: str
     when: str
-    message: str
+    message: Text
     started_at_ns: int | None = None
     finished_at_ns: int | None = None
     planned_at_ns: int | None = None

@@ -30,7 +30,7 @@ def shop(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
     return shell
 
 
-def list_runs(shell: Shell) -> list[tuple[str, str]]:
+def list_runs(shell: Shell) -> list[tuple[object, object]]:
     """Return the service and the state of each run, oldest first."""
     return [(row["service"], row["state"]) for row in reversed(shell.rows("runs"))]
 
