@@ -148,9 +148,9 @@ async def _warn_of_lost_nodes(cluster: Cluster, service_ids: Collection[str]) ->
 async def _wait(cluster: Cluster, stack: Stack, names: Collection[str], timeout_s: float) -> None:
     """Wait for the services, and for the networks, which a deploy could not use meanwhile."""
     rows = (item.service for item in await cluster.services.list(stack=stack.id))
-    remaining = {row.id: row.name for row in rows if row.name in names}
+    remaining = {str(row.id): row.name for row in rows if row.name in names}
     if remaining:
-        await service_wait.wait_until_removed(cluster, {**remaining}, timeout_s)
+        await service_wait.wait_until_removed(cluster, remaining, timeout_s)
     owned = (item.network for item in await cluster.networks.list(stack=stack.id))
     networks = {str(row.id): row.name for row in owned if row.is_removing}
     await service_wait.wait_until_networks_removed(cluster, networks, timeout_s)
