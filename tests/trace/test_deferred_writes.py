@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
+from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     DOCKER,
@@ -28,6 +29,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.api.control.core import stacks
+from skep.manager.api.control.core.lifecycle import take_down_stack
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
@@ -38,6 +40,7 @@ from skep.manager.workloads.stacks.core import stack_updates
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, run_sync
 from tests.trace.test_partial_rollback import CRASHING, run, shop
+from tests.trace.test_stack_lifecycle import request
 from tests.trace.test_stack_order import after, exists, service, update
 
 __all__ = ["stage"]
@@ -62,11 +65,11 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
             tx.create(user)
         step = Transaction(tx, tx.now_ns)
         limited = permissions.limited_user(tx, act_for(step, f"{user.role.value} {user.id}"))
-        request = DeployStackRequest(request_id="r", spec=spec, **options)
-        stack = stacks.deploy_stack(step, request, stage.env.ids.new_id).stack
+        message = DeployStackRequest(request_id="r", spec=spec, **options)
+        stack = stacks.deploy_stack(step, message, stage.env.ids.new_id).stack
         writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
-        if not request.rollback:
+        if stack_updates.is_ordered(step, message):
             stack_updates.hold_back(step, step.get(type(stack), stack.id) or stack)
         tx.merge(step)
 
@@ -186,6 +189,34 @@ def test_admin_rollback_denies_privileges_to_unchecked_job(stage: Stage) -> None
     planted = plant(stage, app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,)))
     with pytest.raises(CallError, match="only admins"):
         deploy(stage, ROOT, planted, rollback=True)
+
+
+def test_admin_rollback_does_not_recreate_unchecked_job_with_privileges(stage: Stage) -> None:
+    deploy(stage, ANNA, shop(app("web")))
+    job = app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,))
+    planted = plant(stage, replace(job, schedule=Schedule(cron="@daily")))
+    with pytest.raises(CallError, match="only admins"):
+        deploy(stage, ROOT, planted, rollback=True)
+
+
+def test_taking_a_stack_down_frees_its_tasks_until_a_rollback(stage: Stage) -> None:
+    anna = replace(ANNA, quota=Quota(tasks=2))
+    deploy(stage, anna, gated())
+    run(stage)
+    request(stage, take_down_stack)
+    run(stage)
+    deploy(stage, anna, replace(shop(app("blog")), name="shop2"))
+    with pytest.raises(CallError, match="but the limit is 2"):
+        deploy(stage, anna, stage.stack().spec, rollback=True)
+
+
+def test_deployer_cannot_start_privileged_service_that_is_down(stage: Stage) -> None:
+    deploy(stage, ROOT, gated(mounts=(HOST,)))
+    run(stage)
+    request(stage, take_down_stack)
+    run(stage)
+    with pytest.raises(CallError, match="only admins"):
+        deploy(stage, ANNA, stage.stack().spec, rollback=True)
 
 
 def test_reconciler_cannot_write_spec_without_author(stage: Stage) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
 
-from skep.domain.base import replace
+from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.options.option import with_value
 from skep.domain.reverts import by_name
@@ -181,3 +181,9 @@ def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
         job = tx.named(Service, spec.name)
         if job is not None and spec.mode.is_job and not has_run(tx, job, spec):
             permissions.check_service(tx, deployer, job, replace(job, spec=spec))
+        elif job is None and spec.mode.is_job and not spec.runs_on_deploy:
+            # The rollback recreates it, and no revision of the job shows what it has run.
+            row = tx.named(Stack, stack.name)
+            assert row is not None, stack.name
+            new = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=row.id)
+            permissions.check_service(tx, deployer, None, new)
