@@ -43,13 +43,13 @@ def install(cluster: Cluster, stacks: Sequence[Stack]) -> None:
         for service in stack.services.values():
             if "image" in service.config:
                 ports[_tag(service.config["image"])] |= stack.list_ports(service)
-    images = {name: _build_image(layer, numbers) for name, numbers in ports.items()}
+    images = {name: _build_image(layer, name, numbers) for name, numbers in ports.items()}
     archive = archive_of(images)
     names = (s.config.get("image", "") for stack in stacks for s in stack.services.values())
     pinned = {name: images[_tag(name)] for name in names if "@" in name}
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda node: _load(node, archive, pinned), cluster.nodes))
-    base = archive_of({BASE: _build_image(layer, {PROBE_PORT})})
+    base = archive_of({BASE: _build_image(layer, BASE, {PROBE_PORT})})
     cluster.client.execute("docker", "load", stdin=base)
 
 
@@ -58,8 +58,9 @@ def _tag(name: str) -> str:
     return name if ":" in name.rpartition("/")[2] else f"{name}:latest"
 
 
-def _build_image(layer: bytes, ports: set[int]) -> Image:
+def _build_image(layer: bytes, name: str, ports: set[int]) -> Image:
     environment = ["PATH=/bin", f"STANDIN_PORTS={' '.join(map(str, sorted(ports)))}"]
+    environment.append(f"STANDIN_IMAGE={_digest([name])}")
     return image_of((layer,), Entrypoint=[f"/{MAIN}"], Env=environment)
 
 
@@ -146,11 +147,11 @@ def _list_scripts(stack: Stack) -> Iterator[tuple[str, str]]:
                 lines.append(f'[ "$(fetch {host}:{port})" = "$(cat /dev/shm/id)" ] || exit 1')
             yield f"{_script_path(service.health_check[1:])}.health", "\n".join(lines)
         if service.is_one_shot:
-            yield f"{_script_path(service.arguments)}.once", "\n".join(_run_once(stack, service))
+            words = service.arguments or [_tag(service.config["image"])]
+            yield f"{_script_path(words)}.once", "\n".join(_run_once(stack, service))
 
 
 def _run_once(stack: Stack, service: Service) -> Iterator[str]:
-    assert service.arguments, f"{service.name} cannot be distinguished from other services"
     for name, dependency in service.config.get("depends_on", {}).items():
         if dependency["condition"] == "service_healthy":
             yield f"fetch {name}:{PROBE_PORT} || exit 1"
@@ -171,5 +172,8 @@ def is_writable(stack: Stack, service: Service, mount: Mapping[str, str]) -> boo
 
 
 def _script_path(arguments: Sequence[str]) -> str:
-    digest = hashlib.md5(("\n".join(arguments) + "\n").encode(), usedforsecurity=False)
-    return f".standin/commands/{digest.hexdigest()}"
+    return f".standin/commands/{_digest(arguments)}"
+
+
+def _digest(words: Sequence[str]) -> str:
+    return hashlib.md5(("\n".join(words) + "\n").encode(), usedforsecurity=False).hexdigest()
