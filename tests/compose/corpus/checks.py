@@ -171,7 +171,8 @@ class Deployment:
         identities = {container.identity for container in containers}
         for port in service.ports:
             number, is_local = int(port["published"]), port.get("host_ip") == "127.0.0.1"
-            for node in self._cluster.nodes:
+            is_host_mode = port.get("mode") == "host"
+            for node in [c.node for c in containers] if is_host_mode else self._cluster.nodes:
                 source, host = (node, "127.0.0.1") if is_local else (client, node.address)
                 if port["protocol"] == "udp":
                     is_open = _delivers(source, (host, number), containers)
@@ -213,7 +214,8 @@ def _check_process(service: Service, container: Container) -> Iterator[str]:
             yield f"the capability {name} is missing"
     for name, value in config.get("sysctls", {}).items():
         file = f"/proc/sys/{name.replace('.', '/')}"
-        yield from container.run([_check(f"{name} is not {value}", "grep", "-qx", value, file)])
+        pattern = value.replace(" ", "\t")  # The kernel separates numbers with tabs.
+        yield from container.run([_check(f"{name} is not {value}", "grep", "-qx", pattern, file)])
 
 
 _FIELDS = {
