@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.compose.cluster import Cluster, Project, create_cluster
-from tests.support.dockerd import BUSYBOX
+from tests.support.dockerd import BUSYBOX, busybox_files
+from tests.support.images import image_of
 from tests.support.local_cluster import eventually
+from tests.support.registry import Registry, served
 from tests.support.servers import DEADLINE_S
 
 SLEEP = "command: [sleep, '10000'], stop_signal: SIGKILL"
@@ -127,3 +130,40 @@ def test_promoted_image_outlives_its_source_and_can_be_pushed_again(tmp_path: Pa
         project.skep("deploy", "prod")
         assert version(project, "prod_web.1") == "1"
         assert project.rows("image", "ls")[0]["nodes"] == ["n1"]
+
+
+def test_generated_file_with_pull_interval_and_uncached_stage(cluster: Cluster) -> None:
+    def push(text: str) -> str:
+        return registry.put(
+            "app", "1", image_of((busybox_files(),), Env=["PATH=/bin", f"RELEASE={text}"])
+        )
+
+    def deploy(policy: str) -> tuple[str, str]:
+        project.write({".env": f"POLICY={policy}"})
+        project.skep("deploy")
+        output = project.skep("exec", "web", "--", "sh", "-c", "echo $RELEASE $GREETING")
+        return output.strip(), version(project, "built")
+
+    with contextlib.ExitStack() as resources:
+        registry = cluster.manager.call(resources.enter_context, served(Registry()))
+        stack = f"""\
+%YAML 1.1
+--- !!map
+services:
+  web: {{image: !!str "{push("a")}", pull_policy: $POLICY, {SLEEP}}}
+  built: {{build: {{context: ., no_cache_filter: [last]}}, {SLEEP}}}
+---
+services:
+  web:
+    environment: {{GREETING: !!binary e3sgLkhpIH19}}
+    deploy: {{placement: {{constraints: [node.role==manager]}}, restart_policy: {{window: 1d}}}}
+"""
+        dockerfile = f"FROM {BUSYBOX} AS last\nRUN cat /proc/sys/kernel/random/uuid >/version\n"
+        project = cluster.project("generated", {"compose.yaml": stack, "Dockerfile": dockerfile})
+        first = deploy("daily")
+        push("b")
+        second = deploy("daily")
+        assert first[0] == second[0] == "a {{ .Hi }}"
+        assert first[1] != second[1]
+        assert deploy("every_1ms")[0] == "b {{ .Hi }}"
+        project.skep("stack", "rm", "generated")
