@@ -45,7 +45,7 @@ _SUBNETS = ("ipam", "config")
 _PORTS = ("ports",)
 _BY_TARGET = {("volumes",), ("devices",), ("configs",), ("secrets",)}
 _NETWORKS = ("networks",)
-_TRUE = ("true", "yes", "on")
+_TRUE = ("true", "yes", "y", "on")
 _HOSTS = (("extra_hosts",), ("build", "extra_hosts"))
 _BUILD = ("build",)
 _LOGGING = ("logging",)
@@ -85,7 +85,7 @@ def merge_trees(base: Node, override: Node, problems: ErrorCollector, path: Path
     are_maps = isinstance(base, Mapping) and isinstance(override, Mapping)
     if within == _MEMBERS and not are_maps:
         # `true` adds nothing to a map.
-        is_true = isinstance(override, Scalar) and override.text.lower() in ("true", "yes", "on")
+        is_true = isinstance(override, Scalar) and override.text.lower() in _TRUE
         return base if is_true and isinstance(base, Mapping) else strip_merge_tags(override)
     if within in _REPLACED or (within in _CHECKS and not are_maps):
         return strip_merge_tags(override)

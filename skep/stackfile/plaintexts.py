@@ -2,15 +2,17 @@
 
 Swarm expands templates only in a container's environment, hostname and mount sources, so
 `{{.Names}}` in a command, label or health check is meant for another tool. Specs make no such
-distinction, so these braces must be escaped.
+distinction, so these braces must be escaped. Compose expands no templates at all, so a variable can
+also hold one for the application, such as `{{ .Email }}`.
 """
 
 from __future__ import annotations
 
 import re
 
-from skep.domain.options.templates import map_strings
+from skep.domain.options.templates import check_templates, map_strings
 from skep.domain.spec.service import RunSpec
+from skep.errors import Rejected
 from skep.stackfile.reader import Cursor
 from skep.stackfile.warnings import Impact
 
@@ -28,6 +30,9 @@ _PLAIN = (
 _HOOK_ENV_PATH = re.compile(r"[a-z_]+\[[0-9]+\]\.env\.")
 # Only these fields are distinctive: Consul and Prometheus, for example, have their own `.Node`.
 _TASK_TEMPLATE = re.compile(r"\{\{(?:[^{}\n]{0,40}[ (-])?(\.Task\.(?:Slot|Name|ID|Address))\b")
+_SKEP_NAME = re.compile(
+    r"\{\{(?:[^{}]{0,80}[ (-])?(?:\.?(?:Task|Node|Service|Stack)\.|vip\b)", re.IGNORECASE
+)
 
 
 def warn_if_task_template(cursor: Cursor, text: str, place: str, setting: str) -> None:
@@ -57,6 +62,24 @@ def warn_about_plain_settings(cursor: Cursor, run: RunSpec) -> None:
 def escape_braces(run: RunSpec) -> RunSpec:
     """Return the spec with braces escaped in the settings that are not templates."""
     return _replaced(run, _BRACES, _BRACES_AS_TEMPLATE)
+
+
+def escape_foreign_variables(run: RunSpec) -> RunSpec:
+    """Return the spec with braces escaped in the variables that hold another tool's templates.
+
+    A value that mentions one of Skep's objects is left unchanged, so that a typo is an error.
+    """
+
+    def change(text: str, path: str) -> str:
+        is_variable = path.startswith("env.") or _HOOK_ENV_PATH.match(path)
+        if is_variable and _BRACES in text and not _SKEP_NAME.search(text):
+            try:
+                check_templates(RunSpec(args=(text,)))
+            except Rejected:
+                return text.replace(_BRACES, _BRACES_AS_TEMPLATE)
+        return text
+
+    return map_strings(run, change)
 
 
 def unescape_braces(run: RunSpec) -> tuple[RunSpec, bool]:

@@ -37,7 +37,11 @@ from skep.stackfile.members import with_members
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import job_values
-from skep.stackfile.plaintexts import escape_braces, warn_about_plain_settings
+from skep.stackfile.plaintexts import (
+    escape_braces,
+    escape_foreign_variables,
+    warn_about_plain_settings,
+)
 from skep.stackfile.ports import PlacedPort, read_ports
 from skep.stackfile.project import ProjectPaths
 from skep.stackfile.reader import Cursor, Fields, Readers
@@ -131,7 +135,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     if not fields.read("x-template", Cursor.boolean, cursor.engine != DOCKER):
         if "x-template" not in fields:
             warn_about_plain_settings(cursor, spec.task.run)
-        spec = with_value(spec, "task.run", escape_braces(spec.task.run))
+        spec = with_value(spec, "task.run", escape_foreign_variables(escape_braces(spec.task.run)))
     if cursor.engine != DOCKER:
         fields.read("labels", _container_labels, None)
     has_explicit_replicas = check_replicas(fields, deploy, spec.mode)

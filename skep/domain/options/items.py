@@ -279,9 +279,10 @@ MOUNTS: Type = items(
     usual={"kind": MountKind.VOLUME},
     problem=_mount_problem,
     to_docker=_mounts_to_docker,
-    unsupported={"bind.recursive": "submounts are always included", "volume.labels": ""},
+    unsupported={"bind.recursive": "submounts are always included"},
     ignored={
         "consistency": "it only applies to Docker Desktop",
+        "volume.labels": "set 'labels' in the top-level 'volumes' section",
         "bind.selinux": "Skep does not relabel directories",
     },
 )

@@ -174,7 +174,11 @@ def test_process_hook_supports_relative_working_dir_and_templates() -> None:
         (container, "pre_stop: [{command: a, per-replica: true}]", "unknown key 'per-replica'"),
         (container, "pre_stop: {command: a}", "pre_stop must be a list"),
         (container, "pre_start: [{image: 'a b'}]", "image"),
-        (container, "post_start: [{command: a, environment: {A: '{{x}}'}}]", "unknown template"),
+        (
+            container,
+            "pre_stop: [{command: a, environment: ['A={{vip}}']}]",
+            "unknown template",
+        ),
         (service, "post_start: [{command: a, user: bob}]", "run as the service's user"),
         (service, "pre_start: [{command: a, image: b}]", "'image' requires a container"),
         (

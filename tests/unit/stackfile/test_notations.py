@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.options.templates import TemplateValues, expand_run
 from skep.stackfile import ReadOptions, nodes, read
 from tests.unit.stackfile.files import container, load, load_errors, texts
 
@@ -72,6 +73,7 @@ def test_file_modes_in_decimal_and_octal(text: str, mode: int) -> None:
             "5:15: this entry is",
         ),
         ("devices: [/dev/a, '/dev/b:/dev/a']", "devices: ['/dev/b:/dev/a']", "is ignored"),
+        ("volumes: [{target: /a, volume: {labels: {a: b}}}]", "volumes: [/a]", "'labels' is"),
         ("cpu_count: 2", "", "only applies to Windows"),
         ("volumes: [{target: /a, bind: {propagation: shared}}]", "volumes: [/a]", "'bind' is"),
     ],
@@ -103,6 +105,18 @@ def test_pull_intervals(lines: list[str], interval_ns: int, is_ignored: bool) ->
     loaded = load(container(*lines))
     assert loaded.only.task.run.container.pull_refresh_ns == interval_ns
     assert bool(loaded.warnings) == is_ignored
+
+
+@pytest.mark.parametrize("value", ["{{ .Email }}", "Hi {{name}} {{", '{"a":{{b}}}', "{{{x}}}"])
+def test_variable_can_hold_a_template_for_the_application(value: str) -> None:
+    run = load(container(f"environment: {{A: !unsafe '{value}', B: '{{{{.Task.Slot}}}}'}}"))
+    assert expand_run(run.only.task.run, TemplateValues()).env == (("A", value), ("B", "1"))
+
+
+@pytest.mark.parametrize("value", ["{{.Task.Slt}}", "{{ task.slot }}", "{{vip web}}"])
+def test_misspelled_template_in_a_variable_is_rejected(value: str) -> None:
+    (error,) = load_errors(container(f"environment: {{A: '{value}'}}"))
+    assert "unknown template" in error
 
 
 DOCUMENTS = """\
