@@ -278,7 +278,7 @@ class Stacks(StackLifecycle):
         from skep.client.stack_errors import with_file_locations
 
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
-        stack = await self._read_files(sources, allow)
+        stack = await self._read_files(sources, allow, prune=prune, keep_images=keep_images)
         checkout = read_checkout(sources.paths[0])
         preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
         if stack.builds and not keep_images:
@@ -301,7 +301,7 @@ class Stacks(StackLifecycle):
             raise with_file_locations(error, stack) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
-        for note in response.image_notes:
+        for note in (*response.image_notes, *response.spec_notes):
             log.warning("%s", note)
         for outcome in response.mounts:
             if outcome.warning:
@@ -351,7 +351,7 @@ class Stacks(StackLifecycle):
         from skep.client.stack_errors import with_file_locations
 
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
-        stack = await self._read_files(sources, allow)
+        stack = await self._read_files(sources, allow, prune=prune, keep_images=keep_images)
         preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
         if stack.builds and not keep_images:
             stack = await self._prepare_images(stack, preview_spec, build=build, push=False)
@@ -368,11 +368,14 @@ class Stacks(StackLifecycle):
         except ClientError as error:
             raise with_file_locations(error, stack) from None
 
-    async def _read_files(self, sources: Sources, allow: Sequence[str]) -> ParsedStack:
+    async def _read_files(
+        self, sources: Sources, allow: Sequence[str], *, prune: bool, keep_images: bool
+    ) -> ParsedStack:
         """Parse stack files for this cluster's engines."""
         from skep import stackfile
         from skep.client.adapters.stackfiles import load
         from skep.client.adapters.stackfiles import read as read_loaded
+        from skep.client.stack_errors import check_remainder
 
         if allow and not sources.preview:
             raise InvalidArgument("allow: only valid for previews; also pass 'preview'")
@@ -389,11 +392,23 @@ class Stacks(StackLifecycle):
                 can_build=True,
             )
             stack = read_loaded(files, options, sources)
+        except stackfile.StackFileError as error:
+            errors = list(error.errors)
+            if (part := error.remainder) is not None:
+                preview = identify_preview(
+                    part.spec.name, sources.preview, allow, is_stack_inferred=not sources.name
+                )
+                errors += await check_remainder(
+                    self,
+                    part,
+                    prune=prune,
+                    keep_images=keep_images,
+                    preview=preview,
+                    lifetime_s=PREVIEW_LIFETIME_S if preview else None,
+                )
+            raise InvalidArgument("\n".join(stackfile.rank_errors(errors))) from None
         except Rejected as error:
-            other_errors = (
-                error.additional_errors if isinstance(error, stackfile.StackFileError) else ()
-            )
-            raise InvalidArgument("; ".join((str(error), *other_errors))) from None
+            raise InvalidArgument(str(error)) from None
         finally:
             for warning in stackfile.summarize(warnings):
                 log.warning("%s", warning)

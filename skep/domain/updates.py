@@ -74,6 +74,12 @@ def find_obstacle(
     return None
 
 
+def has_state(spec: ServiceSpec, tasks: Iterable[Task]) -> bool:
+    """Return whether a service is known to write to storage or to files on its node."""
+    tasks = tuple(tasks)
+    return any((*_storage_obstacles(spec, tasks), *_written_file_obstacles(spec, tasks)))
+
+
 def find_overlap_obstacle(spec: ServiceSpec, tasks: Iterable[Task]) -> Obstacle | None:
     """Return what, apart from mounts, makes it unsafe to run two tasks in one slot, or None."""
     obstacles = (*_exclusive_resource_obstacles(spec), *_written_file_obstacles(spec, tasks))

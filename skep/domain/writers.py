@@ -29,6 +29,8 @@ AS_MEMBERS = "as members on separate nodes (x-members with 'max_replicas_per_nod
 
 # The number of records that a service keeps for storage that it no longer mounts.
 _FORMER_RECORDS_LIMIT = 16
+# The setting that allows this is not named, because it would corrupt a database.
+CONCURRENT_WRITERS = "see docs/storage.md if the application is designed for concurrent writers"
 
 
 def count_writers(spec: ServiceSpec) -> int:
@@ -168,10 +170,7 @@ def describe_contention(spec: ServiceSpec, storage: Storage, *, had_members: boo
     if spec.mode.is_job:
         remedies.append("remove the job and create it again if concurrent writers are safe")
     elif not spec.has_members:
-        remedies.append(
-            "set 'order: start-first' in update_config (--update-order start-first) if concurrent "
-            "writers are safe"
-        )
+        remedies.append(CONCURRENT_WRITERS)
     return (
         f"{subject} ({storage.name[:200]}): a second writer would corrupt a database, or see a "
         f"different copy; {', or '.join(remedies)}"

@@ -10,7 +10,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import ServiceSpec, UpdateOrder, UpdatePolicy
-from skep.domain.updates import find_obstacle, resolve_policy
+from skep.domain.updates import find_obstacle, has_state, resolve_policy
 
 # Maximum number of services to list in a warning.
 NAMED_LIMIT = 5
@@ -20,7 +20,7 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
     """Return a warning about services that are unavailable during updates, or "" if there are none.
 
     These services stop all of their tasks before starting replacements. Services with an explicit
-    update order are ignored.
+    update order are ignored, and so are services for which downtime is the only safe choice.
     """
     affected = []
     for view in views:
@@ -31,16 +31,13 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
             if _starts_first(view.service.update)
             else find_obstacle(spec, service_tasks, nodes)
         )
-        if blocker is not None and may_interrupt(spec) and _is_all_at_once(view):
-            remedy = f"; {blocker.remedy}" if blocker.remedy else ""
-            affected.append(f"{spec.name} (it has {blocker.what}{remedy})")
+        is_avoidable = blocker and blocker.remedy and not has_state(spec, service_tasks)
+        if blocker and is_avoidable and may_interrupt(spec) and _is_all_at_once(view):
+            affected.append(f"{spec.name} (it has {blocker.what}; {blocker.remedy})")
     if not affected:
         return ""
     more = f" and {len(affected) - NAMED_LIMIT} more" if len(affected) > NAMED_LIMIT else ""
-    return (
-        f"updates cause downtime for {', '.join(affected[:NAMED_LIMIT])}{more}; set 'order: "
-        "start-first' if two tasks can safely run at the same time"
-    )
+    return f"updates cause downtime for {', '.join(affected[:NAMED_LIMIT])}{more}"
 
 
 def may_interrupt(spec: ServiceSpec) -> bool:

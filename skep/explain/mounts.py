@@ -2,20 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from skep.domain.messages.control import MountOutcome
 from skep.domain.options.items import format_mount
 from skep.domain.project import display
 from skep.domain.spec.storage import Mount, MountKind
 
+_GROUP_SIZE = 3
 
-def mount_notes(outcomes: Iterable[MountOutcome]) -> Iterator[str]:
-    """Yield what each project path becomes in a deploy, and any warning about it."""
+
+def mount_notes(outcomes: Sequence[MountOutcome]) -> Iterator[str]:
+    """Yield what the project paths become in a deploy, and then any warnings about them.
+
+    Many paths with the same outcome share a line, which omits the names of their volumes.
+    """
+    summaries: dict[str, list[MountOutcome]] = {}
+    warnings: dict[str, list[MountOutcome]] = {}
     for outcome in outcomes:
-        yield f"{display(outcome.path)}: {outcome.summary}"
+        common = outcome.summary.replace(f" {outcome.source}", "") if outcome.source else ""
+        summaries.setdefault(common or outcome.summary, []).append(outcome)
         if outcome.warning:
-            yield f"warning: {outcome.warning}"
+            warnings.setdefault(outcome.warning.removeprefix(display(outcome.path)), []).append(
+                outcome
+            )
+    for summary, group in summaries.items():
+        if len(group) < _GROUP_SIZE:
+            yield from (f"{display(outcome.path)}: {outcome.summary}" for outcome in group)
+        else:
+            yield f"{_join_paths(group)}: {summary}"
+    for first, *rest in warnings.values():
+        yield f"warning: {first.warning}" + (f" (also {_join_paths(rest)})" if rest else "")
+
+
+def _join_paths(outcomes: Iterable[MountOutcome]) -> str:
+    return ", ".join(display(outcome.path) for outcome in outcomes)
 
 
 def describe_mount(mount: Mount) -> str:

@@ -21,7 +21,17 @@ from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
-from skep.explain import canary, failing_requests, listening, outages, remedies, sleep, slots, state
+from skep.explain import (
+    canary,
+    failing_requests,
+    listening,
+    oneshots,
+    outages,
+    remedies,
+    sleep,
+    slots,
+    state,
+)
 from skep.explain.advice import (
     Action,
     Advice,
@@ -131,6 +141,8 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
     findings += [*_route_findings(inputs), *path_findings(inputs.view), *_sleep_findings(inputs)]
     if unused := listening.describe_unused_ports(inputs.view):
         findings.append(Observation(subject="ports", message=unused, advice=listening.ADVICE))
+    if repeats := oneshots.describe_repeats(inputs.view):
+        findings.append(Observation(subject="restart", message=repeats, advice=oneshots.ADVICE))
     is_healthy = inputs.view.is_converged and not findings
     summary = _summary(inputs, is_healthy=is_healthy)
     if (leader := find_leader(inputs.tasks)) is not None:

@@ -16,6 +16,7 @@ from skep.explain.canary import describe_release
 from skep.explain.images import list_cache_warnings
 from skep.explain.listening import describe_unused_ports
 from skep.explain.memory import killed_text
+from skep.explain.oneshots import describe_repeats
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names, times
 
@@ -100,7 +101,9 @@ def describe_service(view: ServiceView) -> Description:
         title = "Degraded" if ProblemCode.DEGRADED in codes else title
     if view.service.is_sleeping and view.phase in _ASLEEP and not view.problems:
         severity, title = _ASLEEP[view.phase]
-    warnings = tuple(filter(None, (*view.path_problems[:1], describe_unused_ports(view))))
+    warnings = tuple(
+        filter(None, (*view.path_problems[:1], describe_unused_ports(view), describe_repeats(view)))
+    )
     if (warnings or ProblemCode.ENGINE_UNAVAILABLE in codes) and severity == "good":
         severity = "busy"
     reasons += (*warnings, *list_cache_warnings(view.cached_images)[:1])

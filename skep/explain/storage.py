@@ -11,11 +11,10 @@ from skep.domain.filesystems import is_network_path
 from skep.domain.members import SLOT
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
-from skep.domain.releases import step_jobs
+from skep.domain.project import display
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Task, Volume, VolumeLocation
 from skep.domain.spec.service import (
-    DOCKER,
     Fencing,
     PortMode,
     ServiceMode,
@@ -25,16 +24,20 @@ from skep.domain.spec.service import (
 from skep.domain.storage import (
     Storage,
     StorageKind,
-    is_anonymous,
     is_single_replica,
     may_retain_anonymous_volumes,
-    normalize_path,
     retained_targets,
     storage_of,
     writable_storage_of,
 )
-from skep.domain.writers import allows_concurrent_writers, count_writers, list_common_storage
+from skep.domain.writers import (
+    CONCURRENT_WRITERS,
+    allows_concurrent_writers,
+    count_writers,
+    list_common_storage,
+)
 from skep.explain.copies import advise_recovery
+from skep.explain.text import join_names
 
 
 def placement_notes(
@@ -42,6 +45,7 @@ def placement_notes(
     stack: Sequence[ServiceSpec],
     volumes: Sequence[Volume],
     nodes: Sequence[Node],
+    unchanged: Sequence[ServiceSpec] = (),
 ) -> list[str]:
     """Return notes on fencing, node pinning, and volumes that have a separate copy on each node.
 
@@ -50,15 +54,22 @@ def placement_notes(
         stack: All services that are deployed with them, including `changed`.
         volumes: All volumes of the cluster.
         nodes: All nodes of the cluster.
+        unchanged: Services that are deployed again as they are. They get only the warnings.
     """
     nodes = [node for node in nodes if node.runs_tasks]
     lines: list[str] = []
-    for spec in changed:
-        lines += _fencing(spec, nodes)
+    split = set()
+    for spec in (*changed, *unchanged):
         lines += _pinning_conflicts(spec, volumes, nodes)
         lines += _slot_sharing(spec, nodes)
-        lines += _locality(spec, stack, volumes, nodes)
-        lines += _separate_copies(spec, volumes, nodes)
+        splits = list(_split_storage(spec, stack, volumes, nodes))
+        lines += (*splits, *_separate_copies(spec, volumes, nodes))
+        if splits:
+            split.add(spec.name)
+    for spec in changed:
+        lines += _fencing(spec, nodes)
+    if len(nodes) > 1:
+        lines += _locality([spec for spec in changed if spec.name not in split], stack, nodes)
     return list(dict.fromkeys(lines))
 
 
@@ -68,60 +79,6 @@ def may_have_notes(spec: ServiceSpec) -> bool:
     is_affected = bool(spec.task.placement.constraints) or count_writers(spec) > 1
     may_have_image_volume = is_affected and may_retain_anonymous_volumes(spec)
     return may_have_image_volume or bool(storage_of(spec)) or may_overlap_on_failover(spec)
-
-
-def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) -> list[str]:
-    """Describe whether each service's anonymous volumes are retained, and how to change that.
-
-    Image-declared volumes are discovered when a task is prepared.
-    """
-    lines = []
-    steps = {job.name for spec in specs for job in step_jobs(spec)}
-    for spec in (spec for spec in specs if spec.name not in steps):
-        service_tasks = [task for task in tasks if task.service_name == spec.name]
-        prepared = (
-            task for task in service_tasks if task.status.volumes or task.healthy_at_ns is not None
-        )
-        latest = max(prepared, key=lambda task: task.created_at_ns, default=None)
-        targets = {
-            normalize_path(mount.target) for mount in spec.task.run.mounts if is_anonymous(mount)
-        }
-        targets.update(target for target, _ in (latest.status.volumes if latest else ()))
-        if targets and spec.task.engine == DOCKER:
-            has_retained = any(task.volumes for task in service_tasks if task.is_wanted)
-            listed = ", ".join(sorted(targets))
-            lines.append(_anonymous(spec, listed, has_retained=has_retained))
-            if step_jobs(spec) and is_single_replica(spec) and may_retain_anonymous_volumes(spec):
-                lines.append(
-                    f"warning: {spec.name}: pre_start cannot access anonymous volumes "
-                    f"({listed}); to work on that data, use a named volume or 'per_replica: true'"
-                )
-    return lines
-
-
-def unmounted_volume_notes(
-    specs: Sequence[ServiceSpec], tasks: Sequence[Task], volumes: Iterable[Volume]
-) -> list[str]:
-    """Warn about retained anonymous volumes that are no longer mounted after a deploy.
-
-    For example, a named volume may have replaced them.
-    """
-    mounted = {name for task in tasks if task.is_wanted for _, name in task.status.volumes}
-    mounted.update(mount.source for spec in specs for mount in spec.task.run.mounts)
-    stopped = {spec.name for spec in specs if spec.replicas == 0}
-    # The specs have the file's replica counts, so only the tasks show that a service is sleeping.
-    awake = {t.service_name for t in tasks if t.is_wanted and t.healthy_at_ns is not None}
-    sleeping = [spec for spec in specs if spec.can_sleep and spec.name not in awake]
-    return [
-        f"warning: volume {volume.name} still contains data from {mount.services[-1]} at "
-        f"{mount.target}, but no task mounts it; mount it as an external volume, or delete it: "
-        f"skep volume rm {volume.name}"
-        for volume in volumes
-        if (mount := volume.anonymous) is not None
-        and volume.name not in mounted
-        and not (volume.lost or stopped.intersection(mount.services))
-        and not any(retained_targets(spec, [volume]) for spec in sleeping)
-    ]
 
 
 def drain_notes(
@@ -255,7 +212,7 @@ def _slot_sharing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
             where = "device" if has_device or storage.is_behind_volume else "name"
             remedies.append(f"if each needs separate data, put {SLOT} in its {where}")
         if not (spec.has_members or spec.mode.is_job):
-            remedies.append("if this is safe, set 'order: start-first' in update_config")
+            remedies.append(CONCURRENT_WRITERS)
         problem = (
             f"warning: {spec.name}: {writers} write to the same files in {storage.name}, which "
             "corrupts a database"
@@ -281,19 +238,25 @@ def _separate_copies(
             yield f"{subject} {storage.name}: each node has a separate copy"
 
 
-def _locality(
+def _list_local_storage(
+    spec: ServiceSpec, stack: Sequence[ServiceSpec], nodes: Sequence[Node]
+) -> Iterator[tuple[Storage, list[ServiceSpec]]]:
+    """Yield the node-local storage that affects where a service runs, with its users."""
+    for storage in local_storage_of(spec, nodes):
+        # A read-only host path has no users, and members are meant to have separate data.
+        users = [service for service in stack if _mounts(service, storage, nodes)]
+        if users and not (spec.has_members and len(users) == 1 and storage.is_writable):
+            yield storage, users
+
+
+def _split_storage(
     spec: ServiceSpec,
     stack: Sequence[ServiceSpec],
     volumes: Sequence[Volume],
     nodes: Sequence[Node],
 ) -> Iterator[str]:
     group = [spec, *colocated_with(spec, stack, nodes)]
-    for storage in local_storage_of(spec, nodes):
-        users = [service for service in stack if _mounts(service, storage, nodes)]
-        if not users:
-            continue  # A read-only host path.
-        if spec.has_members and len(users) == 1 and storage.is_writable:
-            continue  # Members are meant to have separate data.
+    for storage, users in _list_local_storage(spec, stack, nodes):
         names = ", ".join(sorted(user.name for user in users))
         is_relative = storage.kind is StorageKind.LOCAL and storage.mount.project is not None
         if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
@@ -314,17 +277,35 @@ def _locality(
                 f"warning: {names}: tasks will not see the same files in {storage.name}: each "
                 f"node has a separate copy, and {reason}; {remedy}"
             )
-        elif len(nodes) == 1:
-            continue
-        elif len(users) > 1:
-            yield f"note: {names} share {storage.name}, so all their tasks run on one node"
-        elif is_relative and count_writers(spec) > 1:
-            yield f"note: the replicas of {spec.name} share {storage.name}, so they run on one node"
-        elif storage.kind is StorageKind.BIND and spec.mode.is_counted:
-            yield (
-                f"note: {spec.name} stays on the node that has its data in {storage.name}; "
-                "'x-movable: true' on the mount lets it move without the data"
-            )
+
+
+def _locality(
+    specs: Sequence[ServiceSpec], stack: Sequence[ServiceSpec], nodes: Sequence[Node]
+) -> Iterator[str]:
+    """Yield a note for each group of services that run together, and one for pinned services."""
+    shared: dict[str, dict[str, None]] = {}
+    pinned: dict[str, str] = {}
+    for spec in specs:
+        group = [spec, *colocated_with(spec, stack, nodes)]
+        names = ", ".join(sorted(service.name for service in group))
+        for storage, users in _list_local_storage(spec, stack, nodes):
+            project = storage.mount.project if storage.kind is StorageKind.LOCAL else None
+            name = storage.name if project is None else display(project.path)
+            if len(users) > 1 and len(group) > 1:
+                shared.setdefault(names, {})[name] = None
+            elif project is not None and count_writers(spec) > 1:
+                yield f"note: the replicas of {spec.name} share {name}, so they run on one node"
+            elif storage.kind is StorageKind.BIND and spec.mode.is_counted and len(group) == 1:
+                pinned.setdefault(spec.name, name)
+    for names, paths in shared.items():
+        yield f"note: {names} share {join_names(list(paths))}, so all their tasks run on one node"
+    if pinned:
+        places = [
+            f"{name} stays on the node that has its data in {path}" for name, path in pinned.items()
+        ]
+        if len(places) > 1:
+            places = [f"{join_names(list(pinned))} stay on the nodes that have their host paths"]
+        yield f"note: {places[0]}; 'x-movable: true' on a mount lets a task move without the data"
 
 
 def _mounts(spec: ServiceSpec, storage: Storage, nodes: Sequence[Node]) -> bool:
@@ -360,25 +341,3 @@ def _split_reason(
 
 def _can_run(spec: ServiceSpec, node: Node) -> bool:
     return has_engine(node, spec.task.engine) and are_met(spec.task.placement.constraints, node)
-
-
-def _anonymous(spec: ServiceSpec, targets: str, *, has_retained: bool) -> str:
-    subject = f"note: {spec.name}: anonymous volumes ({targets})"
-    if spec.task.scratch_volumes:
-        return f"{subject} are deleted with each task; remove 'x-scratch-volumes' to retain them"
-    if may_retain_anonymous_volumes(spec) and is_single_replica(spec):
-        return (
-            f"{subject} are retained and pin the service to its node; 'x-scratch-volumes: true' "
-            "deletes them with each task instead"
-        )
-    if spec.has_members:
-        return (
-            f"warning: {spec.name}: members lose the data in {targets} whenever their task is "
-            "replaced; mount a named volume there, or set 'x-scratch-volumes: true'"
-        )
-    exception = ", except in the replica that already has data" if has_retained else ""
-    name = " with {{.Task.Slot}} in its name" if spec.mode is ServiceMode.REPLICATED else ""
-    return (
-        f"{subject} are scratch space, deleted with each task{exception}; mount a named "
-        f"volume{name} to keep the data"
-    )

@@ -27,6 +27,7 @@ from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
+from skep.explain.anonymous_volumes import anonymous_volume_notes
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.explain.stacks import (
@@ -35,7 +36,7 @@ from skep.explain.stacks import (
     no_rollback_target,
     rollback_command,
 )
-from skep.explain.storage import anonymous_volume_notes, may_have_notes, placement_notes
+from skep.explain.storage import may_have_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.ui.accounts import compute, parse
@@ -246,7 +247,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
     for name in plan.files_created:
         yield f"{name} will be created"
     yield from mount_notes(plan.mounts)
-    yield from (*plan.path_notes, *plan.data_notes, *plan.evidence_notes)
+    yield from (*plan.path_notes, *plan.data_notes, *plan.spec_notes, *plan.evidence_notes)
     yield from (describe_handover(item, "will take") for item in plan.handovers)
     for service in plan.services:
         if service.budget_wait:

@@ -11,6 +11,8 @@ task's final status, and is recorded in `Task.is_done`.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from skep.domain.base import replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
@@ -40,16 +42,26 @@ def can_be_done(view: View, service: Service, task: Task, now_ns: int) -> bool:
     return service.done_revision == task.revision or _is_in_release(view, service, task, now_ns)
 
 
+def is_repeating(service: Service, tasks: Iterable[Task]) -> bool:
+    """Return whether a task was restarted although it succeeded, because it took too long."""
+    if not service.spec.may_complete or service.done_revision == service.task_revision:
+        return False
+    return any(task.revision == service.task_revision and _has_succeeded(task) for task in tasks)
+
+
 def _has_exited_by_itself(task: Task) -> bool:
     """Return whether a task without a health check is known to have exited with 0 on its own.
 
     Many programs also exit with 0 after SIGTERM. Workers report a signal that they saw as a
     failure, but they see nothing of a reboot.
     """
+    return task.is_wanted and _has_succeeded(task)
+
+
+def _has_succeeded(task: Task) -> bool:
     status = task.status
     return (
         status.state is TaskState.COMPLETE
-        and task.is_wanted
         and task.lost_at_ns is None
         and not status.is_exit_unobserved
         and not status.has_image_check

@@ -108,7 +108,8 @@ async def print_warnings(
 ) -> None:
     """Print the verdicts and warnings that precede the outcome of a rollout."""
     verdicts = convergence.release_notes(v for v in changed if not v.is_awaiting_promotion)
-    for line in (*verdicts, *convergence.warnings(converged), *convergence.kill_warnings(changed)):
+    notes = (*convergence.one_shot_notes(changed), *convergence.kill_warnings(changed))
+    for line in (*verdicts, *convergence.warnings(converged), *notes):
         output.note(line)
     await _warn_of_skipped_nodes(cluster, converged)
 

@@ -9,22 +9,24 @@ from skep.cli.terminal import output
 from skep.client import Cluster, NotFound
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
-from skep.explain import storage
+from skep.explain import anonymous_volumes, storage
 
 
 async def print_placement(
     cluster: Cluster, changed: Sequence[ServiceSpec], stack: Sequence[ServiceSpec]
 ) -> None:
-    """Print notes on the fencing and placement of the `changed` services of a stack."""
-    if any(map(storage.may_have_notes, changed)):
+    """Print warnings on the storage of a stack's services, and notes on the `changed` services."""
+    names = {spec.name for spec in changed}
+    unchanged = [spec for spec in stack if spec.name not in names]
+    if any(map(storage.may_have_notes, stack)):
         volumes, nodes = await _volumes(cluster), await cluster.nodes.list()
-        _print(storage.placement_notes(changed, stack, volumes, nodes))
+        _print(storage.placement_notes(changed, stack, volumes, nodes, unchanged))
 
 
 async def print_anonymous(cluster: Cluster, specs: Sequence[ServiceSpec]) -> None:
     """Print whether the anonymous volumes of these services are retained."""
     names = [spec.name for spec in specs if spec.task.engine == DOCKER]
-    _print(storage.anonymous_volume_notes(specs, await _tasks(cluster, names)))
+    _print(anonymous_volumes.anonymous_volume_notes(specs, await _tasks(cluster, names)))
 
 
 async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
@@ -34,7 +36,7 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
     volumes = [volume for volume in await _volumes(cluster) if volume.stack == stack.name]
     names = {name for volume in volumes if volume.anonymous for name in volume.anonymous.services}
     tasks = await _tasks(cluster, names)
-    _print(storage.unmounted_volume_notes(stack.services, tasks, volumes))
+    _print(anonymous_volumes.unmounted_volume_notes(stack.services, tasks, volumes))
 
 
 async def print_losses(cluster: Cluster, node_name: str) -> None:

@@ -112,6 +112,7 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
         yield f"would create {name}"
     yield from (describe_handover(item, "would take") for item in response.handovers)
     yield from (f"skep: {note}" for note in (*response.path_notes, *response.data_notes))
+    yield from (f"skep: {note}" for note in response.spec_notes)
     yield from (f"skep: warning: {note}" for note in response.backup_notes)
     yield from (f"skep: warning: {note}" for note in response.evidence_notes)
     for name in response.retained:

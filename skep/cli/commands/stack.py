@@ -51,6 +51,7 @@ from skep.domain.messages.control import (
     StackVerdict,
     StackView,
 )
+from skep.domain.project import part_prefix
 from skep.domain.rows.objects import Volume
 from skep.explain import images
 from skep.explain.handovers import describe_handover
@@ -242,7 +243,7 @@ async def _print_plan(cluster: Cluster, response: DeployStackResponse) -> None:
             f"scaling {scaled.name} down from {scaled.before} to {scaled.after} to match the "
             "stack file; omit 'replicas' to keep the current count"
         )
-    _note(f"skep: {note}" for note in response.data_notes)
+    _note(f"skep: {note}" for note in (*response.data_notes, *response.spec_notes))
     _note(images.warnings(response.stack.spec.services, dict(response.image_problems)))
     _note(await conflicts.route_warnings(cluster, response.stack.spec.services))
     _note([f"skep: warning: {node}: {alert}" for node, alert in response.disk_alerts])
@@ -276,7 +277,11 @@ async def _list_configs_and_secrets(cluster: Cluster, stack: ParsedStack) -> set
         with contextlib.suppress(client.NotFound):
             names |= {f"config {v.config.name}" for v in await cluster.configs.list(stack=name)}
         with contextlib.suppress(client.NotFound):
-            names |= {f"secret {view.name}" for view in await cluster.secrets.list(stack=name)}
+            secrets = (view.name for view in await cluster.secrets.list(stack=name))
+            # The content of project paths is reported by path.
+            names |= {
+                f"secret {item}" for item in secrets if not item.startswith(part_prefix(name))
+            }
     return names
 
 

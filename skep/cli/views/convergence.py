@@ -22,7 +22,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, ProblemCode
 from skep.domain.rows.states import FAILURES
 from skep.domain.rows.updates import UpdateState, UpdateStatus
-from skep.explain import canary, jobs, listening, remedies, state
+from skep.explain import canary, jobs, listening, oneshots, remedies, state
 from skep.explain.advice import as_advice
 from skep.explain.conditions import describe_status
 from skep.explain.drains import drain_text
@@ -156,11 +156,8 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
                 f"warning: {name} is not running on any node: {reason}"
                 for reason in state.problems(view)
             ]
-        elif is_done(view):
-            lines.append(
-                f"note: {name} is done: it exited with code 0 and has no 'restart', so it is not "
-                "restarted"
-            )
+        elif repeats := oneshots.describe_repeats(view):
+            lines.append(f"warning: {name} {repeats}; {oneshots.ADVICE}")
         elif view.is_converged:
             missing = (problem for problem in view.problems if problem.nodes)
             lines += [f"note: {name} is {state.problem_text(problem)}" for problem in missing]
@@ -180,6 +177,18 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
         for problem, names in affected.items()
     ]
     return [printable(f"skep: {line}") for line in lines]
+
+
+def one_shot_notes(views: Sequence[ServiceView]) -> list[str]:
+    """Return notes about the changed services that have no `restart`."""
+    lines = [
+        f"{view.service.name} is done: it exited with code 0 and has no 'restart', so it is not "
+        "restarted"
+        for view in views
+        if is_done(view)
+    ]
+    lines += filter(None, [oneshots.describe_unfinished(views)])
+    return [printable(f"skep: note: {line}") for line in lines]
 
 
 def release_notes(views: Iterable[ServiceView]) -> list[str]:

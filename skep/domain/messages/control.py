@@ -364,6 +364,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """Number of tasks without a check that count as running, although they have never listened on
     a port that the service declares.
     """
+    is_repeating: bool = False
+    """Whether a one-shot service has exited successfully, but too late to be done."""
     cached_images: tuple[CachedImageStatus, ...] = ()
     """The copies of the service's images from external registries."""
 
@@ -709,6 +711,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about data that the services no longer mount."""
     evidence_notes: tuple[str, ...] = ()
     """Warnings about automatic releases that will pause because they can have no evidence."""
+    spec_notes: tuple[str, ...] = ()
+    """Warnings and notes about settings that work differently than on a single machine."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

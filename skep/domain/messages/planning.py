@@ -95,5 +95,7 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about data that the services no longer mount."""
     evidence_notes: tuple[str, ...] = ()
     """Warnings about automatic releases that will pause because they can have no evidence."""
+    spec_notes: tuple[str, ...] = ()
+    """Warnings and notes about settings that work differently than on a single machine."""
     errors: tuple[PlanError, ...] = ()
     """With `all_errors`, the errors in the order of the checks. All other fields are then empty."""

@@ -53,7 +53,7 @@ CLUSTER_ERRORS = [
 ]
 INVALID = """\
 services:
-  web: {provider: {}, env_file: none.env, networks: [undefined], configs: [site]}
+  web: {provider: {type: x}, env_file: none.env, networks: [undefined], configs: [site]}
   api: {image: "api:${TAG:?}"}
   job: {build: ./none}
   odd: {image: odd, deploy: {mode: both}, volumes: [undefined:/data]}
@@ -108,7 +108,7 @@ def test_errors_in_the_files_do_not_hide_those_of_the_managers(shell: Shell, rej
 
 
 def test_deployer_learns_all_denials_at_once(shell: Shell) -> None:
-    options = f"--role deployer --stacks shop --file {shell.directory / 'anna'}"
+    options = f"--role deployer --stack shop --file {shell.directory / 'anna'}"
     assert shell.skep(f"user create anna {options}") == 0, shell.err
     assert shell.skep("user limit anna --tasks 1") == 0, shell.err
     shell.cluster.act_as("anna")
@@ -131,7 +131,7 @@ def test_denied_deployer_does_not_learn_who_writes_to_a_volume(shell: Shell) -> 
     path = shell.file(DEPLOYED.replace("driver: shared", "external: true, name: bank_data"))
     assert shell.skep(f"deploy -p shop -f {path}") == 5
     assert "second instance" in shell.err
-    options = f"--role deployer --stacks shop --file {shell.directory / 'anna'}"
+    options = f"--role deployer --stack shop --file {shell.directory / 'anna'}"
     assert shell.skep(f"user create anna {options}") == 0, shell.err
     shell.cluster.act_as("anna")
     assert shell.skep(f"deploy -p shop -f {path}") == 5

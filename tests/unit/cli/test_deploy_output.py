@@ -138,7 +138,9 @@ def test_changes_behind_a_canary_are_reported_after_its_promotion(shell: Shell) 
     assert "shop_web is deployed after the promotion" in shell.err
     assert "verify: not released yet; awaiting promotion: shop_api" in shell.err
     assert deploy(shell, "v2", "--detach", text) == 0
-    assert shell.err == "not released yet; awaiting promotion: shop_api\n"
+    unrouted, outcome = shell.err.splitlines()
+    assert "ingress is not enabled" in unrouted
+    assert outcome == "not released yet; awaiting promotion: shop_api"
     assert shell.skep("service approve shop_api") == 0
     changes = [line for line in shell.err.splitlines() if line.startswith("updated ")]
     assert sorted(changes) == [f"updated shop_{name}" for name in ("api", "proxy", "web")]

@@ -19,7 +19,8 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import SHARED, Mount
-from skep.explain.storage import anonymous_volume_notes, placement_notes
+from skep.explain.anonymous_volumes import anonymous_volume_notes
+from skep.explain.storage import placement_notes
 from tests.unit.domain.test_storage import bind, service, volume
 from tests.unit.manager.build import node
 from tests.unit.manager.orchestration.scheduler.test_volumes import placed_at
@@ -136,5 +137,19 @@ def test_a_stop_first_replica_that_fails_over_at_once_gets_a_note() -> None:
 def test_anonymous_volumes_are_retained_or_scratch_space() -> None:
     single = service(volume())
     lines = anonymous_volume_notes([single, replace(single, replicas=2)], ())
-    assert ["are retained" in line for line in lines] == [True, False]
-    assert ["scratch space" in line for line in lines] == [False, True]
+    assert ["are retained" in line for line in lines] == [False, True]
+    assert ["scratch space" in line for line in lines] == [True, False]
+
+
+def test_services_that_share_several_paths_get_one_note() -> None:
+    specs = [named_service(name, bind(f"/data/{name}")) for name in "abc"]
+    core = named_service("core", bind("/data"))
+    assert notes(*specs, core).startswith("note: a, b, c, core share /data/a, /data/b, ")
+    assert len(notes(*specs, core).splitlines()) == len(notes(*specs).splitlines()) == 1
+
+
+def test_unchanged_services_get_their_warnings_but_no_notes() -> None:
+    specs = [named_service("a", bind("/srv/a")), named_service("b", volume("data"), replicas=2)]
+    lines = placement_notes((), specs, (), NODES, specs)
+    assert [line.partition(": b: ")[0] for line in lines] == ["warning", "warning"]
+    assert "start-first" not in "".join(lines)

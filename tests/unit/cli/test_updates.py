@@ -533,7 +533,7 @@ services:
 def test_deploy_lists_services_with_downtime_during_updates(shell: Shell) -> None:
     note = (
         "skep: note: updates cause downtime for shop_bare (it has no health check; add "
-        "'healthcheck'); set 'order: start-first' if two tasks can safely run at the same time"
+        "'healthcheck')"
     )
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
     assert shell.err.splitlines().count(note) == 1

@@ -96,6 +96,7 @@ def plan_stack(
         path_notes=response.path_notes,
         backup_notes=response.backup_notes,
         data_notes=response.data_notes,
+        spec_notes=response.spec_notes,
         evidence_notes=response.evidence_notes,
         mounts=response.mounts,
         is_changed=any(old != after for old, after in written if isinstance(after, Stack))

@@ -49,6 +49,7 @@ from skep.manager.workloads.resources.core.checks import (
     check_version,
     mark_removed,
 )
+from skep.manager.workloads.resources.core.consequences import list_consequences
 from skep.manager.workloads.resources.core.files import check_files, with_ids
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
@@ -136,10 +137,12 @@ def update_service(
 def _check_neighbors(
     tx: Transaction, service: Service, old: ServiceSpec | None, *, is_rollback: bool = False
 ) -> Service:
-    """Apply `check_other_writers` to a written service, and return it with the warnings."""
+    """Apply `check_other_writers` to a written service, and return it with all warnings."""
     notes = check_other_writers(
         tx, {service.name: old}, adoption.authorize, is_rollback=is_rollback
     )
+    if old is None or replace(old, replicas=service.spec.replicas) != service.spec:
+        notes += list_consequences(tx, {service.name: old})
     return replace(service, notes=(*service.notes, *notes)) if notes else service
 
 

@@ -41,6 +41,7 @@ from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.workloads.resources.core.checks import check_in_stack
+from skep.manager.workloads.resources.core.consequences import list_consequences
 from skep.manager.workloads.resources.core.evidence_sources import warn_of_missing_evidence
 from skep.manager.workloads.resources.core.files import with_ids
 from skep.manager.workloads.resources.core.find import find
@@ -161,6 +162,7 @@ def deploy_stack(
         backup_notes=backup_notes,
         evidence_notes=evidence_notes,
         data_notes=data_notes,
+        spec_notes=list_consequences(tx, writer.old),
         created=tuple(writer.created),
         updated=tuple(writer.updated),
         unchanged=tuple(writer.unchanged),

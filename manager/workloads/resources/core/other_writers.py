@@ -24,7 +24,12 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import Storage, StorageKind, normalize_path, writable_storage_of
-from skep.domain.writers import allows_concurrent_writers, count_writers, is_single_writer
+from skep.domain.writers import (
+    CONCURRENT_WRITERS,
+    allows_concurrent_writers,
+    count_writers,
+    is_single_writer,
+)
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import is_limited
@@ -278,10 +283,7 @@ def _describe_rejection(service: Service, overlap: _Overlap, *, is_named: bool) 
     writer = _name_writer(overlap, is_named=is_named)
     remedies = ["use another volume or path", "mount it read-only", "remove that service first"]
     if not (spec.mode.is_job or spec.has_members):
-        remedies.append(
-            "set 'order: start-first' in update_config (--update-order start-first) if concurrent "
-            "writers are safe"
-        )
+        remedies.append(CONCURRENT_WRITERS)
     return (
         f"service {spec.name!r} would be a second instance of {writer}, because "
         f"{storage.mount.target[:80]} is that service's single-writer storage "

@@ -54,6 +54,7 @@ from skep.manager.orchestration.scheduler.core.filters import (
 )
 from skep.manager.orchestration.scheduler.core.place import unschedulable_problem
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.services.oneshots import is_repeating
 from skep.manager.workloads.resources.core.killed import list_killed
 from skep.manager.workloads.resources.core.outages import outage_problems
 from skep.manager.workloads.resources.core.readiness import readiness_problems
@@ -165,6 +166,7 @@ def service_view(view: View, service: Service) -> ServiceView:
         completed=len(done),
         leader_slot=leader.slot if (leader := find_leader(all_tasks)) else None,
         killed=list_killed(view, snapshot),
+        is_repeating=is_repeating(service, all_tasks),
         not_listening=sum(
             task.status.listening is Listening.WAIVED and task.id in up_to_date for task in tasks
         ),

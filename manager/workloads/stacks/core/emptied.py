@@ -17,6 +17,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, MountKind
 from skep.domain.storage import normalize_path
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core import stored_content
@@ -38,18 +39,25 @@ def reject_emptied(
             path = mount.project.path if mount.project and mount.kind is MountKind.TMPFS else ""
             if path in missing and _had_content(view, stack, spec.name, mount):
                 at = f"{field}.task.run.mounts[{index}]"
-                raise failed_precondition(
-                    f"{at}: {display(path)} does not exist, but the previous release has content "
-                    f"at {mount.target}; restore it or, to deploy it empty, create the directory",
-                    at,
+                rejections.reject(
+                    view,
+                    failed_precondition(
+                        f"{at}: {display(path)} does not exist, but the previous release has "
+                        f"content at {mount.target}; restore it or, to deploy it empty, create "
+                        "the directory",
+                        at,
+                    ),
                 )
         for target, row in _list_files(view, spec):
             if not row.spec.data and _had_data(view, stack, spec.name, target, row):
-                raise failed_precondition(
-                    f"{field}: {KINDS[type(row)]} {row.family!r} is empty, but has content in the "
-                    "previous release; restore it or, to deploy it empty, first deploy the stack "
-                    "without it",
-                    field,
+                rejections.reject(
+                    view,
+                    failed_precondition(
+                        f"{field}: {KINDS[type(row)]} {row.family!r} is empty, but has content in "
+                        "the previous release; restore it or, to deploy it empty, first deploy the "
+                        "stack without it",
+                        field,
+                    ),
                 )
 
 
