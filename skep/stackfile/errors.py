@@ -97,11 +97,7 @@ class StackFileError(Rejected):
         self.category = category
         self.is_deploy_only = is_deploy_only
         self.additional_errors: tuple[str, ...] = ()
-        location = format_location(mark)
-        text = message.removeprefix(f"{location}: ")
-        self.errors: tuple[ProjectError, ...] = (
-            ProjectError(category, text, "" if text == message else location),
-        )
+        self.errors: tuple[ProjectError, ...] = (ProjectError(category, message),)
         self.remainder: ParsedStack | None = None
 
     def at_path(self, path: str) -> StackFileError:
@@ -130,13 +126,15 @@ def error_at(
     is_deploy_only: bool = False,
 ) -> StackFileError:
     """Return an error with its location prepended to the message."""
-    return StackFileError(
+    error = StackFileError(
         f"{format_location(mark)}: {text}",
         mark=mark,
         field=field,
         category=category,
         is_deploy_only=is_deploy_only,
     )
+    error.errors = (ProjectError(category, text, format_location(mark)),)
+    return error
 
 
 class ErrorCollector:

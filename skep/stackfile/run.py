@@ -13,15 +13,18 @@ from skep.domain.options.option import Type
 from skep.domain.options.routes import ROUTES
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import DOCKER, HttpRoute
+from skep.stackfile import keys
 from skep.stackfile.dotenv import read_env_files
 from skep.stackfile.reader import USE_DOCKER_HINT, Cursor, Fields, Readers
+
+_RUN_KEYS = ("image", "build", "command", "entrypoint")
 
 
 def check_command(cursor: Cursor, fields: Fields, settings: Mapping[str, Any]) -> None:
     """Raise an error if a service has no command to run. `settings` holds the values read so
     far.
     """
-    if cursor.path in cursor.source.incomplete:
+    if cursor.path in cursor.source.incomplete or _has_misspelled_key(cursor):
         return
     words: tuple[str, ...] = ()
     for key, field in (("entrypoint", "task.run.command"), ("command", "task.run.args")):
@@ -60,6 +63,12 @@ def check_command(cursor: Cursor, fields: Fields, settings: Mapping[str, Any]) -
         raise cursor.deploy_error(
             "the first word of the command must name an executable, but it is empty"
         )
+
+
+def _has_misspelled_key(cursor: Cursor) -> bool:
+    """Return whether a key that says what to run is misspelled, which is reported separately."""
+    unknown = {key.text for key, _ in cursor.entries()} - keys.SERVICE.known_keys()
+    return any(keys.closest(key, _RUN_KEYS) for key in unknown if not key.startswith("x-"))
 
 
 def environment(cursor: Cursor, fields: Fields) -> Pairs:

@@ -184,7 +184,7 @@ def _trees(files: Sequence[StackText], warn: Warn = _quiet) -> list[nodes.Node]:
     problems, trees = ErrorCollector(), list[nodes.Node]()
     for file in files:
         compose = functools.partial(nodes.compose, file.text, file.file, warn)
-        trees += problems.attempt(compose, None) or ()
+        trees += problems.attempt(compose, [])
     problems.check([file.file for file in files])
     return trees
 

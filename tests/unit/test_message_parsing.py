@@ -37,8 +37,10 @@ THIRD_PARTY = {
 """The functions that classify the messages of another program."""
 
 WORDING_ONLY = {
+    "skep/cli/main.py:_report_failure",
     "skep/domain/tasktext.py:__contains__",
     "skep/errors.py:relabel_field",
+    "skep/explain/mounts.py:mount_notes",
     "skep/explain/stacks.py:_with_name",
     "skep/stackfile/reader.py:describe",
     "skep/support/redaction.py:redact_log_line",

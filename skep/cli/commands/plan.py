@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from skep.cli.cluster import session, stack_errors, storage_notes
-from skep.cli.commands import preview
+from skep.cli.cluster import session, storage_notes
+from skep.cli.commands import preview, stack_errors
 from skep.cli.commands.stack import stack_sources
 from skep.cli.errors import Exit
 from skep.cli.files.stack_loading import check_name, stack_reader

@@ -11,11 +11,10 @@ from skep.cli.cluster import (
     selection,
     service_wait,
     session,
-    stack_errors,
     stack_wait,
     storage_notes,
 )
-from skep.cli.commands import preview
+from skep.cli.commands import preview, stack_errors
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.files.project import find_sources, load_project

@@ -75,7 +75,7 @@ def test_deploy_file_errors_include_source_location(
         with pytest.raises(InvalidArgument, match="No such file"):
             sdk.stacks.deploy_file(file)
         file.write_text("services:\n  web: {comand: x}\n  db: {imag: y}\n")
-        with pytest.raises(InvalidArgument, match=r"shop.yaml:2:9: .*; .*shop.yaml:3:8: "):
+        with pytest.raises(InvalidArgument, match=r"^\S*shop.yaml:2:9: .*\n\S*shop.yaml:3:8: .*$"):
             sdk.stacks.deploy_file(file)
         file.write_text("services:\n  web: {command: x, ports: ['80:80']}\n")
         sdk.stacks.deploy_file(file, name="one")

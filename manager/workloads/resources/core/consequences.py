@@ -22,8 +22,8 @@ from skep.domain.updates import KERNEL
 from skep.explain.oneshots import predict_repeats
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.allocator.core.networks import find_ingress_network
 from skep.manager.orchestration.allocator.core.subnets import known_subnets
-from skep.manager.workloads.resources.core.networks import find_ingress_network
 
 _SOCKET = re.compile(r".*/(?:docker|podman)(?:\.raw)?\.sock(?:\.raw)?")
 _SOCKET_DIRECTORY = re.compile(r"(?:/var)?/run(?:/user(?:/[0-9]+)?)?(?:/podman)?")
