@@ -346,7 +346,7 @@ def published_port_conflict(
     Returns:
         The index of the port and an error message, or None if there is no conflict.
     """
-    return find_port_conflict(spec, find_publishers(tx, (spec,), exclude))
+    return next(list_port_conflicts(spec, find_publishers(tx, (spec,), exclude)), None)
 
 
 Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
@@ -384,21 +384,14 @@ def find_publishers(
 NAMED_PORTS_LIMIT = 10
 
 
-def find_port_conflict(spec: ServiceSpec, taken: Publishers) -> tuple[int, str] | None:
-    """Return the index of the spec's first conflicting port and an error about all, or None."""
-    conflicts = {
-        index: (f"{port.published}/{port.protocol.value}", owner)
-        for index, port in enumerate(spec.ports if taken else ())
-        for other_port, owner in taken.get((port.published, port.protocol), {}).items()
-        if ports_collide(port, other_port)
-    }
-    if not conflicts:
-        return None
-    (name, owner), *rest = dict.fromkeys(conflicts.values())
-    others = [f", and {name} by {owner!r}" for name, owner in rest[:NAMED_PORTS_LIMIT]]
-    if len(rest) > NAMED_PORTS_LIMIT:
-        others.append(f", and {len(rest) - NAMED_PORTS_LIMIT} more")
-    return min(conflicts), f"port {name} is already published by service {owner!r}{''.join(others)}"
+def list_port_conflicts(spec: ServiceSpec, taken: Publishers) -> Iterator[tuple[int, str]]:
+    """Yield the index of each of the spec's conflicting ports, and an error message."""
+    for index, port in enumerate(spec.ports if taken else ()):
+        for other_port, owner in taken.get((port.published, port.protocol), {}).items():
+            if ports_collide(port, other_port):
+                name = f"{port.published}/{port.protocol.value}"
+                yield index, f"port {name} is already published by service {owner!r}"
+                break
 
 
 def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:

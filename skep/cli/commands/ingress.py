@@ -28,6 +28,7 @@ from skep.domain.base import Pairs, lookup, pairs
 from skep.domain.ingress import is_router
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import DOCKER, PROCESS, PortMode, ServiceSpec
+from skep.explain.port_override import advise_override, is_http
 
 IMAGE = "traefik:v3.7"
 ACME_DIRECTORIES = {
@@ -134,13 +135,17 @@ async def _check_ports(cluster: Cluster, options: IngressEnableOptions) -> None:
     The router listens on the host network, so the managers do not detect such a conflict.
     """
     router_ports = (options.http_port, options.https_port)
+    stacks = {stack.id: stack.name for stack in await cluster.stacks.list()}
     for view in await cluster.services.list():
-        for port in view.service.effective_ports:
+        stack = stacks.get(view.service.stack_id, "") if view.service.stack_id else ""
+        for port in sorted(view.service.effective_ports, key=lambda port: not is_http(port)):
             if port.published in router_ports and port.mode in PortMode:
+                advice = advise_override(view.service.spec, stack) if is_http(port) else ""
+                remedy = f"deploy stack {stack} without it, and try again; {advice}"
                 raise Failure(
                     f"port {port.published} is required by the router but is already published by "
-                    f"service {view.service.name}; unpublish it, or use --http-port and "
-                    "--https-port"
+                    f"service {view.service.name}; use --http-port and --https-port, or "
+                    f"{remedy if advice else 'unpublish it'}"
                 )
 
 

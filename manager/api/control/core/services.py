@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 
 from skep.domain.base import ServiceId, StackId, TaskId, replace
 from skep.domain.checks.service import check_service
 from skep.domain.fencing import with_default_fencing, with_fencing_of, without_default_fencing
+from skep.domain.ingress import is_router
 from skep.domain.messages.control import (
     CreateServiceRequest,
     RemoveRequest,
@@ -23,6 +25,7 @@ from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
+from skep.explain.port_override import advise_override, is_http, is_web
 from skep.manager.api.control.core import autoscale
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
@@ -67,6 +70,9 @@ from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.stacks.core.stack_updates import restart_dependents
 
 NewId = Callable[[], str]
+
+# A range of ports can conflict in all of its numbers.
+_PORT_CONFLICTS_LIMIT = 5
 
 
 def create_service(
@@ -377,7 +383,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
 
 
 def check_published(
-    tx: Transaction, specs: Mapping[str, ServiceSpec], ignored: Iterable[str] = ()
+    tx: Transaction, specs: Mapping[str, ServiceSpec], ignored: Iterable[str] = (), stack: str = ""
 ) -> None:
     """Reject specs that publish a port that another service already uses.
 
@@ -387,13 +393,27 @@ def check_published(
         tx: The transaction to check against.
         specs: The specs, keyed by their field path in the request.
         ignored: Names of services whose ports count as free.
+        stack: The specs' stack, if they come from files that an override file can change.
 
     Raises:
         CallError: A port is already in use.
     """
     publishers = revisions.find_publishers(tx, specs.values(), ignored)
     for field, spec in specs.items():
-        conflict = revisions.find_port_conflict(spec, publishers)
-        if conflict is not None:
-            path = f"{field}.ports[{conflict[0]}].published"
-            rejections.reject(tx, already_exists(f"{path}: {conflict[1]}", path))
+        conflicts = dict(revisions.list_port_conflicts(spec, publishers))
+        web = next((index for index in conflicts if is_http(spec.ports[index])), None)
+        if web is not None and stack and (advice := _advise_routing(tx, spec, stack)):
+            # The override file also unpublishes the HTTPS port.
+            others = {at: text for at, text in conflicts.items() if not is_web(spec.ports[at])}
+            conflicts = {web: f"{conflicts[web]}; {advice}", **others}
+        for index, text in islice(conflicts.items(), _PORT_CONFLICTS_LIMIT):
+            path = f"{field}.ports[{index}].published"
+            rejections.reject(tx, already_exists(f"{path}: {text}", path))
+
+
+def _advise_routing(tx: Transaction, spec: ServiceSpec, stack: str) -> str:
+    """Return how a service can do without port 80, or ""."""
+    advice = advise_override(spec, stack)
+    if not advice or any(is_router(service.spec) for service in tx.all(Service)):
+        return advice
+    return f"the ingress router can share port 80, so run 'skep ingress enable', and {advice}"

@@ -119,7 +119,7 @@ def deploy_stack(
     pending = provenance.read_pending(tx, old)
     pruned = scope.list_pruned(names, pending, prune=request.prune)
     # Pruned services release their ports, for example to a renamed service.
-    check_published(tx, specs, ignored=pruned)
+    check_published(tx, specs, ignored=pruned, stack="" if request.rollback else request.spec.name)
     removal.check_finished(old)
     removed = pruned if request.prune else tuple(sorted({*pruned, *_list_steps(old, names)}))
     written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}
