@@ -145,7 +145,7 @@ def test_generated_file_with_pull_interval_and_uncached_stage(cluster: Cluster) 
         return output.strip(), version(project, "built")
 
     with contextlib.ExitStack() as resources:
-        registry = cluster.manager.call(resources.enter_context, served(Registry()))
+        registry: Registry = cluster.manager.call(resources.enter_context, served(Registry()))
         stack = f"""\
 %YAML 1.1
 --- !!map
