@@ -142,7 +142,7 @@ def _measure_cut(topology: Topology, machines: Sequence[Machine], hook: str) -> 
             return False
 
     def is_named() -> bool:
-        return f"between {victim.name} and" in manager.run("service", "why", "app_web").stdout
+        return f"between {victim.name} and" in manager.run("why", "app_web").stdout
 
     victim.drop("udp dport 4789", hook)
     cut_at = time.monotonic()

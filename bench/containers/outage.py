@@ -61,7 +61,7 @@ class Site:
     def run_trial(self, state: str) -> tuple[float, float]:
         """Return the seconds until the last failed request was sent, and until the replacement."""
         # A new service has no earlier failures that would delay its restart.
-        self.cluster.skep("deploy", "-c", str(self.stack_file), "bench", within_s=120.0)
+        self.cluster.skep("stack", "deploy", "-c", str(self.stack_file), "bench", within_s=120.0)
         address = next(row["address"] for row in self.cluster.nodes() if row["name"] == "w1")
         until(lambda: len({_fetch(address) for _ in range(8)} - {b""}) == 2, "both tasks serve")
         (container,) = (row for row in self.engine.containers() if row["State"] == "running")

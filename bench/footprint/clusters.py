@@ -79,7 +79,11 @@ class SkepCluster:
         """Run web servers on the worker, behind the router, with additional Compose settings."""
         route = {"host": HOST_NAME, "port": 80}
         self.skep(
-            "deploy", "-c", _write_stack(self, replicas, {"x-http": route, **settings}), "app"
+            "stack",
+            "deploy",
+            "-c",
+            _write_stack(self, replicas, {"x-http": route, **settings}),
+            "app",
         )
         _wait_for_tasks(self, replicas)
         eventually(self.is_serving, DEADLINE_S, "a response through the router")

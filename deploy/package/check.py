@@ -268,7 +268,7 @@ def check_processes(machine: Machine) -> None:
     (machine.root / server[1][1:]).write_text(process_table.SERVER)
     (machine.root / "root/site.yml").write_text(json.dumps(process_table.STACK))
     machine("skep", "ingress", "enable")
-    machine("skep", "deploy", "-c", "/root/site.yml")
+    machine("skep", "stack", "deploy", "-c", "/root/site.yml")
     request = (
         f"import http.client as h; c = h.HTTPConnection('{ADDRESS}');"
         f"c.request('GET', '/', headers={{'Host': '{process_table.HOST}'}});"

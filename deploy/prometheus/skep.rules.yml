@@ -132,7 +132,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} is missing {{ $value }} tasks"
-          action: "skep service why {{ $labels.service }}"
+          action: "skep why service/{{ $labels.service }}"
 
       - alert: SkepAgentWithoutLeader
         expr: skep_worker_session_connected == 0

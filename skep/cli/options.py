@@ -45,11 +45,15 @@ class ProjectOptions(Options):
     """Whether this is a `skep stack` command, which names a stack after a file given with -c."""
 
 
+class ProjectCommandOptions(ClusterOptions, ProjectOptions):
+    """Options of the commands that act on a project in a cluster."""
+
+
 class ServiceRefOptions(ClusterOptions):
     """Marks a command with arguments that may be short names of a project's services."""
 
 
-class NameQueryOptions(ClusterOptions):
+class NameQueryOptions(ProjectCommandOptions):
     """Options for name lookups during shell completion."""
 
     of: str | None = None
@@ -73,7 +77,8 @@ class FilterOptions(Options):
 class LogOptions(ClusterOptions):
     """Options for selecting and formatting logs."""
 
-    refs: list[str]
+    until: str | None = None
+    no_color: bool = False
     follow: bool
     since: str | None
     tail: str

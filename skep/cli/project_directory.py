@@ -5,7 +5,11 @@ from __future__ import annotations
 import os
 
 # In Compose's order of preference.
-_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+OVERRIDES = (
+    *("compose.override.yml", "compose.override.yaml"),
+    *("docker-compose.override.yml", "docker-compose.override.yaml"),
+)
 _ENV_LIMIT_BYTES = 1 << 20
 
 
@@ -17,7 +21,7 @@ def is_in_project() -> bool:
         directory = os.getcwd()
     except OSError:
         return False
-    while not any(os.path.isfile(os.path.join(directory, name)) for name in _NAMES):
+    while not any(os.path.isfile(os.path.join(directory, name)) for name in NAMES):
         directory, child = os.path.split(directory)
         if not child:
             return False

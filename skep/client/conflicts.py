@@ -58,8 +58,8 @@ async def route_warnings(cluster: Cluster, specs: Iterable[ServiceSpec]) -> list
     services = [view.service for view in await cluster.services.list()]
     shadowed = find_shadowed_routes(services)
     lines = [
-        f"{requests} is routed to {winner}, which takes precedence over {name}; see 'skep service "
-        f"why {name}'"
+        f"{requests} is routed to {winner}, which takes precedence over {name}; see 'skep "
+        f"why service/{name}'"
         for name in sorted(routed.keys() & shadowed.keys())
         for requests, winner in sorted(shadowed[name].items())
     ]
@@ -97,7 +97,7 @@ def _find_shared_hosts(
 
 
 def route_findings(shadowed: ShadowedRoutes, name: str) -> list[Observation]:
-    """Return a service's shadowed routes as findings for `skep service why`."""
+    """Return a service's shadowed routes as findings for `skep why`."""
     return [
         Observation(
             subject=requests,

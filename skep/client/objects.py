@@ -717,7 +717,7 @@ class Services(ResourceClient):
         return (await self._caller.call("ListRevisions", request, ListRevisionsResponse)).revisions
 
     async def why(self, ref: str, *, cli_flags: str = "") -> Diagnosis:
-        """Diagnose why a service has not converged, like `skep service why`.
+        """Diagnose why a service has not converged, like `skep why`.
 
         Args:
             ref: Name or ID of the service, or of one of its tasks.

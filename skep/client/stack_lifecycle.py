@@ -11,7 +11,9 @@ from skep.domain.messages.control import StackServicesRequest, StackServicesResp
 class StackLifecycle(ResourceClient):
     """The operations of `Stacks` that change whether services run, but not what they run."""
 
-    async def stop(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
+    async def stop(
+        self, ref: str, services: Sequence[str] = (), *, excluded: Sequence[str] = ()
+    ) -> StackServicesResponse:
         """Stop services in reverse dependency order, without waiting for them.
 
         Replica counts and volumes are kept. Active job runs are ended, and schedules start no new
@@ -20,6 +22,7 @@ class StackLifecycle(ResourceClient):
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
             services: Service names, with or without the stack's prefix. Defaults to all services.
+            excluded: Full names of services to leave alone.
 
         Returns:
             The services that are being stopped, and those that needed no change.
@@ -29,14 +32,17 @@ class StackLifecycle(ResourceClient):
             FailedPrecondition: The stack or a service is being updated, or a migration that is not
                 named in `services` is running.
         """
-        return await self._change_services("StopStack", ref, services)
+        return await self._change_services("StopStack", ref, services, excluded)
 
-    async def start(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
+    async def start(
+        self, ref: str, services: Sequence[str] = (), *, excluded: Sequence[str] = ()
+    ) -> StackServicesResponse:
         """Start stopped services and their dependencies in order, without waiting for them.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
             services: Service names, with or without the stack's prefix. Defaults to all services.
+            excluded: Full names of services to leave alone, unless a started service requires them.
 
         Returns:
             The services that are being started, and those that were not stopped.
@@ -46,9 +52,11 @@ class StackLifecycle(ResourceClient):
             FailedPrecondition: The stack is being updated, or a named service is a job without a
                 schedule.
         """
-        return await self._change_services("StartStack", ref, services)
+        return await self._change_services("StartStack", ref, services, excluded)
 
-    async def restart(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
+    async def restart(
+        self, ref: str, services: Sequence[str] = (), *, excluded: Sequence[str] = ()
+    ) -> StackServicesResponse:
         """Replace the tasks of services in dependency order, without waiting for the rollout.
 
         Jobs and `pre_start` steps do not run. A service that has completed runs again only if it
@@ -57,6 +65,7 @@ class StackLifecycle(ResourceClient):
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
             services: Service names, with or without the stack's prefix. Defaults to all services.
+            excluded: Full names of services to leave alone, even if they depend on the others.
 
         Returns:
             The services that are being restarted, and those that were skipped.
@@ -65,7 +74,7 @@ class StackLifecycle(ResourceClient):
             NotFound: The stack or a service does not exist.
             FailedPrecondition: The stack is being updated, or a named service is a job.
         """
-        return await self._change_services("RestartStack", ref, services)
+        return await self._change_services("RestartStack", ref, services, excluded)
 
     async def down(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
         """Start removing services in reverse dependency order, as `docker compose down` does.
@@ -93,9 +102,12 @@ class StackLifecycle(ResourceClient):
         return await self._change_services("TakeDownStack", ref, services)
 
     async def _change_services(
-        self, method: str, ref: str, services: Sequence[str]
+        self, method: str, ref: str, services: Sequence[str], excluded: Sequence[str] = ()
     ) -> StackServicesResponse:
         request = StackServicesRequest(
-            request_id=self._caller.ids.new_id(), ref=ref, services=tuple(services)
+            request_id=self._caller.ids.new_id(),
+            ref=ref,
+            services=tuple(services),
+            excluded=tuple(excluded),
         )
         return await self._caller.call(method, request, StackServicesResponse)

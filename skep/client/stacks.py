@@ -320,7 +320,7 @@ class Stacks(StackLifecycle):
         build: bool = True,
         keep_images: bool = False,
     ) -> PlanStackResponse:
-        """Compute what `deploy_file` would do, like `skep stack plan`.
+        """Compute what `deploy_file` would do, like `skep plan`.
 
         Images are built locally to find out whether their source has changed, but are not pushed.
 
@@ -332,7 +332,7 @@ class Stacks(StackLifecycle):
             prune: Plan to remove services that are no longer in the files.
             preview: Plan the preview with this name, such as "pr-12".
             allow: External resources that the preview may use.
-            build: If false, use the last pushed images, like `skep stack plan --no-build`.
+            build: If false, use the last pushed images, like `skep plan --no-build`.
             keep_images: Use the images that the services are running instead of those specified.
 
         Returns:
@@ -499,6 +499,7 @@ class Stacks(StackLifecycle):
         keep_images: bool = False,
         promotion: Promotion | None = None,
         undo_from: int = 0,
+        partial: bool = False,
     ) -> PlanStackResponse:
         """Compute what `deploy` would do, without changing anything.
 
@@ -516,6 +517,7 @@ class Stacks(StackLifecycle):
             promotion: Use the running images of another stack; see `promote`.
             undo_from: With `rollback`, plan to undo the latest deploy of the stack, which must be
                 at this revision; see `rollback`.
+            partial: Leave the stack's other services unchanged; see `deploy`.
 
         Returns:
             The planned changes.
@@ -534,6 +536,7 @@ class Stacks(StackLifecycle):
             resolve_image=resolve_image,
             rollback=rollback,
             undo_from=undo_from,
+            partial=partial,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
             keep_images=keep_images,
@@ -754,7 +757,7 @@ class Stacks(StackLifecycle):
         return replace(response, stacks=tuple(views))
 
     async def why(self, ref: str, *, cli_flags: str = "") -> StackDiagnosis:
-        """Diagnose why a stack has not converged, like `skep stack why`.
+        """Diagnose why a stack has not converged, like `skep why`.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.

@@ -83,4 +83,5 @@ def rollback_command(service: str) -> Advice:
 
 def restart_command(ref: str, *, detach: bool = False) -> Advice:
     """Return the command that restarts a service or tasks."""
-    return command(f"skep service restart {'-d ' if detach else ''}{ref}", "restart-service", ref)
+    names = " ".join(f"service/{name}" for name in ref.split())
+    return command(f"skep restart {'-d ' if detach else ''}{names}", "restart-service", ref)

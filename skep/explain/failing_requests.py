@@ -36,10 +36,10 @@ def advise(service: Service, route: FailingRoute) -> Advice:
     """Return the next steps for one of a service's failing routes."""
     if route.release is None:
         name = next((name for name in route.unavailable if name != service.name), "")
-        why = "diagnose it: " + command(f"skep service why {name}") if name else ""
+        why = "diagnose it: " + command(f"skep why service/{name}") if name else ""
         return join((why, "check the logs: " + logs_command(service.name)))
     name = route.release.services[0]
-    undo = "see what changed: " + command(f"skep service history {name}")
+    undo = "see what changed: " + command(f"skep history service/{name}")
     if route.release.can_roll_back:
         undo = "to roll back: " + rollback_command(name)
     return join(("check the logs: " + logs_command(name), undo))

@@ -152,7 +152,7 @@ def _slot_findings(inputs: DiagnosisInput, run: Run) -> list[Observation]:
 def _missed_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
     """Return findings for missed or skipped schedule times since the latest run."""
     latest = job.runs[-1].number if job.runs else 0
-    advice = "to run it now: " + command(f"skep run {inputs.name}", "start", inputs.name)
+    advice = "to run it now: " + command(f"skep run service/{inputs.name}", "start", inputs.name)
     if job.active:
         # A concurrent run would be rejected.
         advice = f"to abort run {latest} and start a new run: " + command(

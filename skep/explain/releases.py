@@ -132,10 +132,10 @@ def _describe(release: StackRevision) -> str:
 
 
 def _finding(stack: str, service: str, release: StackRevision, message: str) -> Observation:
-    changes = command(f"skep stack diff {stack} {release.predecessor} {release.number}")
+    changes = command(f"skep history -p {stack} --from {release.predecessor} --to {release.number}")
     steps = (
         "see what changed: " + changes,
         "check the logs: " + logs_command(service),
-        "choose a revision to roll back to: " + command(f"skep stack history {stack}"),
+        "choose a revision to roll back to: " + command(f"skep history -p {stack}"),
     )
     return Observation(subject="release", message=message, advice=join(steps))

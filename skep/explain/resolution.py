@@ -160,7 +160,7 @@ def _resolved_advice(inputs: ResolutionInput) -> Iterable[str]:
     if not probes and inputs.response.name.lower().startswith(LEADER_PREFIX):
         yield _leader_advice(inputs)
     elif not probes:
-        yield f"no ready tasks; run 'skep service why {inputs.response.service}' for details"
+        yield f"no ready tasks; run 'skep why service/{inputs.response.service}' for details"
     elif all(probe.latency_ns is None and not probe.error for probe in probes):
         yield (
             "to probe the endpoints, declare a port that the tasks listen on: skep service update "
@@ -182,7 +182,7 @@ def _leader_advice(inputs: ResolutionInput) -> str:
         return f"use the service's full name, such as {LEADER_PREFIX}{name}"
     if any(s.name == name and s.spec.task.run.leader is None for s in _services(inputs)):
         return f"service {name} has no leader check; set x-members.leader in its stack file"
-    return f"no single task passes the leader check; run 'skep service why {name}' for details"
+    return f"no single task passes the leader check; run 'skep why service/{name}' for details"
 
 
 def _failing_nodes(inputs: ResolutionInput, probes: Sequence[Probe]) -> Iterable[str]:
@@ -250,7 +250,7 @@ def _unreachable_advice(
     if query in _names_on(service.spec, source_networks):
         return (
             f"service {service.name} is also on {_listed(shared)}, but its addresses are not "
-            f"allocated yet or have not reached this node; run 'skep service why {service.name}' "
+            f"allocated yet or have not reached this node; run 'skep why service/{service.name}' "
             "or 'skep network doctor' for details"
         )
     return (

@@ -1,4 +1,4 @@
-"""Diagnoses why a service has not converged, for `skep service why`.
+"""Diagnoses why a service has not converged, for `skep why`.
 
 The findings cover failing slots, the update, published ports, and the affected nodes.
 """
@@ -452,7 +452,7 @@ def _rollback_paused(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str,
     return what, join(
         (
             "fix the spec and update again: " + command(f"skep service update {inputs.name} ..."),
-            "list the revisions: " + command(f"skep service history {inputs.name}"),
+            "list the revisions: " + command(f"skep history service/{inputs.name}"),
         )
     )
 
@@ -465,7 +465,7 @@ def _rolled_back(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Adv
         f"{_revision_text(inputs, update.base_revision)}"
     )
     advice = remedies.fix_spec_advice(inputs.name, update.cause) + "; list the revisions: "
-    advice += command(f"skep service history {inputs.name}")
+    advice += command(f"skep history service/{inputs.name}")
     if remedies.may_have_logs(update.cause):
         advice += "; check the logs: " + logs_command(inputs.name)
     return what, advice

@@ -134,7 +134,7 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
     arguments = {"revision": str(target)} if target else {}
     rollback = command(rollback_command(name, target), "rollback-stack", name, **arguments)
     rollback_advice = f"to {effect}: " + rollback if effect else Advice()
-    diff_advice = "see what changed: " + command(f"skep stack diff {name}")
+    diff_advice = "see what changed: " + command(f"skep history -p {name} --diff")
     logs_advice = "check the logs: " + logs_command(update.failed) if update.failed else Advice()
     redeploy = "fix the problem and deploy the stack again"
     ended = "was aborted" if update.is_aborted else "failed"
@@ -159,7 +159,7 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
                 f"{ago}{reason}"
             )
             advice = "deploy a working stack; list the revisions: " + command(
-                f"skep stack history {name}"
+                f"skep history -p {name}"
             )
         case UpdateState.ROLLBACK_COMPLETED if is_automatic_rollback(update):
             what = f"revision {update.revision} {ended} {ago}{reason}"

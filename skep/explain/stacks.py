@@ -195,7 +195,7 @@ def no_rollback_target(name: str, revisions: Sequence[StackRevision]) -> str:
         return error
     return (
         f"{error}: the other retained revisions failed, were rolled back, or are not older than "
-        f"the running release; select one with --to (see skep stack history {name})"
+        f"the running release; select one with --to (see skep history -p {name})"
     )
 
 
@@ -207,7 +207,7 @@ def missing_revision(
     if changed and is_service_number(revisions, number):
         return (
             f"revision {number} of stack {name!r} changed only {', '.join(changed)}, outside a "
-            f"deploy; see: skep service history {changed[0]}"
+            f"deploy; see: skep history service/{changed[0]}"
         )
     numbers = ", ".join(str(row.number) for row in revisions) or "none"
     return f"revision {number} of stack {name!r} not found; available revisions: {numbers}"
@@ -219,7 +219,7 @@ def describe_inseparable(name: str, undo: Undo, conflicts: Mapping[str, str]) ->
     return (
         f"revision {max(undo.deploys, default=base)} cannot be undone without undoing a later "
         f"change: {'; '.join(conflicts.values())}; deploy the stack file with the changes that you "
-        f"want to keep, or undo the later changes too: skep stack rollback {name} --to {base}"
+        f"want to keep, or undo the later changes too: skep rollback -p {name} --to {base}"
     )
 
 
@@ -250,7 +250,7 @@ def suggest_rollback(stack: Stack) -> tuple[int, str] | None:
 
 def rollback_command(name: str, target: int) -> str:
     """Return the command for a result of `suggest_rollback`."""
-    return f"skep stack rollback {name}" + (f" --to {target}" if target else "")
+    return f"skep rollback -p {name}" + (f" --to {target}" if target else "")
 
 
 def describe_kept(names: Sequence[str]) -> str:

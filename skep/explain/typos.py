@@ -85,15 +85,15 @@ _COMMAND_HINTS = {
     "container": (
         "'skep service ps' lists a service's tasks, and 'skep exec' runs a command in a task"
     ),
-    "task": "'skep service ps SERVICE' lists tasks, and 'skep service restart TASK' replaces one",
+    "task": "'skep service ps SERVICE' lists tasks, and 'skep restart TASK' replaces one",
     "build": "'skep deploy --build-only' builds and pushes a project's images",
     "push": "'skep deploy --build-only' builds and pushes a project's images",
     "pull": "'skep deploy' resolves image tags, and the nodes pull the images",
     "rm": "'skep service rm' removes a service, and 'skep stack rm' removes a stack",
-    "kill": "'skep service restart TASK' replaces a task",
-    "service kill": "'skep service restart TASK' replaces a task",
-    "service stop": "'skep service scale NAME=0' stops a service's tasks",
-    "service start": "'skep service scale NAME=1' starts a task",
+    "kill": "'skep restart TASK' replaces a task",
+    "service kill": "'skep restart TASK' replaces a task",
+    "service stop": "'skep stop' stops a project's services; scale any other service to 0",
+    "service start": "'skep start' starts a project's services; scale any other service to 1",
 }
 
 Commands = Mapping[str, Sequence[str]]

@@ -8,15 +8,17 @@ from skep.client import Cluster
 async def names(cluster: Cluster, kind: str, service: str) -> list[str]:
     """Return the names of all objects of a kind, such as "services", allowing stale reads.
 
-    For the kind "revisions", return the revision numbers of `service`.
+    For the kind "revisions", return the revision numbers of `service`, which is a stack for
+    "stack-revisions".
     """
     match kind:
         case "nodes":
             return [node.name for node in await cluster.nodes.list(allow_stale=True)]
         case "jobs":
             return [view.service.name for view in await cluster.jobs.list(allow_stale=True)]
-        case "revisions":
-            revisions = await cluster.services.history(service, allow_stale=True) if service else ()
+        case "revisions" | "stack-revisions":
+            owners = cluster.services if kind == "revisions" else cluster.stacks
+            revisions = await owners.history(service, allow_stale=True) if service else ()
             return [str(revision.number) for revision in revisions]
         case "networks":
             return [view.network.name for view in await cluster.networks.list(allow_stale=True)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from skep.client import Cluster, NotFound, PermissionDenied
+from skep.client import Cluster, PermissionDenied
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Task
 from skep.explain import datapaths, outages
@@ -99,28 +99,26 @@ async def _tasks_of_services(cluster: Cluster, request: GetTableRequest) -> List
     return await _tasks(cluster, service_tasks, request)
 
 
-async def _tasks_anywhere(cluster: Cluster, request: GetTableRequest) -> Listing:
-    """List all tasks of the given services and stacks.
+async def _tasks_of_project(cluster: Cluster, request: GetTableRequest) -> Listing:
+    """List the tasks of a stack, or of the whole cluster if there is no reference."""
+    candidates = await cluster.tasks.list(
+        stack=request.refs[0] if request.refs else None,
+        all=_includes_terminated(request),
+        allow_stale=request.allow_stale,
+    )
+    return await list_current(cluster, candidates, request)
 
-    With no references, list all tasks in the cluster that should be running.
-    """
-    allow_stale = request.allow_stale
-    if not request.refs:
-        all_tasks = await cluster.tasks.list(all=request.all, allow_stale=allow_stale)
-        selected = [task for task in all_tasks if task.is_wanted or request.all]
-        return await _tasks(cluster, selected, request)
-    by_id: dict[str, Task] = {}
-    for ref in request.refs:
-        try:
-            service = (await cluster.services.get(ref, allow_stale=allow_stale)).service.id
-            tasks = await cluster.tasks.list(service=service, all=True, allow_stale=allow_stale)
-        except NotFound as error:
-            try:
-                tasks = await cluster.tasks.list(stack=ref, all=True, allow_stale=allow_stale)
-            except NotFound:
-                raise error from None
-        by_id |= {task.id: task for task in tasks}
-    return await _tasks(cluster, [*by_id.values()], request)
+
+async def list_current(
+    cluster: Cluster, candidates: Sequence[Task], request: GetTableRequest
+) -> Listing:
+    """List the candidates that should be running, unless the request asks for others."""
+    selected = [task for task in candidates if task.is_wanted or _includes_terminated(request)]
+    return await _tasks(cluster, selected, request)
+
+
+def _includes_terminated(request: GetTableRequest) -> bool:
+    return request.all or not {"status", "desired-state"}.isdisjoint(_filters(request))
 
 
 async def _tasks_of_nodes(cluster: Cluster, request: GetTableRequest) -> Listing:
@@ -205,7 +203,7 @@ async def _names(cluster: Cluster, request: GetTableRequest) -> list[str]:
 READS: Mapping[str, Read] = {
     "service.ls": _services,
     "service.ps": _tasks_of_services,
-    "service.ps_anywhere": _tasks_anywhere,
+    "ps.ps": _tasks_of_project,
     "service.inspect": _inspect_services,
     "node.ls": _nodes,
     "node.ps": _tasks_of_nodes,

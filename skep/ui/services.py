@@ -89,7 +89,7 @@ async def restart_all(cluster: Cluster, params: Params) -> Plan:
     service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(f"all {service.name} tasks will be replaced according to the update policy",),
-        command=f"skep service restart {service.name}",
+        command=f"skep restart service/{service.name}",
         apply=lambda: cluster.services.restart(service.id),
     )
 
@@ -199,6 +199,6 @@ async def start(cluster: Cluster, params: Params) -> Plan:
     service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(f"{service.name} will run now, regardless of its schedule",),
-        command=f"skep run -d --no-deps {service.name}",
+        command=f"skep run -d --no-deps service/{service.name}",
         apply=lambda: cluster.jobs.start(service.id),
     )

@@ -67,11 +67,11 @@ class Stack:
         return self.skep(*self.deploy_command)
 
     def why(self, service: str, text: str) -> str:
-        """Wait until the output of `skep service why` contains a text, and return the output."""
+        """Wait until the output of `skep why` contains a text, and return the output."""
         outputs = []
 
         def has_text() -> bool:
-            outputs.append(self.cluster.run("service", "why", f"{self.name}_{service}").stdout)
+            outputs.append(self.cluster.run("why", f"{self.name}_{service}").stdout)
             return text in outputs[-1]
 
         try:

@@ -78,7 +78,7 @@ def test_dump_is_exported_and_loaded(cluster: LocalCluster, tmp_path: Path) -> N
     shop.shell(f"mv {ORDERS} /srv/data/moved")
     assert "No such file" in shop.transfer("export", "--overwrite", code=5)
     assert shop.file.read_bytes() == dump
-    cluster.skep("stack", "stop", shop.name, within_s=WITHIN_S)
+    cluster.skep("stop", "-p", shop.name, within_s=WITHIN_S)
     assert "use --raw" in shop.transfer("export", "--overwrite", code=5)
     assert "as a tar archive" in shop.transfer("export", "--overwrite", "--raw")
     assert "./moved" in shop.list_files()

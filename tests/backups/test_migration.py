@@ -41,7 +41,7 @@ def test_backup_of_an_earlier_release_is_restored(cluster: LocalCluster, tmp_pat
 
     (tmp_path / "shop.yml").write_text(STACK)
     cluster.skep("stack", "deploy", "-c", str(tmp_path / "shop.yml"), "shop")
-    cluster.skep("stack", "stop", "shop")
+    cluster.skep("stop", "-p", "shop")
     cluster.skep("volume", "import", "shop_files", str(tmp_path / "volume.tar"))
-    cluster.skep("stack", "start", "shop")
+    cluster.skep("start", "-p", "shop")
     assert cluster.skep("exec", "shop_db", "cat", "/srv/data/orders/1.txt") == "first order\n"

@@ -54,14 +54,14 @@ class Stack:
         self.node.execute("sh", "-ec", script)
 
     def stop(self) -> None:
-        self.project.skep("stack", "stop", self.name)
+        self.project.skep("stop", "-p", self.name)
 
     def start(self) -> None:
-        self.project.skep("stack", "start", self.name)
+        self.project.skep("start", "-p", self.name)
 
     def wait_for_finding(self, text: str) -> str:
         def find() -> str:
-            output = self.project.run("service", "why", f"{self.name}_app").stdout
+            output = self.project.run("why", f"{self.name}_app").stdout
             return output if text in output else ""
 
         return eventually(find, WITHIN_S, text)
@@ -99,7 +99,7 @@ def test_a_pruned_database_waits_for_its_backup(cluster: Cluster) -> None:
     stack.shell("docker container prune -f; docker volume prune -f --all || docker volume prune -f")
     command = suggestion(stack.wait_for_finding("volume pruned_data is missing on node n2"))
     assert "missing on n2" in stack.project.skep("volume", "ls")
-    stack.project.skep("stack", "start", "pruned", "--detach")
+    stack.project.skep("start", "-p", "pruned", "--detach")
     assert "was lost" in stack.fail("backup", "run", "pruned")
     assert "restore dump backup" in stack.fail(*command)
     stack.fail(*command, "--existing")
@@ -137,7 +137,7 @@ def test_a_bind_mount_returns_by_itself_or_starts_empty(cluster: Cluster) -> Non
     stack.execute("touch", "/data/file")
     stack.stop()
     stack.shell("mv /srv/bound /srv/away")
-    stack.project.skep("stack", "start", "bound", "--detach")
+    stack.project.skep("start", "-p", "bound", "--detach")
     stack.wait_for_finding("bind mount /srv/bound is missing")
     stack.shell("mv /srv/away /srv/bound")
     stack.project.skep("service", "wait", "bound_app")
@@ -172,7 +172,7 @@ def test_a_disk_below_a_bind_mount_returns_or_is_given_up(cluster: Cluster) -> N
     stack.execute("touch", "/data/db/file")
     stack.shell("umount /srv/nest/db")
     stack.wait_for_finding("if its disk is not mounted")
-    stack.project.skep("service", "restart", "nested_app", "--detach")
+    stack.project.skep("restart", "nested_app", "--detach")
     stack.wait_for_finding("pending")
     stack.shell(mount)
     stack.project.skep("service", "wait", "nested_app")
@@ -210,7 +210,7 @@ def test_a_moved_data_root_loses_no_commits(cluster: Cluster) -> None:
     finding = stack.wait_for_finding("stale copy in /srv/docker/volumes/moved_data/_data")
     assert stack.directory in finding
     stack.query("insert into orders values (2)")
-    assert "must keep running" in stack.fail("service", "restart", "moved_app")
+    assert "must keep running" in stack.fail("restart", "moved_app")
     assert "stale copy" in stack.fail("volume", "export", "moved_data", "-", "--raw")
     stack.project.skep("backup", "run", "moved")
     steps = re.findall(r"^    (\S.*)$", stack.fail(*suggestion(finding)), re.MULTILINE)
@@ -222,5 +222,5 @@ def test_a_moved_data_root_loses_no_commits(cluster: Cluster) -> None:
             stack.shell(step)
     stack.project.skep("service", "wait", "moved_app")
     assert stack.query("select count(*) from orders") == "2"
-    stack.project.skep("service", "restart", "moved_app")
+    stack.project.skep("restart", "moved_app")
     assert stack.query("select count(*) from orders") == "2"

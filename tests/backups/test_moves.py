@@ -101,7 +101,7 @@ def test_all_files_and_late_changes_arrive(cluster: LocalCluster) -> None:
         shutil.copy2(root / "split", root / "split2")
         (root / "program").write_bytes(b"new")
         os.setxattr(root / "program", "security.capability", NET_RAW)
-        assert "is being moved" in cluster.run("service", "why", db.name).stdout
+        assert "is being moved" in cluster.run("why", db.name).stdout
     cluster.sdk.operations.wait(move.id)
     copy = db.directory(db.target) / "files"
     assert describe_tree(copy) == describe_tree(root)

@@ -25,7 +25,7 @@ def test_settings_are_validated_and_replace_no_task(cluster: LocalCluster, tmp_p
 
     def deploy(backup: str) -> tuple[int, str]:
         path.write_text(STACK.replace("BACKUP", backup))
-        result = cluster.run("deploy", "-c", str(path), within_s=180)
+        result = cluster.run("stack", "deploy", "-c", str(path), within_s=180)
         print(result.stdout + result.stderr)
         return result.returncode, result.stdout + result.stderr
 
@@ -43,7 +43,7 @@ def test_settings_are_validated_and_replace_no_task(cluster: LocalCluster, tmp_p
 
     changed = "{schedule: '@monthly', dump: echo, restore: cat}"
     path.write_text(STACK.replace("BACKUP", changed))
-    assert "adjust   x-backup" in cluster.run("stack", "plan", "-c", str(path)).stdout
+    assert "adjust   x-backup" in cluster.run("plan", "-c", str(path)).stdout
     assert deploy(changed)[0] == deploy("false")[0] == 0
     assert [task.id for task in cluster.sdk.tasks.list(all=True)] == tasks
     assert "sets 'x-backup: false'" in cluster.skep("backup", "policy")

@@ -43,7 +43,7 @@ def test_local_content_is_copied_or_seeded_again(machines: Cluster) -> None:
     shell(project, "rm /data/file")
     project.skep("stop")
     project.skep("start", "--detach")
-    why = ("service", "why", "seed_app")
+    why = ("why", "seed_app")
     eventually(lambda: "deploy without this mount" in project.run(*why).stdout, WITHIN_S)
     declare(project, "./data:/data")
     project.skep("deploy")

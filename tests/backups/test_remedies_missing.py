@@ -114,18 +114,18 @@ def test_a_removed_stack_is_deployed_again_or_discarded(
     # The deploy waits for the data, and must not block what brings it back.
     stack.skep(*stack.deploy_command, "--detach")
     message = stack.why("db", "is missing on node w1")
-    stack.skep("stack", "restart", "gone", "cache", "--detach")
+    stack.skep("restart", "-p", "gone", "cache", "--detach")
     stack.follow(message, "service recover", "--latest", "-y")
     stack.skep("stack", "wait", "gone")
     assert [stack.read(name) for name in services] == ["db", "", "web"]
 
-    stack.skep("stack", "stop", "gone")
+    stack.skep("stop", "-p", "gone")
     shutil.rmtree(stack.directory("db", "w1"))
     message = stack.why("db", "is missing on node w1")
     stack.declare({**services, "db": writer("db", "w1", environment={"RELEASE": "2"})})
     stack.skep(*stack.deploy_command, "--detach")
     stack.why("db", "pending")
-    stack.skep("stack", "stop", "gone")
+    stack.skep("stop", "-p", "gone")
     stack.skep("backup", "restore", "gone_db", "-y")
     stack.skep(*stack.deploy_command)
     assert stack.shell("db", f"echo $RELEASE; cat {FILE}").split() == ["2", "db"]
@@ -138,10 +138,10 @@ def test_an_old_copy_is_used_or_deleted(cluster: LocalCluster) -> None:
     for name in names:
         stack.shell(name, f"echo old > {FILE}")
         stack.skep("volume", "move", f"old_{name}", "w2")
-    stack.skep("stack", "stop", "old")
+    stack.skep("stop", "-p", "old")
     for name in names:
         shutil.rmtree(stack.directory(name, "w2"))
-    stack.skep("stack", "start", "old", "--detach")
+    stack.skep("start", "-p", "old", "--detach")
     commands = {name: find_command(stack.why(name, "is missing"), "recover") for name in names}
 
     [flags] = re.findall("run this command with (.*)", stack.fail(*commands["used"]))

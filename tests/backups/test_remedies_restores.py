@@ -64,7 +64,7 @@ def test_a_canceled_restore_can_be_brought_back(cluster: LocalCluster) -> None:
     stack.follow(duplicate, "operation cancel")
     assert stack.read("db") == "current"
     outcome = stack.fail("operation", "wait", operation_id)
-    stack.skep("stack", "stop", "undo")
+    stack.skep("stop", "-p", "undo")
     stack.follow(outcome, "backup restore", "-y")
     assert read_files(stack, "undo_db") == {"file": "slow"}
 

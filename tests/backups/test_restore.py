@@ -81,7 +81,7 @@ class Shop:
     def kill_node(self) -> str:
         node = str(self.task("db")["node"])
         self.cluster.kill(node)
-        why = ("service", "why", f"{self.name}_db")
+        why = ("why", f"{self.name}_db")
         eventually(lambda: "skep service recover" in self.cluster.run(*why).stdout, WITHIN_S)
         return node
 
@@ -187,7 +187,7 @@ def test_recover_and_old_node_returns(
     assert shop.shell(f"cat {ORDERS} /srv/logs/log").split() == ["saved", "log"]
     shop.cluster.start(old_node)
     eventually(lambda: shop.cluster.sdk.tasks.get(old_task).is_terminal, WITHIN_S)
-    shop.skep("service", "restart", "shop_db")
+    shop.skep("restart", "shop_db")
     assert shop.read() == "saved"
     assert shop.list_files("orders") == ["current", "saved"]
 

@@ -66,4 +66,4 @@ def test_copies_of_a_volume_that_only_the_node_knows_to_be_admin_only(site: Site
     site.deployed("own", STACK.replace("NAME", "copy").replace("VOLUME", "own_copy"))
     assert site.inside("own_copy.1", "cat /data/file") == "canary"
     check_denied("exec", "own_copy.1", "--", "cat", "/data/file")
-    check_denied("deploy", "-c", str(site.directory / "own.yml"), "own2")
+    check_denied("stack", "deploy", "-c", str(site.directory / "own.yml"), "own2")

@@ -109,7 +109,7 @@ def test_data_work_stops_at_the_reserve(cluster: LocalCluster, tmp_path: Path) -
         cluster.sdk.volumes.create(f"shop{len(cluster.sdk.stacks.list())}_data", options=options)
         shop = Shop(cluster, tmp_path, dump="echo dump", restore=f"cat; {endless}")
         shop.transfer("export")
-        run(cluster, "stack", "stop", shop.name)
+        run(cluster, "stop", "-p", shop.name)
         with live_writer(disk):
             assert "loading the dump was stopped" in shop.transfer("import", code=5)
             write_archive(shop.file, imported := os.urandom(MIB) * 120)

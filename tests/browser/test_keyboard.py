@@ -76,12 +76,12 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     page.sees("Edit")
     user.go_to("Restart")
     user.press(ENTER)
-    page.sees("skep service restart demo_timecheck", within="dialog")
+    page.sees("skep restart service/demo_timecheck", within="dialog")
     user.press(ESCAPE)
     assert user.focused() == "Restart"
     before = {task["id"] for task in shared.running("demo_timecheck")}
     user.press(ENTER)
-    page.sees("skep service restart demo_timecheck", within="dialog")
+    page.sees("skep restart service/demo_timecheck", within="dialog")
     eventually(lambda: user.focused() == "Restart", 10)
     user.press(ENTER)
 

@@ -303,10 +303,9 @@ def test_stack(docker: Docker, tmp_path: Path) -> None:
     if skep := docker.server.skep:
         # Each deploy with changes creates a revision that the whole stack can roll back to.
         assert {
-            row["revision"]
-            for row in json.loads(skep("stack", "history", "shop", "--format", "json"))
+            row["revision"] for row in json.loads(skep("history", "-p", "shop", "--format", "json"))
         } == {1, 2}
-        skep("stack", "rollback", "shop")
+        skep("rollback", "-p", "shop")
         assert "red" in docker("service", "inspect", "shop_web")
 
     output = docker("stack", "rm", "shop")

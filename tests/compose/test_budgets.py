@@ -38,7 +38,7 @@ def drain(project: Project, *flags: str, code: int = 0) -> str:
 
 def test_update_and_drain_wait_for_a_lost_member(cluster: Cluster) -> None:
     project = cluster.project("quorum", {"compose.yaml": STACK, ".env": "VERSION=1"})
-    project.skep("deploy", "quorum")
+    project.skep("deploy", "-p", "quorum")
     before, lost = containers(cluster), cluster.nodes[2]
     assert all(before)
     project.write({".env": "VERSION=2"})
@@ -69,7 +69,7 @@ def test_update_and_drain_wait_for_a_lost_member(cluster: Cluster) -> None:
 
 def test_drain_waits_for_an_isolated_member(cluster: Cluster) -> None:
     project = cluster.project("quorum", {"compose.yaml": STACK, ".env": "VERSION=1"})
-    project.skep("deploy", "quorum")
+    project.skep("deploy", "-p", "quorum")
     before, isolated = containers(cluster), cluster.nodes[2]
     chain = "chain input { type filter hook input priority -300; udp dport 4789 drop; }"
     isolated.execute("nft", f"table inet isolation {{ {chain}; }}")
@@ -91,7 +91,7 @@ def test_deploy_waits_for_the_safe_to_stop_check(cluster: Cluster) -> None:
     check = "    x-safe-to-stop: cat /tmp/safe\n    stop_signal"
     files = {"compose.yaml": STACK.replace("    stop_signal", check), ".env": "VERSION=1"}
     project = cluster.project("quorum", files)
-    project.skep("deploy", "quorum")
+    project.skep("deploy", "-p", "quorum")
     before = containers(cluster)
     project.write({".env": "VERSION=2"})
     output = project.skep("stack", "deploy", "quorum", "--timeout", "6s", codes=(3,))
@@ -101,6 +101,6 @@ def test_deploy_waits_for_the_safe_to_stop_check(cluster: Cluster) -> None:
     cluster.nodes[1].execute("docker", "exec", before[1].decode(), "touch", "/tmp/safe")
     eventually(lambda: containers(cluster)[1] != before[1], 60.0, "the member on n2 stops")
     assert containers(cluster)[0] == before[0]
-    project.skep("deploy", "quorum", "--force")
+    project.skep("deploy", "-p", "quorum", "--force")
     assert before[0] not in containers(cluster)
     project.skep("stack", "rm", "quorum")

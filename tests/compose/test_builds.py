@@ -51,7 +51,9 @@ services:
         return waiting if len(waiting) == len(checkouts) else []
 
     with ThreadPoolExecutor() as pool:
-        runs = [pool.submit(project.skep, "deploy", name) for name, project in checkouts.items()]
+        runs = [
+            pool.submit(project.skep, "deploy", "-p", name) for name, project in checkouts.items()
+        ]
         for container in eventually(waiting_builds, DEADLINE_S, "both builds are running"):
             remove_file(container)
         for run in runs:
@@ -67,13 +69,13 @@ def test_shared_build_is_built_and_sent_once(cluster: Cluster) -> None:
     services = "".join(f"  {key}: {{build: ., {SLEEP}}}\n" for key in ("a", "b", "c"))
     files = {"compose.yaml": f"services:\n{services}", "Dockerfile": DOCKERFILE}
     project = cluster.project("shared", files | {"version": os.urandom(8).hex()})
-    output = project.skep("deploy", "shared")
+    output = project.skep("deploy", "-p", "shared")
     assert "built 1 image" in output
     assert output.count("uploaded in") == 1
     rows = [row for row in project.rows("image", "ls") if row["name"].startswith("shared/")]
     assert [row["services"] for row in rows] == [["shared_a"], ["shared_b"], ["shared_c"]]
     assert len({row["digest"] for row in rows}) == 1
-    assert "is up to date at revision 1: 3 services" in project.skep("deploy", "shared")
+    assert "is up to date at revision 1: 3 services" in project.skep("deploy", "-p", "shared")
     project.skep("stack", "rm", "shared")
 
 
@@ -83,21 +85,21 @@ def test_plan_rollback_and_promotion_release_the_intended_image(cluster: Cluster
         return {"compose.yaml": f"services: {{web: {service}}}", "version": str(number)}
 
     project = cluster.project("staging", {"Dockerfile": DOCKERFILE, **files(1)})
-    assert "new image from source" in project.skep("stack", "plan", "staging", codes=(8,))
-    project.skep("deploy", "staging")
-    assert "nothing would change" in project.skep("stack", "plan", "staging")
+    assert "new image from source" in project.skep("plan", "-p", "staging", codes=(8,))
+    project.skep("deploy", "-p", "staging")
+    assert "nothing would change" in project.skep("plan", "-p", "staging")
     project.write(files(2))
-    assert "new image from source" in project.skep("stack", "plan", "staging", codes=(8,))
-    project.skep("deploy", "staging")
-    project.skep("stack", "rollback", "staging")
+    assert "new image from source" in project.skep("plan", "-p", "staging", codes=(8,))
+    project.skep("deploy", "-p", "staging")
+    project.skep("rollback", "-p", "staging")
     project.write(files(2, "debug"))
-    assert "was rolled back" in project.run("deploy", "staging", "--no-build").stdout
-    project.skep("deploy", "staging", "--keep-images")
+    assert "was rolled back" in project.run("deploy", "-p", "staging", "--no-build").stdout
+    project.skep("deploy", "-p", "staging", "--keep-images")
     assert version(project, "staging_web") == "1"
     project.skep("stack", "promote", "staging", "prod", "-c", "compose.yaml")
     assert version(project, "prod_web") == "1"
-    project.skep("deploy", "staging", "--build-only")
-    project.skep("deploy", "staging", "--no-build")
+    project.skep("deploy", "-p", "staging", "--build-only")
+    project.skep("deploy", "-p", "staging", "--no-build")
     project.skep("stack", "promote", "staging", "prod")
     assert version(project, "prod_web") == "2"
     project.skep("stack", "rm", "staging", "prod")
@@ -110,7 +112,7 @@ def test_promoted_image_outlives_its_source_and_can_be_pushed_again(tmp_path: Pa
         project = cluster.project("app", files)
         # The manager never gets the image.
         project.skep("node", "update", "--availability", "drain", "n1")
-        project.skep("deploy", "staging")
+        project.skep("deploy", "-p", "staging")
         project.skep("stack", "promote", "staging", "prod", "-c", "compose.yaml")
         project.skep("stack", "rm", "staging")
         (image,) = (row for row in project.rows("image", "ls") if row["name"] == "staging/web")
@@ -127,7 +129,7 @@ def test_promoted_image_outlives_its_source_and_can_be_pushed_again(tmp_path: Pa
             return "prod/web is on no live node" in project.skep("stack", "ps", "prod")
 
         eventually(is_reported, DEADLINE_S, "the tasks say why they cannot start")
-        project.skep("deploy", "prod")
+        project.skep("deploy", "-p", "prod")
         assert version(project, "prod_web.1") == "1"
         assert project.rows("image", "ls")[0]["nodes"] == ["n1"]
 

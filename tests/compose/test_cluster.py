@@ -29,7 +29,7 @@ def test_machines_have_separate_file_systems(cluster: Cluster) -> None:
 
 def test_client_deploys_a_stack_that_every_node_serves(cluster: Cluster) -> None:
     project = cluster.project("hello", {"compose.yaml": STACK})
-    project.skep("deploy", "hello")
+    project.skep("deploy", "-p", "hello")
     for node in cluster.nodes:
         url = f"http://{node.address}:18001/passwd"
         assert b"root:" in cluster.client.run("busybox", "wget", "-qO-", url).stdout

@@ -69,7 +69,7 @@ def test_compose_project_continues_with_its_data(cluster: Cluster) -> None:
     home.execute(*compose, "up", "-d")
     assert "'docker compose down'" in laptop.skep("deploy", codes=REJECTED)
     home.execute(*compose, "down")
-    assert "exshop_db on node n2" in laptop.skep("stack", "plan", codes=range(1, 10))
+    assert "exshop_db on node n2" in laptop.skep("plan", codes=range(1, 10))
     assert laptop.skep("deploy").count("adopted the existing volume") == 3
     for key in services:
         assert read_rows(cluster, f"exshop_{key}") == {"n2": ["started", "started"]}

@@ -32,18 +32,18 @@ def test_missing_path_is_created_once_and_existing_files_are_found(cluster: Clus
     reader = service("reader", "touch /all/seen", "/srv/hp:/all")
     files = stack(service("db", "echo 1 >>/data/rows", *volumes), player, reader)
     project = cluster.project("hp", files)
-    plan = project.skep("stack", "plan", "hp", codes=range(1, 10))
+    plan = project.skep("plan", "-p", "hp", codes=range(1, 10))
     assert "/srv/hp/db will be created" in plan
     assert not any(node.path("/srv/hp").exists() for node in cluster.nodes)
-    assert "runs on node n3, where /srv/hp-media exists" in project.skep("deploy", "hp")
+    assert "runs on node n3, where /srv/hp-media exists" in project.skep("deploy", "-p", "hp")
     [home] = [node for node in cluster.nodes if node.path("/srv/hp").exists()]
     assert home.path("/srv/hp/db/rows").read_text() == "1\n"
     assert home.path("/srv/hp/seen").exists()
-    assert "nothing would change" in project.skep("stack", "plan", "hp")
+    assert "nothing would change" in project.skep("plan", "-p", "hp")
 
     shutil.move(home.path("/srv/hp/db"), home.path("/srv/hp-unmounted"))
     project.write(stack(service("db", "echo 2 >>/data/rows", *volumes), player, reader))
-    assert "/srv/hp/db has disappeared from node" in project.skep("deploy", "hp", codes=(5,))
+    assert "/srv/hp/db has disappeared from node" in project.skep("deploy", "-p", "hp", codes=(5,))
     project.skep("stack", "rm", "hp")
     assert not any(node.path("/srv/hp/db").exists() for node in cluster.nodes)
 
@@ -51,7 +51,9 @@ def test_missing_path_is_created_once_and_existing_files_are_found(cluster: Clus
 def test_missing_device_is_rejected_before_anything_starts(cluster: Cluster) -> None:
     files = stack(service("radio", "true", extra="devices: [/dev/ttyZIGBEE]"))
     project = cluster.project("hpdev", files)
-    assert "device /dev/ttyZIGBEE does not exist" in project.skep("deploy", "hpdev", codes=(5,))
+    assert "device /dev/ttyZIGBEE does not exist" in project.skep(
+        "deploy", "-p", "hpdev", codes=(5,)
+    )
     assert "hpdev" not in project.skep("stack", "ls")
 
 
@@ -62,7 +64,7 @@ def test_services_that_share_a_volume_stay_together_through_a_drain(cluster: Clu
         service("cron", "cat /site/index", "www:/site", extra="depends_on: [web]"),
     )
     project = cluster.project("hpv", {"compose.yaml": files["compose.yaml"] + "\nvolumes: {www: }"})
-    project.skep("deploy", "hpv")
+    project.skep("deploy", "-p", "hpv")
 
     def find_containers() -> dict[str, int]:
         listings = {node.name: node.run("docker", "ps").stdout for node in cluster.nodes}
@@ -84,10 +86,10 @@ def test_project_directory_on_a_node_is_used_in_place(cluster: Cluster) -> None:
     decoy = cluster.project("hpi", files, on=cluster.nodes[2])
     laptop = cluster.project("hpi", files)
     server = cluster.project("hpi", files, on=cluster.manager)
-    assert "in place" not in laptop.skep("stack", "plan", "hpi", codes=range(1, 10))
-    assert "used in place, so the service runs on node n1" in server.skep("deploy", "hpi")
+    assert "in place" not in laptop.skep("plan", "-p", "hpi", codes=range(1, 10))
+    assert "used in place, so the service runs on node n1" in server.skep("deploy", "-p", "hpi")
     laptop.write(stack(service("db", "echo 3 >>/data/rows", "./pg:/data")))
-    laptop.skep("deploy", "hpi")
+    laptop.skep("deploy", "-p", "hpi")
     assert (server.path / "pg/rows").read_text() == "1\n2\n3\n"
     assert (decoy.path / "pg/rows").read_text() == "1\n"
     server.skep("stack", "rm", "hpi")

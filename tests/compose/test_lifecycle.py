@@ -35,5 +35,5 @@ def test_lifecycle(cluster: Cluster) -> None:
     project.skep("start")
     project.skep("restart", "web")
     project.skep("exec", "-T", "db", "test", "-e", "/data/kept")
-    assert len(project.rows("ps", "init")) == 1
+    assert len(project.rows("ps", "-a", "init")) == 1
     project.skep("stack", "rm", "cycle")

@@ -49,7 +49,7 @@ def test_members_have_separate_names_nodes_and_volumes(cluster: Cluster) -> None
     project = cluster.project("trio")
     backup = "x-backup: {before: hostname > /data/dumped-by}"
     write_stack(project, "x-members: {leader: test -e /data/leads}", THREE, backup)
-    project.skep("deploy", "trio")
+    project.skep("deploy", "-p", "trio")
     assert [shell(project, f"trio_db.{n}", "hostname") for n in (1, 2, 3)] == [
         f"db-{n}" for n in (1, 2, 3)
     ]
@@ -69,12 +69,12 @@ def test_members_have_separate_names_nodes_and_volumes(cluster: Cluster) -> None
 
     project.skep("stack", "rm", "trio")
     write_stack(project, THREE)
-    assert "trio_data-{{.Task.Slot}}" in project.skep("deploy", "trio", codes=REFUSED)
+    assert "trio_data-{{.Task.Slot}}" in project.skep("deploy", "-p", "trio", codes=REFUSED)
     per_slot = '{name: "trio_data-{{.Task.Slot}}"}'
     write_stack(project, MEMBERS, THREE, name="pg")
-    assert 'hostname: "db-{{.Task.Slot}}"' in project.skep("deploy", "trio", codes=REFUSED)
+    assert 'hostname: "db-{{.Task.Slot}}"' in project.skep("deploy", "-p", "trio", codes=REFUSED)
     write_stack(project, THREE, 'hostname: "db-{{.Task.Slot}}"', name="pg", volume=per_slot)
-    project.skep("deploy", "trio")
+    project.skep("deploy", "-p", "trio")
     assert shell(project, "trio_pg.2", "hostname; ls /data").split() == ["db-2", "leads"]
     project.skep("stack", "rm", "--volumes", "--force", "trio")
     assert list_volumes(project, "trio") == []
@@ -94,7 +94,7 @@ def test_steps_in_the_error_keep_the_data(
 ) -> None:
     project = cluster.project(stack, {"data/": ""})
     write_stack(project, mount=mount)
-    project.skep("deploy", stack)
+    project.skep("deploy", "-p", stack)
     shell(project, f"{stack}_db.1", "echo precious > /data/row")
     if is_removed:
         project.skep("stack", "rm", stack)
@@ -102,12 +102,12 @@ def test_steps_in_the_error_keep_the_data(
 
     write_stack(project, MEMBERS, THREE)
     setting = f"name: {json.dumps(volume)}"
-    assert f"set '{setting}'" in project.skep("deploy", stack, codes=REFUSED)
+    assert f"set '{setting}'" in project.skep("deploy", "-p", stack, codes=REFUSED)
     write_stack(project, MEMBERS, THREE, volume=f"{{{setting}}}")
-    assert "'replicas: 1'" in project.skep("deploy", stack, codes=REFUSED)
+    assert "'replicas: 1'" in project.skep("deploy", "-p", stack, codes=REFUSED)
     for keys in ((), (THREE,)):
         write_stack(project, MEMBERS, *keys, volume=f"{{{setting}}}")
-        project.skep("deploy", stack)
+        project.skep("deploy", "-p", stack)
     contents = [shell(project, f"{stack}_db.{n}", "cat /data/* || true") for n in (1, 2, 3)]
     assert ["precious" in content for content in contents] == [True, False, False]
     project.skep("stack", "rm", "--volumes", "--force", stack)
@@ -131,12 +131,14 @@ def test_steps_in_the_error_keep_a_volume_from_compose(cluster: Cluster) -> None
     cluster.add_user("mover", "--role", "deployer", "--stack", "moved")
     for volume, flags in (("", ()), (kept, ()), ("", ("--context", "mover"))):
         write_stack(project, MEMBERS, THREE, volume=volume)
-        assert "volume moved_data on n3" in project.skep("deploy", "moved", *flags, codes=REFUSED)
+        assert "volume moved_data on n3" in project.skep(
+            "deploy", "-p", "moved", *flags, codes=REFUSED
+        )
     write_stack(project, "deploy: {placement: {constraints: [node.hostname == n3]}}")
-    project.skep("deploy", "moved")
+    project.skep("deploy", "-p", "moved")
     for keys in ((), (THREE,)):
         write_stack(project, MEMBERS, *keys, volume=kept)
-        project.skep("deploy", "moved")
+        project.skep("deploy", "-p", "moved")
     assert shell(project, "moved_db.1", "cat /data/row") == "precious"
     project.skep("stack", "rm", "--volumes", "--force", "moved")
 
@@ -144,7 +146,7 @@ def test_steps_in_the_error_keep_a_volume_from_compose(cluster: Cluster) -> None
 def test_partitioned_leader_loses_its_name_and_does_not_regain_it(cluster: Cluster) -> None:
     project = cluster.project("split")
     write_stack(project, "x-members: {leader: test -e /data/leads}", THREE)
-    project.skep("deploy", "split")
+    project.skep("deploy", "-p", "split")
     slots = {row["node"]: int(row["slot"]) for row in project.rows("service", "ps", "split_db")}
     old, new = slots["n2"], slots["n3"]
 
@@ -174,11 +176,11 @@ def test_partitioned_leader_loses_its_name_and_does_not_regain_it(cluster: Clust
 def test_preview_and_exported_file_keep_members_apart(cluster: Cluster) -> None:
     project = cluster.project("origin")
     write_stack(project, MEMBERS, THREE)
-    project.skep("deploy", "origin")
-    project.skep("deploy", "origin", "--preview", "pr")
+    project.skep("deploy", "-p", "origin")
+    project.skep("deploy", "-p", "origin", "--preview", "pr")
     assert list_volumes(project, "origin-pr") == [f"origin-pr_data-{n}" for n in (1, 2, 3)]
-    project.write({"compose.yaml": project.skep("stack", "show", "origin")})
-    project.skep("stack", "plan", "origin")
+    project.write({"compose.yaml": project.skep("history", "-p", "origin", "--revision", "latest")})
+    project.skep("plan", "-p", "origin")
     for stack in ("origin-pr", "origin"):
         project.skep("stack", "rm", "--volumes", "--force", stack)
 

@@ -61,7 +61,7 @@ if not os.fork():
 def test_containers_find_themselves_and_their_peers(cluster: Cluster) -> None:
     text = STACK.replace("IMAGE", BUSYBOX).replace("RESOLVER", cluster.nodes[2].address)
     project = cluster.project("names", {"compose.yaml": text})
-    project.skep("deploy", "names")
+    project.skep("deploy", "-p", "names")
 
     def run(task: str, script: str) -> str:
         return project.skep("exec", f"names_{task}", "sh", "-c", script)
@@ -117,7 +117,7 @@ def test_port_53_and_health_checks_that_hide_the_name(cluster: Cluster) -> None:
         node.execute("docker", "import", *changes, "-", "names-declared", stdin=busybox_files())
     files = {"compose.yaml": PORT_53.replace("IMAGE", BUSYBOX), "server.py": SERVER}
     project = cluster.project("hole", files)
-    project.skep("deploy", "hole")
+    project.skep("deploy", "-p", "hole")
 
     def run(task: str, script: str) -> str:
         return project.skep("exec", f"hole_{task}", "sh", "-c", script)
@@ -154,7 +154,7 @@ services:
 def test_host_gateway_loopback_ports_and_restart_of_dependents(cluster: Cluster) -> None:
     text = HOST.replace("IMAGE", BUSYBOX)
     project = cluster.project("host", {"compose.yaml": text})
-    project.skep("deploy", "host")
+    project.skep("deploy", "-p", "host")
 
     def run(task: str, script: str) -> str:
         return project.skep("exec", f"host_{task}", "sh", "-c", script)
@@ -166,7 +166,7 @@ def test_host_gateway_loopback_ports_and_restart_of_dependents(cluster: Cluster)
     through_host = run("app.1", "wget -qO- http://host.docker.internal:18055/id")
     assert through_host == run("open.1", "hostname")
     project.write({"compose.yaml": text.replace('VERSION: "1"', 'VERSION: "2"')})
-    project.skep("deploy", "host")
+    project.skep("deploy", "-p", "host")
     assert run("app.1", "hostname") != app
     project.skep("stack", "rm", "host")
 
@@ -203,7 +203,7 @@ services:
 def test_members_find_each_other_and_their_leader(cluster: Cluster) -> None:
     files = {"compose.yaml": MEMBERS.replace("IMAGE", BUSYBOX), "member.sh": MEMBER}
     project = cluster.project("ring", files)
-    project.skep("deploy", "ring")
+    project.skep("deploy", "-p", "ring")
 
     def run(task: str, script: str) -> str:
         return project.skep("exec", f"ring_{task}", "sh", "-c", script)

@@ -27,11 +27,11 @@ def test_tasks_that_fail_together_are_killed_in_turn(cluster: Cluster, tmp_path:
     alive.touch()
     stack = STACK.format(image=BUSYBOX, directory=tmp_path)
     project = cluster.project("probes", {"compose.yaml": stack})
-    project.skep("deploy", "probes")
+    project.skep("deploy", "-p", "probes")
     alive.unlink()
 
     def read_why() -> str:
-        return " ".join(project.run("service", "why", "probes_web").stdout.split())
+        return " ".join(project.run("why", "probes_web").stdout.split())
 
     def have_failed() -> bool:
         rows = project.rows("service", "ps", "probes_web")

@@ -28,7 +28,7 @@ services:
     (project.path / "site/run.sh").chmod(0o700)
     (project.path / "site/link").symlink_to("run.sh")
     (project.path / "site/large").write_bytes(random.Random(0).randbytes(3_000_000))
-    plan = project.run("stack", "plan", "ship")
+    plan = project.run("plan", "-p", "ship")
     assert "./site: read-only copy" in plan.stdout
     assert "./cache: new volume ship_cache-" in plan.stdout
     project.skep("deploy", "ship")
@@ -37,13 +37,13 @@ services:
         "touch /site/var/cache/x; ! touch /site/x 2>/dev/null"
     )
     assert shell(project, "ship_web", script).split() == ["ran", "hunter2hunter2", "3000000"]
-    project.skep("stack", "plan", "ship")
+    project.skep("plan", "-p", "ship")
     assert "hunter2" not in project.skep("service", "inspect", "ship_web")
 
     (project.path / "app.ini").write_text("changed")
     project.skep("deploy", "ship")
     assert shell(project, "ship_web", "cat /app.ini; ls /site/var/cache").strip() == "changedx"
-    project.skep("stack", "rollback", "--force", "ship")
+    project.skep("rollback", "--force", "-p", "ship")
     assert shell(project, "ship_web", "cat /app.ini").strip() == "hunter2"
     project.skep("stack", "rm", "--volumes", "--force", "ship")
     assert not [row for row in project.rows("volume", "ls") if "ship_" in str(row)]

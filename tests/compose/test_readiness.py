@@ -33,7 +33,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 def test_unready_container_loses_its_traffic_but_not_its_health_check(cluster: Cluster) -> None:
     project = cluster.project("ready", {"compose.yaml": STACK})
-    project.skep("deploy", "ready")
+    project.skep("deploy", "-p", "ready")
 
     def slots() -> set[bytes]:
         url = f"http://{cluster.nodes[0].address}:18310/slot"
@@ -95,7 +95,7 @@ services:
     project.skep("exec", task_id, "mv", f"{path}.leader", f"{path}.ready")
     wait_until(lambda: task()["ready"] and not task()["leader"])
     # The task claims to lead after its stop signal, until it is killed.
-    project.skep("service", "restart", f"{name}_db", "--detach")
+    project.skep("restart", f"{name}_db", "--detach")
     wait_until(lambda: task()["leader"])
     wait_until(lambda: task()["state"] == "shutdown")
     assert not task()["leader"]

@@ -168,7 +168,7 @@ def drain_and_reactivate(project: Project, service: str, stack: str) -> None:
     [node] = running_nodes(project, service)
     print(project.skep("node", "update", "--availability", "drain", node))
     wait_for(lambda: not running_nodes(project, service))
-    assert node in project.run("service", "why", service).stdout
+    assert node in project.run("why", service).stdout
     project.skep("node", "update", "--availability", "active", node)
     wait_for(lambda: running_nodes(project, service) == [node])
     project.skep("stack", "wait", stack)
@@ -176,7 +176,7 @@ def drain_and_reactivate(project: Project, service: str, stack: str) -> None:
 
 def test_gitea(cluster: Cluster) -> None:
     project = cluster.project("forge", {"compose.yaml": GITEA, ".env": "THEME=gitea-light"})
-    print(project.skep("stack", "plan", codes=(Exit.CHANGES,)), project.skep("deploy"))
+    print(project.skep("plan", codes=(Exit.CHANGES,)), project.skep("deploy"))
     account = ("--username", "anna", "--password", "example-1234", "--email", "anna@example.test")
     create_user = ("gitea", "admin", "user", "create", "--must-change-password=false", *account)
     project.skep("exec", "-u", "git", "server", *create_user, "-c", "/data/gitea/conf/app.ini")
@@ -201,7 +201,7 @@ def test_gitea(cluster: Cluster) -> None:
     post("repos/anna/notes/contents/second", content=base64.b64encode(b"second").decode())
 
     # Skep asks for confirmation before an earlier version gets data that a later version wrote.
-    project.skep("stack", "rollback", "--force", "forge")
+    project.skep("rollback", "--force", "-p", "forge")
     check("gitea-light", "first", "second")
 
     drain_and_reactivate(project, "forge_db", "forge")
@@ -223,7 +223,7 @@ def test_prometheus(cluster: Cluster) -> None:
         results = json.loads(body)["data"]["result"] if body else []
         return str(results[0]["value"][1]) if results else ""
 
-    print(project.skep("stack", "plan", codes=(Exit.CHANGES,)), project.skep("deploy"))
+    print(project.skep("plan", codes=(Exit.CHANGES,)), project.skep("deploy"))
     wait_for(lambda: (query("up"), query("release")) == ("1", "1"))
 
     project.write({"prometheus/rules/release.yml": RULE.format(2)})
@@ -231,7 +231,7 @@ def test_prometheus(cluster: Cluster) -> None:
     wait_for(lambda: query("release") == "2")
     assert query("min_over_time(release[1h])") == "1"
 
-    project.skep("stack", "rollback", "--force", "monitoring")
+    project.skep("rollback", "--force", "-p", "monitoring")
     wait_for(lambda: query("release") == "1")
 
     drain_and_reactivate(project, "monitoring_prometheus", "monitoring")
@@ -252,7 +252,7 @@ def test_wagtail(cluster: Cluster) -> None:
         wait_for(lambda: fetch(cluster, 18303, f"/media-{version}/uploads/status") == "ready\n")
         wait_for(lambda: "Bakery" in fetch(cluster, 18303, "/"))
 
-    print(project.skep("stack", "plan", codes=(Exit.CHANGES,)), project.skep("deploy"))
+    print(project.skep("plan", codes=(Exit.CHANGES,)), project.skep("deploy"))
     rename = "from wagtail.models import Page; Page.objects.filter(depth=2).update(title='Bakery')"
     project.skep("run", "--rm", "web", "python3", "manage.py", "shell", "-c", rename)
     check(1)
@@ -260,9 +260,9 @@ def test_wagtail(cluster: Cluster) -> None:
     project.write({"release.py": WAGTAIL_SETTINGS.format(version=2)})
     project.skep("deploy", "-m", "Move the media URL")
     check(2)
-    assert "Move the media URL" in project.skep("stack", "history", "cms")
+    assert "Move the media URL" in project.skep("history", "-p", "cms")
 
-    project.skep("stack", "rollback", "--force", "cms")
+    project.skep("rollback", "--force", "-p", "cms")
     check(1)
 
     drain_and_reactivate(project, "cms_web", "cms")

@@ -30,7 +30,7 @@ def test_late_crashes_roll_the_release_back(cluster: Cluster) -> None:
         project.write({"compose.yaml": text})
         cluster.client.execute(*git, "add", ".")
         cluster.client.execute(*git, "commit", "-m", version)
-        output = project.skep("deploy", "watched", "-m", f"Release {version}")
+        output = project.skep("deploy", "-p", "watched", "-m", f"Release {version}")
         assert ("is watched for crash loops" in output) == (version != "one")
 
     def served() -> bytes:
@@ -38,19 +38,19 @@ def test_late_crashes_roll_the_release_back(cluster: Cluster) -> None:
         return cluster.client.run("busybox", "wget", "-qO-", url).stdout.strip()
 
     def is_blamed() -> bool:
-        [diagnosis] = project.rows("stack", "why", "watched")
+        [diagnosis] = project.rows("why", "-p", "watched")
         return any("Release three" in finding["message"] for finding in diagnosis["findings"])
 
     eventually(is_blamed, within_s=90)
-    print(project.skep("stack", "why", "watched"))
-    eventually(lambda: len(project.rows("stack", "history", "watched")) == 4, within_s=120)
+    print(project.skep("why", "-p", "watched"))
+    eventually(lambda: len(project.rows("history", "-p", "watched")) == 4, within_s=120)
     project.skep("stack", "wait", "watched", codes=(6,))
     assert served() == b"two"
-    current, crashed, *_ = project.rows("stack", "history", "watched")
+    current, crashed, *_ = project.rows("history", "-p", "watched")
     assert (crashed["outcome"], crashed["message"]) == ("rolled back", "Release three")
     assert "crash loop" in crashed["failure"]
     assert current["commit"] not in ("", crashed["commit"])
-    project.skep("stack", "rollback", "watched")
+    project.skep("rollback", "-p", "watched")
     assert served() == b"one"
-    print(project.skep("stack", "history", "watched"), output)
+    print(project.skep("history", "-p", "watched"), output)
     project.skep("stack", "rm", "watched")

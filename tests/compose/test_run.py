@@ -35,7 +35,7 @@ AS_DEPLOYER = ("--context", "runner")
 def project(cluster: Cluster) -> Iterator[Project]:
     cluster.add_user("runner", "--role", "deployer")
     project = cluster.project("oneoff", {"compose.yaml": STACK, "token": "secret\n"})
-    project.skep("deploy", *AS_DEPLOYER, "oneoff")
+    project.skep("deploy", *AS_DEPLOYER, "-p", "oneoff")
     yield project
     project.skep("stack", "rm", "oneoff")
 
@@ -113,7 +113,7 @@ def test_cp_copies_a_link_only_into_a_directory(project: Project) -> None:
 def test_run_creates_the_host_path_of_a_stopped_service(cluster: Cluster) -> None:
     service = f"{{image: {BUSYBOX}, volumes: ['/srv/oneoff/x:/x'], deploy: {{replicas: 0}}}}"
     project = cluster.project("runpath", {"compose.yaml": f"services:\n  tool: {service}"})
-    project.skep("deploy", "runpath")
+    project.skep("deploy", "-p", "runpath")
     project.skep("run", "--rm", "runpath_tool", "sh", "-c", "echo kept >/x/file")
     assert "kept" in project.skep("run", "--rm", "runpath_tool", "cat", "/x/file")
     project.skep("stack", "rm", "runpath")

@@ -47,7 +47,7 @@ configs:
 
 def _deploy(project: Project, release: int) -> str:
     (project.path / "compose.yaml").write_text(STACK.format(image=BUSYBOX, release=release))
-    return project.skep("deploy", "slots")
+    return project.skep("deploy", "-p", "slots")
 
 
 def _addresses(project: Project) -> list[list[str]]:

@@ -107,7 +107,7 @@ def move_data_root(cluster: Cluster, _: Random) -> None:
         return re.findall(r"^ {4}(\S.*)$", output, re.MULTILINE) if "rsync" in output else []
 
     steps = [eventually(partial(list_steps, v), DEADLINE_S, f"{v} has diverged") for v in volumes]
-    cluster.skep("service", "restart", cluster.service(LOCAL), codes=[REFUSED])
+    cluster.skep("restart", cluster.service(LOCAL), codes=[REFUSED])
     cluster.skep("backup", "run", cluster.find_volume(LOCAL), codes=[REFUSED])
     cluster.check()
     assert set(cluster.client.servers()) == servers, "a database was restarted"

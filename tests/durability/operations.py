@@ -56,7 +56,7 @@ def update(cluster: Cluster, _: Random) -> None:
 
 def restart(cluster: Cluster, _: Random) -> None:
     """Restart the services."""
-    cluster.skep("service", "restart", *map(cluster.service, DATABASES))
+    cluster.skep("restart", *map(cluster.service, DATABASES))
 
 
 def crash(cluster: Cluster, _: Random) -> None:
@@ -86,8 +86,8 @@ def roll_back_stack(cluster: Cluster, random: Random) -> None:
     generation = cluster.generation
     (update if variant == "update" else rename)(cluster, random)
     cluster.verify()
-    cluster.skep("stack", "rollback", STACK, codes=[USAGE])
-    cluster.skep("stack", "rollback", "--force", STACK)
+    cluster.skep("rollback", "-p", STACK, codes=[USAGE])
+    cluster.skep("rollback", "--force", "-p", STACK)
     cluster.generation = generation
 
 

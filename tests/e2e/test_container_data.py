@@ -45,7 +45,9 @@ class Site:
         file = self.directory / f"{stack}.yml"
         quick = "update_config: {monitor: 100ms}"
         file.write_text(textwrap.dedent(text).replace("COMMON", COMMON).replace("QUICK", quick))
-        return self.cluster.run("deploy", "-c", str(file), *flags, stack, within_s=WITHIN_S)
+        return self.cluster.run(
+            "stack", "deploy", "-c", str(file), *flags, stack, within_s=WITHIN_S
+        )
 
     def deployed(self, stack: str, text: str, *flags: str) -> str:
         result = self.deploy(stack, text, *flags)
@@ -242,7 +244,7 @@ def test_pre_start_warns_about_anonymous_volumes_and_stays_removed_after_rollbac
     notes = site.deployed("crm", file.replace("STEP", "pre_start: [{command: ['true']}],"))
     assert "crm_db: pre_start cannot access anonymous volumes (/data)" in notes
     site.deployed("crm", file.replace("STEP", ""))
-    site.skep("stack", "rollback", "--force", "crm")
+    site.skep("rollback", "--force", "-p", "crm")
     assert len(site.cluster.running("crm_db")) == 1
     site.remove("crm")
 

@@ -302,7 +302,7 @@ def test_database_on_removed_node_waits_for_volume_restore(shop: Shop) -> None:
     [row] = shop.cluster.running("db")
     skep("node", "rm", "--force", row["node"], within_s=WITHIN_S)
 
-    advice = re.findall("'skep (volume (?:import|recover) [^']+)'", skep("service", "why", "db"))
+    advice = re.findall("'skep (volume (?:import|recover) [^']+)'", skep("why", "db"))
     restore_base, *_, reset_logs = advice
     skep(*reset_logs.split())
     skep(*restore_base.replace("FILE", file).split())

@@ -39,7 +39,7 @@ class Site:
         }
         file = self.directory / f"{stack}.yml"
         file.write_text(json.dumps({"services": {"db": service}, "volumes": {"data": {}}}))
-        self.skep("deploy", "-c", str(file), stack)
+        self.skep("stack", "deploy", "-c", str(file), stack)
 
     def skep(self, *words: str) -> str:
         return self.cluster.skep(*words, within_s=WITHIN_S)
@@ -49,7 +49,7 @@ class Site:
 
     def wait_for_finding(self, stack: str, text: str) -> str:
         def find() -> str:
-            output = self.cluster.run("service", "why", f"{stack}_db").stdout
+            output = self.cluster.run("why", f"{stack}_db").stdout
             return output if text in output else ""
 
         return eventually(find, WITHIN_S, text)
@@ -134,7 +134,7 @@ def test_a_lost_disk_is_given_up_as_advised(site: Site, tmp_path: Path) -> None:
     try:
         site.deploy("gone", f"{path}:/data")
         site.inside("gone", "touch /data/file")
-        site.skep("stack", "stop", "gone")
+        site.skep("stop", "-p", "gone")
     finally:
         subprocess.run(("umount", "-l", path), check=True)
     site.wait_for_finding("gone", "was replaced")
@@ -143,7 +143,7 @@ def test_a_lost_disk_is_given_up_as_advised(site: Site, tmp_path: Path) -> None:
     path.rmdir()
     path.mkdir()
     site.skep(*command)
-    site.skep("stack", "start", "gone")
+    site.skep("start", "-p", "gone")
     site.inside("gone", "touch /data/new")
     assert [entry.name for entry in path.iterdir()] == ["new"]
 

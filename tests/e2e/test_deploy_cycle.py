@@ -44,7 +44,7 @@ def test_deploy_update_and_rollback(tmp_path: Path) -> None:
         assert deploy("exec sleep 1002") == Exit.OK
         wait_until_running("sleep 1002")
 
-        cluster.skep("stack", "rollback", "shop", within_s=120.0)
+        cluster.skep("rollback", "-p", "shop", within_s=120.0)
         wait_until_running("sleep 1001")
 
         assert deploy("exit 1", monitor="30s") == Exit.ROLLED_BACK

@@ -124,7 +124,7 @@ def test_nodes_use_private_registry_credentials(
 
     def body() -> None:
         file.write_text(STACK.format(image=registry.put("shop/web", "1", image), replicas=1))
-        deploy = ("deploy", "-c", str(file), "private")
+        deploy = ("stack", "deploy", "-c", str(file), "private")
         rejected = cluster.run(*deploy, "--timeout", "5s", within_s=WITHIN_S)
         assert rejected.returncode != 0
         assert f"skep registry login {registry.server}" in rejected.stderr

@@ -168,7 +168,7 @@ def test_growing_volume_triggers_warnings_and_evicts_only_pullable_images(
     eventually(
         lambda: warning in node.cluster.run("node", "ls").stderr, CONVERGED_S, "the warning appears"
     )
-    assert warning in node.cluster.skep("service", "why", "shop_db")
+    assert warning in node.cluster.skep("why", "shop_db")
     assert warning in node.deploy(0, command=idle)
     assert node.has_image(lost.id), "a rollback needs this image, and its registry is gone"
 
@@ -235,7 +235,7 @@ def test_a_running_container_keeps_only_its_current_log_file(node: SmallNode) ->
 
     def is_read_completely() -> bool:
         # The agent reconnects when the state of its disk changes, which interrupts a read.
-        done = node.cluster.run("logs", "--raw", "chatty")
+        done = node.cluster.run("logs", "--no-log-prefix", "chatty")
         lines[:] = done.stdout.split()
         return done.returncode == 0
 

@@ -117,7 +117,7 @@ def test_secrets_are_never_exposed(cluster: LocalCluster, sdk: sync.Cluster) -> 
         ("secret", "ls", "--format", "yaml"),
         ("registry", "ls", "--format", "json"),
         ("service", "inspect", "user"),
-        ("service", "history", "user", "--format", "json"),
+        ("history", "user", "--format", "json"),
         ("events", "--since", str(start_version), "--until", str(sdk.info().version)),
     ):
         cli_output += cluster.skep(*words)

@@ -241,7 +241,7 @@ def test_private_image_is_served_only_to_stacks_with_credentials(shop: Shop) -> 
         for spied in (name, f"{name}@{image.digest}"):
             shop.cluster.skep(*create, spied, "--", "sleep", "10000")
             eventually(
-                lambda: "requires authentication" in shop.cluster.skep("service", "why", "spy"),
+                lambda: "requires authentication" in shop.cluster.skep("why", "spy"),
                 30.0,
             )
             assert not shop.cluster.running("spy")
@@ -282,7 +282,7 @@ def test_single_replica_survives_its_node_and_its_registry(shop: Shop, failure: 
 
         cluster.kill(f"{second}.agent")
         eventually(lambda: "only one copy of image" in cluster.skep("service", "ls"), WITHIN_S)
-        assert "only one copy of image" in cluster.skep("service", "why", "solo")
+        assert "only one copy of image" in cluster.skep("why", "solo")
         cluster.start("w1.agent", f"{second}.agent")
         cluster.skep("node", "update", second, "--availability", "active")
         eventually(lambda: len(cached_on(shop, "solo")) == 2, WITHIN_S, "two copies again")

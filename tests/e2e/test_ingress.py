@@ -193,7 +193,7 @@ def test_port_of_host_process_is_reserved_for_it(cluster: LocalCluster) -> None:
     label, ports = "skep.service-ports", ("--http-port", str(OWN_PORT), "--https-port", "8544")
 
     def diagnose(reason: str) -> str | None:
-        output = cluster.skep("service", "why", "ingress")
+        output = cluster.skep("why", "ingress")
         return output if f"port {OWN_PORT}: {reason}" in output else None
 
     with socket.create_server(address):

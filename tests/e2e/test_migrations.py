@@ -83,13 +83,13 @@ def test_newer_deploys_wait_for_a_running_migration(migration: Migration) -> Non
     cluster.skep("service", "update", "-d", "--force", "shop_migrate")
     cluster.skep("run", "-d", "shop_migrate")
     assert migration.history() == ["waiting", "running"]
-    diagnosis = cluster.run("service", "why", "shop_migrate").stdout
+    diagnosis = cluster.run("why", "shop_migrate").stdout
     assert "run 2 waiting: run 1 has not finished" in diagnosis
     migration.finish(1)
     migration.wait_for("begin 1", "end 1", "begin 4")
-    # Follow the advice of `service why`.
+    # Follow the advice of `why`.
     migration.deploy(5)
-    advice = cluster.run("service", "why", "shop_migrate").stdout.partition("to abort it")[2]
+    advice = cluster.run("why", "shop_migrate").stdout.partition("to abort it")[2]
     cluster.skep(*advice.partition("skep ")[2].splitlines()[0].split())
     migration.wait_for("begin 1", "end 1", "begin 4", "killed 4", "begin 5")
     migration.finish(5)
@@ -121,7 +121,7 @@ def test_next_migration_starts_after_run_on_lost_node_is_fenced(migration: Migra
     node = str(eventually(lambda: cluster.running("shop_migrate"), WITHIN_S)[0]["node"])
     with suspended_agent(cluster, node):
         migration.deploy(2)
-        assert "to be fenced" in cluster.run("service", "why", "shop_migrate").stdout
+        assert "to be fenced" in cluster.run("why", "shop_migrate").stdout
         # The agent is suspended, so it cannot stop the task itself.
         migration.wait_for("begin 1", "killed 1", "begin 2")
     migration.finish(2)

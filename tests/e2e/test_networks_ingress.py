@@ -321,7 +321,7 @@ def test_port_of_host_process_is_taken_over_only_on_request(net: Net) -> None:
         assert row["converged"] is False
 
     def diagnose() -> str:
-        return net.cluster.skep("service", "why", echo)
+        return net.cluster.skep("why", echo)
 
     # The host process is down, as during an upgrade.
     reserved = f"port {port}: kept free for a program of this node"

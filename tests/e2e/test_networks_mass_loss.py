@@ -38,7 +38,7 @@ def test_partition_from_the_manager_moves_no_task(four: Net) -> None:
     four.partition("m1", *LOST)
     eventually(lambda: list_statuses(four) == {"down"}, WITHIN_S)
     eventually(lambda: "paced" in four.cluster.skep("service", "ls"), WITHIN_S)
-    assert "paced" in four.cluster.run("service", "why", name).stdout
+    assert "paced" in four.cluster.run("why", name).stdout
     assert "replacements are paced" in four.cluster.run("node", "ls").stderr
     eventually(lambda: has_been_down_for(four, 24.0), WITHIN_S, "the partition has lasted 30 s")
     # The only task of this service is on a node that is down, but is still running.

@@ -42,7 +42,7 @@ def test_a_rollback_does_not_downgrade_data(cluster: LocalCluster, tmp_path: Pat
 
     def run(command: str, db: int, web: str) -> subprocess.CompletedProcess[str]:
         file.write_text(STACK.format(directory=tmp_path, db=db, web=web))
-        return cluster.run("stack", command, "-c", str(file), within_s=120.0)
+        return cluster.run(command, "-p", "ledger", "-c", str(file), within_s=120.0)
 
     def db_version() -> str:
         spec = cluster.sdk.services.get("ledger_db").service.spec
@@ -58,22 +58,22 @@ def test_a_rollback_does_not_downgrade_data(cluster: LocalCluster, tmp_path: Pat
         assert db_version() == "2"
         assert all(view.is_converged for view in cluster.sdk.services.list(stack="ledger"))
         assert "not rolled back to protect data: ledger_db" in cluster.skep(
-            "stack", "history", "ledger"
+            "history", "-p", "ledger"
         )
-        assert "ledger_db stays" in cluster.run("stack", "why", "ledger").stdout
+        assert "ledger_db stays" in cluster.run("why", "-p", "ledger").stdout
 
         broken_db = run("deploy", 3, SERVES)
         assert broken_db.returncode == Exit.PAUSED, broken_db.stderr
         assert "ledger_db is down" in broken_db.stderr
-        assert "skep stack rollback ledger  " in broken_db.stderr
+        assert "skep rollback -p ledger  " in broken_db.stderr
 
         assert cluster.sdk.stacks.list_downgrades("ledger", 3) == ("ledger_db",)
-        unconfirmed = cluster.run("stack", "rollback", "ledger")
+        unconfirmed = cluster.run("rollback", "-p", "ledger")
         assert unconfirmed.returncode == Exit.USAGE
         assert "earlier version of ledger_db" in unconfirmed.stderr
         assert "--force" in unconfirmed.stderr
         assert db_version() == "3"
-        cluster.skep("stack", "rollback", "ledger", "--force", "--detach")
+        cluster.skep("rollback", "-p", "ledger", "--force", "--detach")
         assert db_version() == "2"
     finally:
         cluster.run("stack", "rm", "--volumes", "--force", "ledger")

@@ -55,7 +55,7 @@ def test_running_task_is_retained_when_its_node_returns(
     with database(cluster, tmp_path, *flags) as journal:
         [before] = cluster.running("db")
         with suspended_agent(cluster, "w1"):
-            diagnosis = cluster.run("service", "why", "db").stdout
+            diagnosis = cluster.run("why", "db").stdout
             assert "is kept if its node reconnects" in diagnosis
         eventually(lambda: status_of(cluster, "w1") == "ready", 60.0, "w1 is back")
         eventually(lambda: len(cluster.tasks("db")) == 1, 60.0, "the replacement is removed")
@@ -71,7 +71,7 @@ def test_fenced_service_moves_only_after_its_task_has_exited(
     with database(cluster, tmp_path, "--on-disconnect", "stop-after=5s") as journal:
         node = str(cluster.running("db")[0]["node"])
         with suspended_agent(cluster, node):
-            diagnosis = cluster.run("service", "why", "db").stdout
+            diagnosis = cluster.run("why", "db").stdout
             assert "to be fenced, because it must never run twice" in diagnosis
             eventually(
                 lambda: any(task["node"] != node for task in cluster.running("db")),

@@ -59,7 +59,7 @@ def test_workers_are_left_alone_until_the_cluster_is_resumed(tmp_path: Path) -> 
         eventually(lambda: nodes(manager) == {"n1": "ready", "n2": "ahead"}, SOON_S, "the report")
         eventually(lambda: "unknown nodes" in manager.run("node", "ls").stderr, SOON_S, "n3")
         assert "an older state than n2" in manager.run("cluster", "status").stderr
-        assert "n2 is ahead of the managers" in manager.run("service", "why", "shop_db").stdout
+        assert "n2 is ahead of the managers" in manager.run("why", "shop_db").stdout
         rejection = manager.run("cluster", "resume").stderr
         assert "shop_db on n2 would be changed" in rejection
         assert "shop_ledger on n2 would be stopped" in rejection

@@ -40,27 +40,27 @@ def test_stack_commands_and_preview(
     file.write_text(STACK.replace("SITE", str(public_path / "site")))
     cluster.skep("stack", "deploy", "-c", str(file), "-d")
     cluster.skep("stack", "wait", "shop")
-    assert cluster.skep("stack", "why", "shop") == "shop: revision 1, 2 of 2 services converged\n"
-    assert cluster.run("stack", "plan", "-c", str(file)).returncode == 0
+    assert cluster.skep("why", "-p", "shop") == "shop: revision 1, 2 of 2 services converged\n"
+    assert cluster.run("plan", "-c", str(file)).returncode == 0
     changed = tmp_path / "changed.yaml"
     changed.write_text(file.read_text().replace("echo last", "echo new"))
-    planned = cluster.run("stack", "plan", "-c", str(changed))
+    planned = cluster.run("plan", "-c", str(changed))
     assert planned.returncode == 8
     rows = {line.split()[0]: line.split()[1:] for line in planned.stdout.splitlines()}
     assert rows["shop_notes"][:2] == ["replace", "command"]
     assert rows["shop_web"] == ["none"]
-    assert "echo new" in cluster.skep("stack", "diff", "shop", "-c", str(changed))
-    lines = cluster.skep("logs", "shop", "--tail", "1").splitlines()
+    assert "echo new" in cluster.run("plan", "--diff", "-p", "shop", "-c", str(changed)).stdout
+    lines = cluster.skep("logs", "-p", "shop", "--tail", "1").splitlines()
     assert {re.sub(r"\.[a-z0-9]{12}@w\d +", " ", line) for line in lines} >= {
         "shop_notes.1 | last",
         "shop_notes.2 | last",
     }
-    planned = cluster.run("stack", "plan", "-c", str(file), "--preview", "pr-1")
+    planned = cluster.run("plan", "-c", str(file), "--preview", "pr-1")
     assert planned.returncode == 8
     rows = {line.split()[0]: line.split()[1:] for line in planned.stdout.splitlines()}
     assert (rows["shop-pr-1_web"][0], "shop_web" in rows) == ("create", False)
     changed.write_text(file.read_text().replace("notes: {", "notes: {user: root, "))
-    rejected = cluster.run("stack", "plan", "-c", str(changed), "--preview", "pr-1")
+    rejected = cluster.run("plan", "-c", str(changed), "--preview", "pr-1")
     assert "--allow option:user" in rejected.stderr
     output = cluster.skep("deploy", "-c", str(file), "--preview", "pr-1", "--expires", "20s")
     match = re.search(r"http://([\d.]+):(\d+)/  \(shop-pr-1_web\)", output)

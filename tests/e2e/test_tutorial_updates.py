@@ -50,7 +50,7 @@ def test_successive_releases_and_rollbacks(course: Course, tmp_path: Path) -> No
     )
     # The restored spec has its original settings. The history shows the settings that the rollback
     # used.
-    assert "- deploy.rollback_config.parallelism: 6" in course.skep("service", "diff", API, "6")
+    assert "- deploy.rollback_config.parallelism: 6" in course.skep("history", API, "--from", "6")
     deploy_utf16_file(course, tmp_path / "prod-full.yml")
 
 

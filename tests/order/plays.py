@@ -49,7 +49,7 @@ class Deployer(Protocol):
         """Run `skep stack rm`."""
 
     def restart(self, service: str) -> None:
-        """Run `skep service restart`."""
+        """Run `skep restart`."""
 
     def execute(self, service: str, *words: str) -> None:
         """Run a command in the tasks of a service."""

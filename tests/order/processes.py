@@ -143,7 +143,7 @@ class Processes:
         assert self._run(["stack", "rm", NAME], {}) == 0, self.output
 
     def restart(self, service: str) -> None:
-        assert self._run(["service", "restart", f"{NAME}_{service}"], {}) == 0, self.output
+        assert self._run(["restart", f"{NAME}_{service}"], {}) == 0, self.output
 
     def execute(self, service: str, *words: str) -> None:
         if self._uses_containers:

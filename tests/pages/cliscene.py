@@ -38,12 +38,12 @@ USER = Scene(
             skep deploy -c demo.yaml
             mv blog.yaml compose.yaml
         """,
-        "skep stack rollback shop": r"""
+        "skep rollback -p shop": r"""
             sed -i 's/nginx:1.27/nginx:1.29/' shop.yaml
             skep deploy -c shop.yaml
         """,
         "skep service approve *": f"{RELEASE} VERSION=2",
-        "skep service restart *": "skep service update demo_web --update-strategy rolling",
+        "skep restart *": "skep service update demo_web --update-strategy rolling",
         "skep stack rm --volumes shop": "skep deploy -c shop.yaml",
         "skep service create --name shop *": """
             skep network create front

@@ -52,7 +52,7 @@ LEFT_OUT = {
     ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
     ("notifications.md", "*"): "requires receivers: tests/backups/test_notifications.py runs them",
     ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
-    ("cli.md", "skep service why bad"): f"{MOMENT}: tests/unit/cli/test_why.py",
+    ("cli.md", "skep why service/bad"): f"{MOMENT}: tests/unit/cli/test_why.py",
     ("cli.md", "skep events"): f"{MOMENT}: tests/unit/cli/test_events.py",
     ("cli.md", "pass *"): "requires the password manager pass, with an entry",
     ("cli.md", "skep registry login -u shop *"): "requires credentials for ghcr.io",

@@ -127,7 +127,7 @@ class Player:
         self._prepare_for(f"file {self._files}")
         self._shell.write(step.name, self._replace_names(step.text))
         if is_deployed:
-            result = self._shell.run(f"skep deploy -c {step.name} {self._stack}", WITHIN_S)
+            result = self._shell.run(f"skep stack deploy -c {step.name} {self._stack}", WITHIN_S)
             self._check(step.line, f"the stack file\n{step.text}", result, 0)
 
     def _run(self, step: text.Command) -> None:

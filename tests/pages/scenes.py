@@ -64,7 +64,7 @@ ONE_MACHINE = {
         },
     ),
     "from-compose.md": Scene(
-        first=CONTAINERS, files={"compose.yaml": SHOP}, codes={"skep stack plan": 8}
+        first=CONTAINERS, files={"compose.yaml": SHOP}, codes={"skep plan": 8}
     ),
     "stack-files.md": Scene(
         first=f"{CONTAINERS}export TLS_KEY=secret\nskep network create front",
@@ -78,7 +78,7 @@ ONE_MACHINE = {
     "updates.md": Scene(
         first=CONTAINERS,
         before={
-            "skep stack rollback shop": """
+            "skep rollback -p shop": """
                 skep deploy
                 sed -i s/nginx:1.27/nginx:1.29/ compose.yaml
                 skep deploy
@@ -224,7 +224,7 @@ ONE_MACHINE = {
             "file 2": "skep exec -i store_db.1 -- psql -U postgres -c 'SELECT * FROM sold'",
             "skep node update *": f"curl -sf {WORKER}",
             "skep registry *": """
-                until skep service why learn_model | grep -q nvidia-container; do sleep 1; done
+                until skep why service/learn_model | grep -q nvidia-container; do sleep 1; done
                 skep stack rm learn
             """,
             "curl *": """

@@ -46,7 +46,7 @@ printf 'FROM busybox\nCOPY built /built\n' >Dockerfile
 echo 'services: {clock: {build: ., command: sleep 100000,
   deploy: {placement: {constraints: [node.labels.tools==yes]}}}}' >compose.yaml
 skep node update --label-add tools=yes m3
-skep deploy tools
+skep deploy -p tools
 skep user create anna --role deployer
 """
 
@@ -67,13 +67,13 @@ def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
             "letsencrypt": f"{directory} --ca-file authority.pem",
         },
         before={
-            "skep stack rollback git": """
+            "skep rollback -p git": """
                 sed -i s,gitea:1.25,gitea:1.26, compose.yaml
                 skep deploy
             """
         },
         inputs=dict.fromkeys(
-            ("skep stack rollback git", "skep service recover *"), (KeyInput("?", "y\n"),)
+            ("skep rollback -p git", "skep service recover *"), (KeyInput("?", "y\n"),)
         ),
         elsewhere={"apt-get install *": SERVERS, "skep join *": SERVERS[1:]},
     )
@@ -129,7 +129,7 @@ def test_tutorial_and_disaster_recovery(s3: S3Server, tmp_path: Path) -> None:
         reader.play(take_through(tutorial, "skep deploy"))
         site.wait_until_serving(*SERVERS)
         sign_up(site)
-        reader.play(take_through(tutorial, "skep stack rollback"))
+        reader.play(take_through(tutorial, "skep rollback"))
         turn_off_each_server(site)
     # From here on there is no CA, so HTTPS works only if the certificate is restored.
     inside("m1", "sh", "-ec", EXTRAS)
@@ -201,8 +201,8 @@ def turn_off(site: Site, server: str, service: str) -> None:
         inside(survivors[0], "skep", "node", "update", f"--label-add=off={server}", survivors[0])
         if service:
             advice = "skep service recover"
-            eventually(lambda: advice in ask("service", "why", service), LOST_S, advice)
-            assert server in ask("service", "why", service)
+            eventually(lambda: advice in ask("why", service), LOST_S, advice)
+            assert server in ask("why", service)
             assert not any(site.repositories(name) for name in survivors)
         else:
             site.wait_until_serving(*survivors)
@@ -243,7 +243,7 @@ def lose_the_database(reader: Reader, steps: list[text.Step], site: Site) -> Non
     nodes = locate_services("m1")
     survivors = [name for name in SERVERS if name != nodes["git_db"]]
     subprocess.run((PROGRAM, "off", nodes["git_db"]), check=True, timeout=LOST_S)
-    why = (survivors[0], "skep", "service", "why", "git_db")
+    why = (survivors[0], "skep", "why", "git_db")
     eventually(lambda: "skep service recover" in inside(*why, check=False), LOST_S, "the advice")
     reader.play(steps, survivors[0])
     if nodes["git_web"] == nodes["git_db"]:

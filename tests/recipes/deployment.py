@@ -163,8 +163,8 @@ class Deployment:
         eventually(has_status, DEADLINE_S, f"{node.name} is {status}")
 
     def wait_for_diagnosis(self, text: str) -> None:
-        """Wait until `skep service why` prints a text for the first service."""
-        why = ("service", "why", self.services[0])
+        """Wait until `skep why` prints a text for the first service."""
+        why = ("why", self.services[0])
         eventually(lambda: text in self.project.run(*why).stdout, DEADLINE_S, text)
 
     def check_writes(self) -> None:

@@ -115,7 +115,7 @@ def _wait_until_blocked(deployment: Deployment, lost: Machine) -> None:
     members = {row["name"] for row in rows if row["node"] == lost.name}
 
     def is_blocked() -> bool:
-        output = deployment.project.run("service", "why", service).stdout
+        output = deployment.project.run("why", service).stdout
         reasons = re.findall(r"waiting to stop \S+: (.*)", output)
         return any(member in reason for reason in reasons for member in members)
 

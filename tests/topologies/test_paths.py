@@ -37,7 +37,7 @@ def list_backends(topology: Topology, entries: Iterable[Machine]) -> set[str]:
 
 
 def explain(manager: Machine, service: str = "app_web") -> str:
-    return manager.run("service", "why", service).stdout
+    return manager.run("why", service).stdout
 
 
 def list_tasks(manager: Machine) -> set[str]:

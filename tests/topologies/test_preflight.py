@@ -220,7 +220,7 @@ def test_own_vpn_works_and_its_port_conflict_is_named(topology: Topology) -> Non
     (m1.disk / "var/lib/root/db.yml").write_text(json.dumps(stack))
     warnings = check_succeeds(m1, "stack", "deploy", "-c", "/var/lib/root/db.yml", "db")
     assert f"on w1, {conflict}" in warnings
-    assert f"on w1, {conflict}" in m1.run("service", "why", "db_db").stdout
+    assert f"on w1, {conflict}" in m1.run("why", "db_db").stdout
     apply_remedy(w1)
     # The agent reports netproxy's new settings within a few seconds.
     eventually(lambda: len(m1.rows("service", "ps", "db_db")) == 2, SOON_S)

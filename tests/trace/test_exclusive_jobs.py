@@ -333,7 +333,7 @@ def test_global_job_times_out_waiting_for_lost_node(stage: Stage) -> None:
 
 
 def why(stage: Stage) -> str:
-    """Return the output of `skep service why`."""
+    """Return the output of `skep why`."""
     view = service_view(stage.store.tables, stage.service())
     nodes = tuple(stage.store.tables.all(Node))
     diagnosis_input = DiagnosisInput(
@@ -354,7 +354,7 @@ def test_waiting_run_reports_blocker_and_how_to_abort_it(stage: Stage) -> None:
     assert why(stage) == (
         "web: run 2 waiting: run 1 has not finished; runs on each spec change\n  run 1  has been "
         "running for 5 min; the next run starts when it finishes, because runs of this job must "
-        f"not overlap\n         -> to abort it: skep service restart -d {old.id[:12]}"
+        f"not overlap\n         -> to abort it: skep restart -d service/{old.id[:12]}"
     )
     finish(stage)
     assert status_line(service_view(stage.store.tables, stage.service())) == ("busy", "Running")

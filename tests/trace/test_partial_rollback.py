@@ -400,7 +400,7 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
     assert status_line(view)[0] == "bad"
     finding = explain(view, ()).findings[1]
     assert finding.message.endswith("db is down")
-    assert finding.advice.endswith("skep stack rollback shop --to 1")
+    assert finding.advice.endswith("skep rollback -p shop --to 1")
     # A retry fails the same way, and still points to the revision that worked.
     deploy(running, db(CRASHING), service("web", 2))
     assert update(running).state is UpdateState.ROLLBACK_COMPLETED

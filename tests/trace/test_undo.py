@@ -448,7 +448,7 @@ def test_abort_stops_if_a_hotfix_builds_on_a_shared_config(stage: Stage) -> None
     assert (stage.service("api").canary, stage.service("web").spec) == (None, hotfix)
     assert update(stage).state is UpdateState.PAUSED
     assert "web has been changed again" in update(stage).message
-    assert str(update(stage).message).endswith("skep stack rollback shop --to 1")
+    assert str(update(stage).message).endswith("skep rollback -p shop --to 1")
     roll_back(stage, to=1)
     assert (serving(stage), update(stage).state) == (["1", "1"], UpdateState.COMPLETED)
 

@@ -72,7 +72,7 @@ class Scaled:
         try:
             eventually(condition, WAIT_S)
         except AssertionError:
-            pytest.fail(self.site.cluster.skep("service", "why", self.name))
+            pytest.fail(self.site.cluster.skep("why", self.name))
 
     def wait_for(self, replicas: int) -> None:
         def has_converged() -> bool:
@@ -103,7 +103,7 @@ def cpu(scaled: Scaled) -> None:
     scaled.wait_for(2)
     scaled.file.unlink()
     scaled.wait_for(1)
-    assert "autoscaled 1 -> 2: CPU usage" in scaled.site.cluster.skep("service", "why", scaled.name)
+    assert "autoscaled 1 -> 2: CPU usage" in scaled.site.cluster.skep("why", scaled.name)
 
 
 def busy_start(scaled: Scaled) -> None:

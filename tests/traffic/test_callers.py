@@ -161,7 +161,7 @@ def test_posts_survive_a_scale_down_and_two_restarts(site: Site) -> None:
     shop.start_counting()
     output = run(site, "service", "scale", f"{shop.api}=2")
     for _ in range(2):
-        output += run(site, "service", "restart", shop.api)
+        output += run(site, "restart", shop.api)
     shop.sample()
     print(site.net.plane, "scale-down and restarts:", dict(shop.totals))
     run(site, "stack", "rm", shop.name)
@@ -266,7 +266,7 @@ def test_task_waits_for_a_router_that_is_frozen(site: Site) -> None:
     router = next(iter(site.net.pids("ingress").values()))
     os.kill(router, signal.SIGSTOP)
     try:
-        run(site, "service", "restart", "--detach", f"{name}_api")
+        run(site, "restart", "--detach", f"{name}_api")
         eventually(lambda: "ingress router" in str(site.net.problems()), WAIT_S, "it is reported")
         deadline = time.monotonic() + 1.5 * DRAIN_DEADLINE_S
         while time.monotonic() < deadline:

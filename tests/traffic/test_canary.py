@@ -129,7 +129,7 @@ def test_rollbacks_keep_hotfixes_and_skip_unpromoted_canaries(site: Site) -> Non
         release(version, "hotfix")
     site.cluster.skep("service", "approve", "undo_api")
     assert list_serving() == [{"v3"}, {"hotfix"}]
-    site.cluster.skep("stack", "rollback", "undo")
+    site.cluster.skep("rollback", "-p", "undo")
     assert list_serving() == [{"v1"}, {"hotfix"}]
 
 

@@ -131,7 +131,7 @@ def failing_rolling_update(fault: str, site: Site, name: str) -> None:
         wait_for_count(shop, HistoryScope.HOSTS, shop.host, "requests")
         assert shop.deploy("2", fault)[0] == 0
         eventually(lambda: "requests are failing" in str(site.sdk.services.why(shop.name)), WAIT_S)
-        output = site.cluster.skep("service", "why", shop.name)
+        output = site.cluster.skep("why", shop.name)
     assert re.search(
         r"of requests are failing .* likely cause is revision 2", " ".join(output.split())
     )

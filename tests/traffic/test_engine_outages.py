@@ -79,7 +79,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         flags = ("--managers", "1", "--workers", "2")
         cluster = stack.enter_context(cluster_on(engines, directory / "skep", *flags))
         (file := directory / "shop.yml").write_text(STACK)
-        cluster.skep("deploy", "-c", str(file), "shop", within_s=WITHIN_S)
+        cluster.skep("stack", "deploy", "-c", str(file), "shop", within_s=WITHIN_S)
         yield Site(cluster, engines)
 
 

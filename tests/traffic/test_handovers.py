@@ -101,7 +101,7 @@ def test_a_rename_a_failed_rename_and_a_rollback_lose_no_request(site: Site) -> 
     }
     assert visitor.deploy("old", Exit.ROLLED_BACK, typo=typo) == {"old"}
     assert visitor.deploy("new", site=app("new", START_S="2") | visitor.fields) == {"old", "new"}
-    rollback = ("stack", "rollback", "renamed")
+    rollback = ("rollback", "-p", "renamed")
     seen = visitor.watch(lambda: site.cluster.run(*rollback, within_s=WAIT_S), "old")
     assert seen == {"old", "new"}
 

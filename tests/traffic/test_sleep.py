@@ -63,7 +63,7 @@ def test_a_post_wakes_a_slow_service_through_every_entry(site: Sleepers) -> None
     run_each(partial(site.post, body=os.urandom(5_000_000)), specs, ENTRIES * 2)
     site.wait_asleep(*specs)
     assert {site.row(spec).revision for spec in specs} == {1}
-    why = site.net.cluster.skep("service", "why", specs[0].name)
+    why = site.net.cluster.skep("why", specs[0].name)
     assert "sleeping" in why
     assert "woken by a connection on node w1" in why
     assert site.net.problems() == []
@@ -149,7 +149,7 @@ def test_clients_get_an_error_if_no_task_starts(site: Sleepers) -> None:
             site.post(spec, entry)
 
     run_each(fail, [broken] * 3 + [deaf] * 3 + [healthy] * 3, ENTRIES * 3)
-    why = partial(site.net.cluster.skep, "service", "why")
+    why = partial(site.net.cluster.skep, "why")
     eventually(lambda: "no task was ready within the wake timeout" in why(broken.name), WITHIN_S)
     assert "no-such-program" in why(broken.name)
     assert f"not listening on port {TARGET}" in why(deaf.name)

@@ -142,7 +142,7 @@ def stack_file(services: str) -> str:
 
 
 def deploy(shell: Shell, services: str, options: str = f"--timeout {TIMEOUT_S}s") -> int:
-    return shell.skep(f"deploy {options} -c", shell.file(stack_file(services)))
+    return shell.skep(f"stack deploy {options} -c", shell.file(stack_file(services)))
 
 
 def with_client(cluster: InProcessCluster, script: Callable[[client.Cluster], Awaitable[T]]) -> T:

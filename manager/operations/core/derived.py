@@ -83,7 +83,7 @@ def describe_cancellation(view: View, operation: Operation) -> str:
     stack = view.named(Stack, operation.subject) if operation.id.startswith(_STACK) else None
     if stack is not None and stack.update is not None and stack.update.base_revision is None:
         return f"the {operation.title} has no earlier release to return to; deploy a fix instead"
-    command = f"skep {'stack' if stack else 'service'} rollback {operation.subject}"
+    command = f"skep {'rollback -p' if stack else 'service rollback'} {operation.subject}"
     if operation.kind is OperationKind.DRAIN:
         command = f"skep node update {operation.subject} --availability active"
     return f"a {operation.kind.value} cannot be canceled, but it can be reverted: {command}"

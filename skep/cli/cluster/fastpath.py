@@ -13,7 +13,13 @@ import struct
 import time
 
 from skep.cli.context import connection_cache
-from skep.cli.options import ClusterOptions, InspectOptions, ServiceRefOptions, StaleOptions
+from skep.cli.options import (
+    ClusterOptions,
+    InspectOptions,
+    ProjectOptions,
+    ServiceRefOptions,
+    StaleOptions,
+)
 from skep.cli.project_directory import is_in_project
 
 TYPE_CHECKING = False
@@ -43,7 +49,16 @@ def try_run(command: str, options: ClusterOptions) -> bool:
     from skep.cli.views import shown
     from skep.listing.rows import Listing
 
-    result = query(shown.request(command, options), options)
+    request = shown.request(command, options)
+    if command == "ps.ps":
+        from skep.cli.cluster import project_cache
+
+        assert isinstance(options, ProjectOptions)
+        name = project_cache.find_name(options)
+        if name is None or options.services or vars(options)["list_services"]:
+            return False
+        request["refs"] = (name,) if name else ()
+    result = query(request, options)
     if result is None:
         return False
     is_list = "inspect" not in command

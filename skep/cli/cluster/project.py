@@ -1,62 +1,166 @@
-"""Resolves short service names in a project directory, such as `web` to `shop_web`.
+"""Finds the deployed services and tasks that the arguments of a project command refer to.
 
-Managers also accept a short name if it is unique in the cluster. In a project directory, that could
-select a service of another stack, so the project's stack takes precedence once it is deployed.
+In a project, arguments are its services, or their tasks and runs. Outside a project, they are full
+names. `service/NAME` is a full name in any directory, so suggested commands use that form.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.options import ProjectOptions, ServiceRefOptions
-from skep.cli.project_directory import is_in_project
-from skep.client import ClientError, Cluster
+from skep.cli.files.project import NO_FILES, Project, find_project, reject_service
+from skep.cli.options import ProjectOptions, RolloutOptions, StaleOptions
+from skep.cli.terminal.output import note, warn
+from skep.client import Cluster, InvalidArgument, NotFound
+from skep.domain.base import matches_id
+from skep.domain.rows.objects import Service, Task
+from skep.explain.text import join_names, printable
+
+FULL_NAME = "service/"
+_STEP_SUFFIX = re.compile(r"-pre-start-[0-9]+$")
 
 
-async def resolve(cluster: Cluster, ref: str) -> str:
-    """Return the full name for a service of the current project, or for a task such as `web.1`.
-
-    Any other reference is returned unchanged. Raises Failure if managers would select a service of
-    an unrelated stack.
-    """
-    if not is_in_project():
-        return ref
-    from skep.cli.files.project import find_project
-
-    try:
-        outline = find_project(ProjectOptions())
-    except Failure:
-        # A broken file must not prevent the use of full names.
-        return ref
-    if outline is None:
-        return ref
-    key = ref if ref in outline.services else re.sub(r"\.[^.]+$", "", ref)
-    if not outline.name or key not in outline.services:
-        return ref
-    try:
-        stacks = {stack.name: stack for stack in await cluster.stacks.list(allow_stale=True)}
-        if outline.name in stacks:
-            # As in Compose, a service that is named like its project is still that service.
-            return f"{outline.name}_{ref}"
-        name = (await cluster.services.get(key, allow_stale=True)).service.name
-    except ClientError:
-        return ref
-    owner = stacks.get(name.removesuffix(f"_{key}")) if name != key else None
-    if owner is not None and key not in stacks:
-        raise Failure(
-            f"this project's stack {outline.name} is not deployed; for the service in the stack "
-            f"{owner.name}, use its full name, {name}",
-            Exit.REFUSED,
-        )
-    return ref
+class NotDeployed(Failure):
+    """A project, or a service in its files, does not exist in the cluster."""
 
 
-async def resolve_options(cluster: Cluster, options: ServiceRefOptions) -> None:
-    """Resolve the arguments of a command that refer to services or tasks, in place."""
-    values = vars(options)
-    for key in ("ref", "service", "task"):
-        if values.get(key):
-            values[key] = await resolve(cluster, values[key])
-    if "refs" in values:
-        values["refs"] = [await resolve(cluster, ref) for ref in values["refs"]]
+class Target(NamedTuple):
+    """A service or a run, and the task if an argument names only one of its tasks."""
+
+    service: Service
+    task: Task | None = None
+    is_in_project: bool = True
+
+    @property
+    def ref(self) -> str:
+        """The reference for calls that accept both services and tasks."""
+        return self.service.name if self.task is None else self.task.id
+
+
+class Scope:
+    """The project of a command, which is determined before connecting to the cluster."""
+
+    def __init__(self, options: ProjectOptions, words: Sequence[str] | None = None) -> None:
+        """Read the project's files. `words` defaults to the options' services. Raises Failure."""
+        self.words = options.services if words is None else words
+        # Full names also work if the files in this directory are broken.
+        is_needed = not self.words or not all(word.startswith(FULL_NAME) for word in self.words)
+        self.project: Project | None = find_project(options) if is_needed else None
+        self._allow_stale = isinstance(options, StaleOptions) and options.stale
+        if self.project is not None and isinstance(options, RolloutOptions):
+            options.quiet = options.quiet or self.project.settings.quiet
+            for message in self.project.settings.ignored:
+                warn(message)
+
+    def require_project(self) -> Project:
+        """Return the project. Raises Failure outside a project."""
+        if self.project is None:
+            raise Failure(
+                f"{NO_FILES}; select a project with -p NAME (see 'skep stack ls'), or give the "
+                "full name of a service (see 'skep service ls')",
+                Exit.USAGE,
+            )
+        return self.project
+
+    async def list_services(self, cluster: Cluster) -> dict[str, Service]:
+        """Return the project's deployed services by their names in the files. Raises Failure."""
+        name = self.require_project().name
+        try:
+            views = await cluster.services.list(stack=name, allow_stale=self._allow_stale)
+        except NotFound:
+            raise NotDeployed(
+                f"project {printable(name)} is not deployed; deploy it with 'skep up', or select "
+                "another with -p NAME (see 'skep stack ls')"
+            ) from None
+        return {view.service.name.removeprefix(f"{name}_"): view.service for view in views}
+
+    async def split_by_profile(self, cluster: Cluster) -> tuple[list[Service], list[Service]]:
+        """Return the services that a command without arguments applies to, and those it skips.
+
+        As in Compose, it skips services of inactive profiles, and those not in the files. Raises
+        Failure.
+        """
+        project, services = self.require_project(), await self.list_services(cluster)
+        keys = {
+            key: key if key in project.services else _STEP_SUFFIX.sub("", key) for key in services
+        }
+        skipped = [key for key in services if not project.is_enabled(keys[key])]
+        if inactive := [key for key in skipped if key in project.services]:
+            profile = project.services[inactive[0]][0]
+            note(f"skipping {join_names(inactive)}: inactive profile; see --profile {profile}")
+        orphans = [key for key in skipped if keys[key] not in project.services]
+        if orphans and not project.settings.ignore_orphans:
+            note(f"skipping {join_names(orphans)}: not in the project's files")
+        enabled = [service for key, service in services.items() if key not in skipped]
+        return enabled, [services[key] for key in skipped]
+
+    async def resolve(self, cluster: Cluster, *, accepts_tasks: bool = True) -> list[Target]:
+        """Return the target of each argument. Raises Failure if any of them has none."""
+        targets = [await self.resolve_one(cluster, word) for word in self.words]
+        for word, target in zip(self.words, targets, strict=True):
+            if target.task is not None and not accepts_tasks:
+                raise Failure(f"{word} is a task, but this command takes services", Exit.USAGE)
+        return targets
+
+    async def resolve_one(self, cluster: Cluster, word: str) -> Target:
+        """Return the target of one argument. Raises Failure."""
+        project, key = self.project, word.rpartition(".")[0]
+        if project is None or word.startswith(FULL_NAME):
+            return await self._resolve_full_name(cluster, word.removeprefix(FULL_NAME))
+        try:
+            services = await self.list_services(cluster)
+        except NotDeployed:
+            if project.sources and project.services.keys().isdisjoint((word, key)):
+                raise reject_service(word, project.name, project.services) from None
+            raise
+        if word in services:
+            return Target(services[word])
+        if word in project.services:
+            raise NotDeployed(
+                f"service {word} of project {project.name} is not deployed; to deploy it, run: "
+                f"skep up {word}"
+            )
+        ids = {service.id for service in services.values()}
+        for ref in (f"{project.name}_{word}", word):
+            target = await self._find(cluster, ref)
+            run = target and target.service.one_off
+            if target and (run.origin.service_id if run else target.service.id) in ids:
+                return target
+        if key in services:
+            raise Failure(f"service {key} has no task {printable(word)}; see 'skep ps {key}'")
+        if target and target.service.name == word:
+            raise Failure(
+                f"{word} is not in project {project.name}; to select it, use {FULL_NAME}{word}",
+                Exit.USAGE,
+            )
+        raise reject_service(word, project.name, {*project.services, *services})
+
+    async def _resolve_full_name(self, cluster: Cluster, ref: str) -> Target:
+        if target := await self._find(cluster, ref):
+            return target._replace(is_in_project=False)
+        message = f"service or task '{printable(ref[:80])}' not found"
+        for stack in await cluster.stacks.list(allow_stale=self._allow_stale):
+            if stack.name == ref:
+                raise Failure(f"{ref} is a project; select it with -p {ref}", Exit.USAGE)
+            names = {spec.name for spec in stack.spec.services}
+            if names & {f"{stack.name}_{key}" for key in (ref, ref.rpartition(".")[0])}:
+                raise Failure(f"{message}; to select its project, use -p {stack.name}")
+        raise Failure(f"{message}; see 'skep service ls'")
+
+    async def _find(self, cluster: Cluster, ref: str) -> Target | None:
+        """Look up a full name or an ID. Managers also match short names, in any stack."""
+        stale = self._allow_stale
+        with contextlib.suppress(NotFound, InvalidArgument):
+            service = (await cluster.services.get(ref, allow_stale=stale)).service
+            if service.name == ref or matches_id(ref, service.id):
+                return Target(service)
+        with contextlib.suppress(NotFound, InvalidArgument):
+            task = await cluster.tasks.get(ref, allow_stale=stale)
+            if ref.startswith(f"{task.service_name}.") or matches_id(ref, task.id):
+                view = await cluster.services.get(task.service_id, allow_stale=stale)
+                return Target(view.service, task)
+        return None

@@ -5,9 +5,21 @@ from __future__ import annotations
 import contextlib
 
 from skep import client
+from skep.cli.cluster.project import Scope
 from skep.cli.errors import Exit, Failure
 from skep.client import Cluster
 from skep.domain.rows.objects import Task
+
+
+async def select_tasks(cluster: Cluster, scope: Scope, index: int | None) -> list[Task]:
+    """Return the running tasks of a command's only argument, or its replica `index`."""
+    (target,) = await scope.resolve(cluster)
+    tasks = await find_running_tasks(cluster, target.ref)
+    # Compose uses 0 for "not specified".
+    selected = [task for task in tasks if task.slot == index] if index else tasks
+    if not selected:
+        raise Failure(f"{scope.words[0]} has no running task with index {index}", Exit.REFUSED)
+    return selected
 
 
 async def find_running_tasks(cluster: Cluster, ref: str) -> list[Task]:
@@ -34,6 +46,10 @@ async def explain_no_task(cluster: Cluster, ref: str) -> Failure:
         if (service := (await cluster.services.get(ref)).service).is_sleeping:
             message += (
                 f" because it is sleeping; to wake it, run: skep service scale {service.name}=1"
+            )
+        elif service.is_stopped:
+            message += (
+                f" because it is stopped; to start it, run: skep start service/{service.name}"
             )
     return Failure(message, Exit.REFUSED)
 

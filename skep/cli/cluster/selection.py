@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.stack import StackDeployOptions
+from skep.cli.parser.stack import StackChangeOptions
 from skep.domain.partial_deploy import select_services
 from skep.errors import Rejected
 from skep.stackfile import ParsedStack
 
 
-def select(stack: ParsedStack, options: StackDeployOptions) -> ParsedStack:
+def select(stack: ParsedStack, options: StackChangeOptions) -> ParsedStack:
     """Reduce a stack to the selected services and the files that they use. Raises Failure."""
     if not options.services:
         return stack

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import Any, TypeVar
 
 from skep import client
-from skep.cli.cluster import fastpath, project
+from skep.cli.cluster import fastpath, short_names
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions, ServiceRefOptions, StaleOptions
@@ -46,7 +46,7 @@ def run(options: ClusterOptions, script: Script) -> None:
             addresses, identity=identity, deadline_s=CALL_DEADLINE_S
         ) as cluster:
             if isinstance(options, ServiceRefOptions):
-                await project.resolve_options(cluster, options)
+                await short_names.resolve_options(cluster, options)
             await script(cluster)
 
     try:

@@ -228,7 +228,7 @@ class Reporter:
             note = f"{name} was removed with its logs; to inspect it, deploy again with --keep"
             saved = () if error.failed else self._evidence.get(name, ())
             failure.evidence = (*saved, *failure.evidence, note)
-            failure.steps = ((f"skep stack history {stack.name}", "list the releases"),)
+            failure.steps = ((f"skep history -p {stack.name}", "list the releases"),)
         return failure
 
     def close(self) -> None:
@@ -258,7 +258,7 @@ async def _explain(
     """Convert a wait error to a `Failure` that includes task logs and next steps for the stack."""
     update = stack.update
     partial = None if update is None else update.partial
-    # Other deploys may have continued after the rollback. `stack rollback` would undo one of them.
+    # Other deploys may have continued after the rollback. `rollback` would undo one of them.
     is_resumed = isinstance(error, client.RolledBack) and bool(update and update.rollback_message)
     is_rollback = is_resumed or (update is not None and update.state.is_rollback)
     # Changing a single service would make it drift from the stack's spec.

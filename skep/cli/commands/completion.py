@@ -15,6 +15,10 @@ from skep.cli.parser.command_line import CompleteOptions
 from skep.cli.parser.user import CompletionOptions
 from skep.errors import ErrorKind, OperationError
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from skep.cli.files.project import Project
+
 # Timeouts for a manager's response, with and without cached names to fall back on.
 CACHED_TIMEOUT_S = 0.7
 UNCACHED_TIMEOUT_S = 5.0
@@ -75,6 +79,41 @@ def _processes(options: NameQueryOptions) -> list[str]:
     for process in core.processes(plan):
         unique_names[process.node.name] = unique_names[process.name] = None
     return list(unique_names)
+
+
+def _find_project(options: NameQueryOptions) -> Project | None:
+    from skep.cli.files.project import find_project
+
+    # Reading stdin would block the shell.
+    return None if "-" in options.files else find_project(options)
+
+
+def _project_services(options: NameQueryOptions) -> list[str]:
+    """Return the services of the project, or the full names of all services outside a project."""
+    project = _find_project(options)
+    if project is not None and project.sources is not None:
+        return [*project.services]
+    prefix = f"{project.name}_" if project else ""
+    return [
+        name.removeprefix(prefix) for name in _KINDS["services"](options) if name.startswith(prefix)
+    ]
+
+
+def _project_revisions(options: NameQueryOptions) -> list[str]:
+    project = _find_project(options)
+    if project is not None:
+        # A service's revisions have the numbers of its stack's revisions.
+        options.of = project.name
+    return _objects("revisions" if project is None else "stack-revisions")(options)
+
+
+def _profiles(options: NameQueryOptions) -> list[str]:
+    # With only a name, no files would be read.
+    options.name = ""
+    project = _find_project(options)
+    return (
+        sorted({name for names in project.services.values() for name in names}) if project else []
+    )
 
 
 def _objects(kind: str) -> Callable[[NameQueryOptions], list[str]]:
@@ -151,6 +190,10 @@ _KINDS: dict[str, Callable[[NameQueryOptions], list[str]]] = {
     "contexts": _contexts,
     "clusters": _clusters,
     "processes": _processes,
+    "profiles": _profiles,
+    "project-services": _project_services,
+    "project-scale": lambda options: [f"{name}=" for name in _project_services(options)],
+    "project-revisions": _project_revisions,
     **{
         kind: _objects(kind)
         for kind in (

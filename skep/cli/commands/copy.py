@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 
-from skep.cli.cluster import project, session
-from skep.cli.cluster.running_tasks import find_running_tasks
+from skep.cli.cluster import session
+from skep.cli.cluster.project import FULL_NAME, Scope
+from skep.cli.cluster.running_tasks import select_tasks
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.tasks import CopyOptions
 from skep.cli.terminal.output import note, warn
@@ -26,9 +27,10 @@ def copy(options: CopyOptions) -> None:
         )
     if not source or not destination:
         raise Failure("a path must not be empty", Exit.USAGE)
+    scope = Scope(options, [source_ref or destination_ref])
 
     async def script(cluster: Cluster) -> None:
-        tasks = await _select(cluster, source_ref or destination_ref, options.index)
+        tasks = await select_tasks(cluster, scope, options.index)
         if source_ref:
             if len(tasks) > 1 and not options.quiet:
                 note(f"skep: note: {source_ref} has {len(tasks)} tasks; using {tasks[0].name}")
@@ -42,17 +44,10 @@ def copy(options: CopyOptions) -> None:
 def _split(argument: str) -> tuple[str, str]:
     """Return the service or task of an argument, or "" for a local path, and the path."""
     ref, separator, path = argument.partition(":")
-    is_local = not separator or argument.startswith((".", ":")) or "/" in ref
+    is_local = (
+        not separator or argument.startswith((".", ":")) or "/" in ref.removeprefix(FULL_NAME)
+    )
     return ("", argument) if is_local else (ref, path)
-
-
-async def _select(cluster: Cluster, ref: str, index: int | None) -> list[Task]:
-    tasks = await find_running_tasks(cluster, await project.resolve(cluster, ref))
-    # Compose uses 0 for "not specified".
-    selected = [task for task in tasks if task.slot == index] if index else tasks
-    if not selected:
-        raise Failure(f"{ref} has no running task with index {index}", Exit.REFUSED)
-    return selected
 
 
 async def _download(

@@ -12,6 +12,7 @@ from functools import partial
 
 from skep import client
 from skep.cli.cluster import session
+from skep.cli.cluster.project import Scope
 from skep.cli.cluster.running_tasks import find_running_tasks, is_staying
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.tasks import ForwardOptions
@@ -43,10 +44,12 @@ def forward(options: ForwardOptions) -> None:
         raise Failure(
             f"invalid --address '{options.address}': not an IP address", Exit.USAGE
         ) from None
+    scope = Scope(options, [options.task])
 
     async def script(cluster: Cluster) -> None:
+        (target,) = await scope.resolve(cluster)
         forwarder = _Forwarder(
-            cluster, options.task, (await find_running_tasks(cluster, options.task))[0]
+            cluster, target.ref, (await find_running_tasks(cluster, target.ref))[0]
         )
         await forwarder.check(ports[0][1])
         stopped = asyncio.Event()

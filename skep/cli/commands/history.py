@@ -1,18 +1,19 @@
-"""`skep service history` and `skep service diff`: a service's revisions."""
+"""`skep history`: the revisions of a project or of one service."""
 
 from __future__ import annotations
 
-import os
-import sys
 from collections import Counter
 from collections.abc import Sequence
 
 import msgspec
 
 from skep.cli.cluster import session
-from skep.cli.errors import Failure
-from skep.cli.parser.service import ServiceDiffOptions, ServiceHistoryOptions
+from skep.cli.cluster.project import Scope
+from skep.cli.commands import release
+from skep.cli.errors import Exit, Failure
+from skep.cli.parser.everyday import LIVE, HistoryOptions
 from skep.cli.terminal import output
+from skep.cli.views.changes import check_format, colorize
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.revisions import resolve_revision
@@ -27,10 +28,35 @@ from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 
 
-@session.on_cluster
-async def history(cluster: Cluster, options: ServiceHistoryOptions) -> None:
+def history(options: HistoryOptions) -> None:
+    """List revisions, compare two of them, or print one."""
+    is_diff = options.diff or options.old is not None or options.new is not None
+    if is_diff and options.revision:
+        raise Failure("--revision cannot be used with --diff, --from or --to", Exit.USAGE)
+    if options.services and (options.revision or options.new == LIVE):
+        flag = "--revision" if options.revision else f"--to {LIVE}"
+        raise Failure(f"{flag} applies to the whole project; do not name services", Exit.USAGE)
+    if len(options.services) > 1:
+        raise Failure("name at most one service", Exit.USAGE)
+    if is_diff or options.revision:
+        check_format(options)
+    scope = Scope(options)
+
+    async def script(cluster: Cluster) -> None:
+        for target in await scope.resolve(cluster, accepts_tasks=False):
+            await (_diff if is_diff else _list)(cluster, target.service, options)
+            return
+        await scope.list_services(cluster)
+        print_result = release.show_file if options.revision else release.history
+        await (release.diff if is_diff else print_result)(
+            cluster, scope.require_project().name, options
+        )
+
+    session.run(options, script)
+
+
+async def _list(cluster: Cluster, service: Service, options: HistoryOptions) -> None:
     """List a service's revisions, latest first."""
-    service = (await cluster.services.get(options.ref, allow_stale=options.stale)).service
     revisions = await cluster.services.history(service.id, allow_stale=options.stale)
     tasks = await cluster.tasks.list(service=service.id, allow_stale=options.stale)
     show(revisions, fields(service, revisions, tasks), options, key="revision")
@@ -77,17 +103,15 @@ def fields(
     )
 
 
-@session.on_cluster
-async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
-    """Show the differences between two revisions."""
-    service = (await cluster.services.get(options.ref)).service
+async def _diff(cluster: Cluster, service: Service, options: HistoryOptions) -> None:
+    """Show the differences between two revisions of a service."""
     revisions = await cluster.services.history(service.id)
     deploys = await cluster.stacks.history(service.stack_id) if service.stack_id else ()
     old, new = _select_revisions(service, revisions, deploys, options)
     differences = differ.release_changes(old.spec, new.spec)
     for caveat in differ.list_caveats((old.spec, new.spec)):
         output.note(f"skep: note: {caveat}")
-    if options.format != "text":
+    if options.format != "table":
         header = {"service": service.name, "from": old.number, "to": new.number}
         changes = {"changes": msgspec.to_builtins(differences)}
         output.write(header | changes, shape=options.format)
@@ -97,20 +121,11 @@ async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
         print(colorize(text.printable(line)))
 
 
-def colorize(line: str) -> str:
-    """Color a diff line if the terminal supports it."""
-    is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
-    color = {"-": "\x1b[31m", "+": "\x1b[32m"}.get(line[0])
-    if color is None or is_plain or not sys.stdout.isatty():
-        return line
-    return f"{color}{line}\x1b[0m"
-
-
 def _select_revisions(
     service: Service,
     revisions: Sequence[Revision],
     deploys: Sequence[StackRevision],
-    options: ServiceDiffOptions,
+    options: HistoryOptions,
 ) -> tuple[Revision, Revision]:
     """Return the two revisions to compare. Raises Failure."""
 
@@ -120,15 +135,15 @@ def _select_revisions(
         available = ", ".join(str(row.number) for row in reversed(revisions)) or "none"
         raise Failure(f"{service.name} has no revision {number}; available revisions: {available}")
 
-    new = get(service.revision if options.new is None else options.new)
+    new = get(service.revision if options.new is None else int(options.new))
     if options.old is not None:
         return get(options.old), new
-    if options.new not in (None, new.number):
+    if options.new not in (None, str(new.number)):
         return new, new  # That revision of the stack did not change the service.
     earlier = next((row for row in revisions if row.number < new.number), None)
     if earlier is None:
         raise Failure(
             f"{service.name} has no revision before {new.number} to compare with; see 'skep "
-            f"service history {service.name}'"
+            f"history service/{service.name}'"
         )
     return earlier, new

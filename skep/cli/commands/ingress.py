@@ -223,7 +223,7 @@ async def ls(cluster: Cluster, options: IngressListOptions) -> None:
     elif router.running < router.desired:
         output.note(
             f"the router is running on {router.running} of {router.desired} nodes; see 'skep "
-            f"service why {router.service.name}'"
+            f"why service/{router.service.name}'"
         )
     running = [view.service for view in services if not view.service.is_removing]
     listing = views.hosts(running, secrets, time.time())

@@ -94,7 +94,7 @@ async def start(cluster: Cluster, ref: str) -> RunJobResponse:
         for earlier in job.active[: job.active.index(job.waiting)]:
             note(
                 f"run {started.run} will start after run {earlier.number} finishes, because this "
-                f"job does not allow concurrent runs; see: skep service why {started.name}"
+                f"job does not allow concurrent runs; see: skep why service/{started.name}"
             )
     return started
 

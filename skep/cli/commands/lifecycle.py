@@ -1,76 +1,113 @@
-"""`skep stop`, `start` and `restart`, and the same commands of `skep stack`."""
+"""`skep stop`, `start` and `restart`."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-
 from skep.cli.cluster import service_wait, session
+from skep.cli.cluster.project import Scope, Target
+from skep.cli.commands import service as service_commands
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.project import find_project
-from skep.cli.options import ProjectOptions
-from skep.cli.parser.lifecycle import LifecycleOptions
+from skep.cli.parser.everyday import LifecycleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.domain.messages.control import OverrideScope, StackServicesResponse
 
-Operation = Callable[[str, Sequence[str]], Awaitable[StackServicesResponse]]
-
 
 def stop(options: LifecycleOptions) -> None:
     """Stop services, and wait until their tasks have exited."""
-    _run(options, lambda cluster: cluster.stacks.stop, "is not running")
-
-
-def start(options: LifecycleOptions) -> None:
-    """Start stopped services, and wait for them to converge."""
-    _run(options, lambda cluster: cluster.stacks.start, "is not stopped")
-
-
-def restart(options: LifecycleOptions) -> None:
-    """Restart services, and wait for them to converge."""
-    _run(options, lambda cluster: cluster.stacks.restart, "runs to completion and is skipped")
-
-
-def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skipped: str) -> None:
-    stack = options.name or _project_name(options.files)
+    scope = Scope(options)
 
     async def script(cluster: Cluster) -> None:
-        response = await choose(cluster)(stack, options.services)
-        if options.ignore_budget and response.changed:
-            await cluster.budgets.override(OverrideScope.STACK, stack, services=response.changed)
-        for name in response.changed:
-            print(name, flush=True)
-        for name in () if options.quiet else response.unchanged:
-            note(f"{name} {skipped}")
-        if options.detach:
-            return
-        # An earlier request may still be in progress, so also wait for unchanged services.
-        names = {*response.changed, *response.unchanged}
-        services = [
-            view.service
-            for view in await cluster.services.list(stack=stack)
-            if view.service.name in names and not view.service.spec.mode.is_job
-        ]
-        if services:
-            specs = [service.spec for service in services]
-            limits = await service_wait.compute_limits(cluster, options.timeout, specs)
-            revisions = {service.id: service.revision for service in services}
-            await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
-        stopped = {service.id for service in services if service.is_stopped}
-        for task in await cluster.tasks.list(stack=stack, all=True) if stopped else ():
-            if task.service_id in stopped and task.node_id is not None and not task.is_terminal:
-                note(f"warning: {task.name} may keep running until its node reconnects")
+        stack, names, excluded = await _select(cluster, scope)
+        response = await cluster.stacks.stop(stack, names, excluded=excluded)
+        await _finish(cluster, stack, response, "is not running", options)
 
     session.run(options, script)
 
 
-def _project_name(files: Sequence[str]) -> str:
-    project = find_project(ProjectOptions(files=files))
-    name = project.name if project else ""
-    if not name:
-        raise Failure(
-            "cannot determine the stack: run this command in a project directory, or add -p STACK; "
-            "for a service outside a stack, use 'skep service restart' or 'skep scale'",
-            Exit.USAGE,
-        )
-    return name
+def start(options: LifecycleOptions) -> None:
+    """Start stopped services, and wait for them to converge."""
+    if options.wait and options.detach:
+        raise Failure("--wait cannot be used with --detach", Exit.USAGE)
+    scope = Scope(options)
+
+    async def script(cluster: Cluster) -> None:
+        stack, names, excluded = await _select(cluster, scope)
+        response = await cluster.stacks.start(stack, names, excluded=excluded)
+        await _finish(cluster, stack, response, "is not stopped", options)
+
+    session.run(options, script)
+
+
+def restart(options: LifecycleOptions) -> None:
+    """Restart services or replace tasks, and wait for them to converge."""
+    scope = Scope(options)
+
+    async def script(cluster: Cluster) -> None:
+        targets = await scope.resolve(cluster)
+        if any(target.task or not target.is_in_project for target in targets):
+            rows = [target.task or target.service for target in targets]
+            await service_commands.restart(cluster, rows, options)
+            return
+        stack, names, excluded = await _select(cluster, scope)
+        if names and options.no_deps:
+            services = (await scope.list_services(cluster)).values()
+            excluded = [service.name for service in services if service.name not in names]
+        response = await cluster.stacks.restart(stack, names, excluded=excluded)
+        await _finish(cluster, stack, response, "runs to completion and is skipped", options)
+
+    session.run(options, script)
+
+
+async def _select(cluster: Cluster, scope: Scope) -> tuple[str, list[str], list[str]]:
+    """Return the stack, the named services, and the services to leave alone. Raises Failure."""
+    if not scope.words:
+        _, skipped = await scope.split_by_profile(cluster)
+        return scope.require_project().name, [], [service.name for service in skipped]
+    targets = await scope.resolve(cluster, accepts_tasks=False)
+    return _find_stack(targets), [target.service.name for target in targets], []
+
+
+def _find_stack(targets: list[Target]) -> str:
+    for service in (target.service for target in targets if target.service.stack_id is None):
+        remedy = f"scale it instead: skep service scale {service.name}=REPLICAS"
+        if service.one_off is not None:
+            raise Failure(f"{service.name} is a one-off run, not a service", Exit.USAGE)
+        raise Failure(f"{service.name} is not in a stack; {remedy}", Exit.USAGE)
+    first, *others = {target.service.stack_id or "" for target in targets}
+    if others:
+        raise Failure("the services must be in the same project", Exit.USAGE)
+    return first
+
+
+async def _finish(
+    cluster: Cluster,
+    stack: str,
+    response: StackServicesResponse,
+    skipped: str,
+    options: LifecycleOptions,
+) -> None:
+    """Print the affected services, and wait for them."""
+    if options.ignore_budget and response.changed:
+        await cluster.budgets.override(OverrideScope.STACK, stack, services=response.changed)
+    for name in response.changed:
+        print(name, flush=True)
+    for name in () if options.quiet else response.unchanged:
+        note(f"{name} {skipped}")
+    if options.detach:
+        return
+    # An earlier request may still be in progress, so also wait for unchanged services.
+    names = {*response.changed, *response.unchanged}
+    services = [
+        view.service
+        for view in await cluster.services.list(stack=stack)
+        if view.service.name in names and not view.service.spec.mode.is_job
+    ]
+    if services:
+        specs = [service.spec for service in services]
+        limits = await service_wait.compute_limits(cluster, options.timeout, specs)
+        revisions = {service.id: service.revision for service in services}
+        await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
+    stopped = {service.id for service in services if service.is_stopped}
+    for task in await cluster.tasks.list(stack=stack, all=True) if stopped else ():
+        if task.service_id in stopped and task.node_id is not None and not task.is_terminal:
+            note(f"warning: {task.name} may keep running until its node reconnects")

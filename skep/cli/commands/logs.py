@@ -1,4 +1,4 @@
-"""`skep logs`, `skep service logs` and `skep stack logs`."""
+"""`skep logs` and `skep service logs`."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import LogOptions
+from skep.cli.parser.everyday import ProjectLogsOptions
 from skep.cli.parser.options import seconds
 from skep.cli.parser.service import ServiceLogsOptions
-from skep.cli.parser.stack import StackLogsOptions
 from skep.cli.terminal.output import note
 from skep.cli.views.loglines import LogFormatter, LogMerger, MissingLogs
 from skep.client import Cluster
@@ -56,9 +56,37 @@ def logs(options: ServiceLogsOptions) -> None:
     _print(options, lambda cluster: _resolve_sources(cluster, options.refs))
 
 
-def of_stack(options: StackLogsOptions) -> None:
-    """Print the logs of a stack, or of some of its services."""
-    _print(options, lambda cluster: _resolve_stack_sources(cluster, options.name, options.refs))
+def of_project(options: ProjectLogsOptions) -> None:
+    """Print the logs of a project, or of some of its services and tasks."""
+    from skep.cli.cluster.project import Scope
+
+    if options.index and len(options.services) != 1:
+        raise Failure("--index requires exactly one service", Exit.USAGE)
+    scope = Scope(options)
+
+    async def find(cluster: Cluster) -> Sources:
+        if not scope.words:
+            enabled, skipped = await scope.split_by_profile(cluster)
+            if not skipped:
+                # This also follows services that are deployed later.
+                return Sources(stacks=[(await cluster.stacks.get(scope.require_project().name)).id])
+            if not enabled:
+                raise Failure("none of the project's enabled services is deployed")
+            return Sources(services=[service.id for service in enabled])
+        sources = Sources()
+        for service, task, _ in await scope.resolve(cluster):
+            if task is not None:
+                sources.tasks.append(task)
+            elif options.index:
+                tasks = await cluster.tasks.list(service=service.id, all=True)
+                sources.tasks += (row for row in tasks if row.slot == options.index)
+                if not sources.tasks:
+                    raise Failure(f"{service.name} has no task with index {options.index}")
+            else:
+                sources.services.append(service.id)
+        return sources
+
+    _print(options, find)
 
 
 def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -> None:
@@ -66,7 +94,12 @@ def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -
     formatter = LogFormatter(
         raw=options.raw, timestamps=options.timestamps, no_trunc=options.no_trunc
     )
-    printer = Printer(formatter, follow=options.follow)
+    until_ns = parse_since(options.until, time.time_ns(), "--until")
+    if until_ns is not None and options.follow:
+        raise Failure("--until cannot be used with --follow", Exit.USAGE)
+    printer = Printer(
+        formatter, follow=options.follow, until_ns=until_ns, color=not options.no_color
+    )
     has_missing_logs = False
 
     async def script(cluster: Cluster) -> None:
@@ -134,31 +167,6 @@ async def _task(cluster: Cluster, ref: str) -> Task:
         raise Failure(f"service, stack or task '{ref[:80]}' not found") from None
 
 
-async def _resolve_stack_sources(cluster: Cluster, name: str, refs: Collection[str]) -> Sources:
-    """Resolve a stack, or the given services in it. Names may omit the stack prefix."""
-    stack = await cluster.stacks.get(name)
-    if not refs:
-        return Sources(stacks=[stack.id])
-    service_ids = {
-        view.service.name: view.service.id for view in await cluster.services.list(stack=name)
-    }
-    sources = Sources()
-    for ref in refs:
-        service_id = service_ids.get(f"{stack.name}_{ref}") or service_ids.get(ref)
-        if service_id is None:
-            names = (
-                ", ".join(
-                    service_name.removeprefix(f"{stack.name}_") for service_name in service_ids
-                )
-                or "none"
-            )
-            raise Failure(
-                f"service '{ref[:80]}' not found in stack {stack.name}; available services: {names}"
-            )
-        sources.services.append(service_id)
-    return sources
-
-
 def _warn(problem: str) -> None:
     note(f"skep: warning: {' '.join(problem.split())}")
 
@@ -210,14 +218,22 @@ class Printer:
     With `follow`, lines are printed as they arrive. Otherwise they are sorted by timestamp.
     """
 
-    def __init__(self, formatter: LogFormatter, *, follow: bool) -> None:
+    def __init__(
+        self,
+        formatter: LogFormatter,
+        *,
+        follow: bool,
+        until_ns: int | None = None,
+        color: bool = True,
+    ) -> None:
+        self._until_ns = until_ns
         self._formatter = formatter
         self._follow = follow
         self._merge = LogMerger()
         self.missing = MissingLogs()
         self._last: TextIO | None = None
         self._is_safe = {out: out.isatty() for out in (sys.stdout, sys.stderr)}
-        is_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
+        is_plain = not color or bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
         self._use_color = {out: out.isatty() and not is_plain for out in self._is_safe}
 
     def add(self, event: LogEvent) -> None:
@@ -240,6 +256,8 @@ class Printer:
 
     def _show(self, lines: Iterable[tuple[LogEvent, LogLine]]) -> None:
         for event, line in lines:
+            if self._until_ns is not None and line.time_ns > self._until_ns:
+                continue
             out = sys.stdout if line.stream is LogStream.STDOUT else sys.stderr
             if out is not self._last:
                 self._flush()

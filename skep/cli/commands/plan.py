@@ -1,18 +1,20 @@
-"""`skep stack plan`: previews the changes that a deploy would make."""
+"""`skep plan`: previews the changes that a deploy would make."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from skep.cli.cluster import session, storage_notes
+from skep.cli.cluster import selection, session, storage_notes
 from skep.cli.commands import preview, stack_errors
-from skep.cli.commands.stack import stack_sources
+from skep.cli.commands.stack import load_files
 from skep.cli.errors import Exit
-from skep.cli.files.stack_loading import check_name, stack_reader
+from skep.cli.files.stack_loading import stack_reader
 from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
+from skep.cli.views.changes import check_format, show_changes
 from skep.cli.views.table import show
 from skep.client import ClientError, Cluster, conflicts
+from skep.domain.base import replace
 from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
@@ -25,11 +27,20 @@ from skep.listing.fields import Field, Fields
 
 def plan(options: StackPlanOptions) -> None:
     """Show what a deploy would change. Exits with `Exit.CHANGES` if there are any changes."""
-    read = make_planner(options)
+    if options.diff:
+        check_format(options)
+    name, read = _make_planner(options)
 
     async def script(cluster: Cluster) -> None:
         response = await read(cluster)
-        show(response.services, _FIELDS, options, key="name")
+        if options.ignore_orphans:
+            response = replace(response, retained=())
+        if options.diff:
+            old = [service.old for service in response.services if service.old is not None]
+            new = [service.new for service in response.services if service.new is not None]
+            show_changes(name, options.format, ("live services", "local files"), old, new)
+        else:
+            show(response.services, _FIELDS, options, key="name")
         for line in _summary_lines(response):
             output.note(line)
         specs = [service.new for service in response.services if service.new is not None]
@@ -44,19 +55,21 @@ def plan(options: StackPlanOptions) -> None:
     session.run(options, script)
 
 
-def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanStackResponse]]:
-    """Read the stack files, and return a function that requests a deploy plan from a cluster.
+def _make_planner(
+    options: StackChangeOptions,
+) -> tuple[str, Callable[[Cluster], Awaitable[PlanStackResponse]]]:
+    """Return the project's name, and a function that requests its deploy plan from a cluster.
 
     Both this function and the returned one raise Failure.
     """
     preview.check_options(options)
-    sources = stack_sources(options)
+    project, sources = load_files(options)
     read = stack_reader(sources)
 
     async def plan(cluster: Cluster) -> PlanStackResponse:
-        stack = await stack_errors.read_stack(cluster, read, options)
-        if not sources.preview:
-            check_name(stack, sources)
+        stack = await stack_errors.read_stack(
+            cluster, read, options, lambda whole: selection.select(whole, options)
+        )
         if stack.builds and not options.keep_images:
             from skep.cli.cluster.image_progress import plan_images, prepare_images
 
@@ -70,6 +83,7 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
                 configs=stack.configs,
                 secrets=stack.secrets,
                 prune=options.prune,
+                partial=bool(options.services),
                 keep_images=options.keep_images,
                 resolve_image=ResolveImage(options.resolve_image),
                 lifetime_s=preview.lifetime_s(options),
@@ -78,7 +92,7 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
         except ClientError as error:
             raise stack_errors.describe_rejection(error, stack) from None
 
-    return plan
+    return project.name, plan
 
 
 def _changed_fields(service: PlannedService) -> str:

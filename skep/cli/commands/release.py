@@ -1,30 +1,22 @@
-"""`skep stack history`, `diff`, `show` and `rollback`: a stack's revisions."""
+"""`skep rollback`, and the parts of `skep history` that show the revisions of a whole project."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import msgspec
-
 from skep import stackfile
 from skep.cli.cluster import deletion, session
-from skep.cli.commands.history import colorize
-from skep.cli.commands.plan import make_planner
+from skep.cli.cluster.project import Scope
+from skep.cli.commands.service import roll_back
 from skep.cli.commands.stack import print_urls, report_and_wait
-from skep.cli.errors import Failure
-from skep.cli.parser.stack import (
-    StackDiffOptions,
-    StackHistoryOptions,
-    StackRollbackOptions,
-    StackShowOptions,
-)
+from skep.cli.errors import Exit, Failure
+from skep.cli.parser.everyday import LATEST, LIVE, HistoryOptions, RollbackOptions
 from skep.cli.terminal import output
+from skep.cli.views.changes import show_changes
 from skep.cli.views.table import show
 from skep.client import Cluster, FailedPrecondition
 from skep.domain.rows.stacks import StackRevision
-from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.undo import default_rollback_target
-from skep.explain import diff as differ
 from skep.explain import releases, text
 from skep.explain.changelog import Release, list_releases
 from skep.explain.stacks import describe_kept, downgrade_warning, missing_revision
@@ -35,11 +27,10 @@ from skep.listing.fields import Field, Fields
 MESSAGE_WIDTH = 50
 
 
-@session.on_cluster
-async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
+async def history(cluster: Cluster, name: str, options: HistoryOptions) -> None:
     """List a stack's revisions, latest first."""
-    services = await cluster.stacks.service_history(options.ref, allow_stale=options.stale)
-    revisions = await cluster.stacks.history(options.ref, allow_stale=options.stale)
+    services = await cluster.stacks.service_history(name, allow_stale=options.stale)
+    revisions = await cluster.stacks.history(name, allow_stale=options.stale)
     entries = list_releases(revisions, services)
 
     def read(
@@ -74,102 +65,67 @@ async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
             output.note(text.printable(f"revision {entry.number}: {entry.revision.failure}"))
 
 
-def diff(options: StackDiffOptions) -> None:
-    """Compare two revisions, or compare the live services with a revision or with files."""
-    if options.files:
-        options.name = options.ref
-        read = make_planner(options)
-
-        async def diff_files(cluster: Cluster) -> None:
-            response = await read(cluster)
-            old = [service.old for service in response.services if service.old is not None]
-            new = [service.new for service in response.services if service.new is not None]
-            _show_changes(options, ("live services", "local files"), old, new)
-
-        session.run(options, diff_files)
+async def diff(cluster: Cluster, name: str, options: HistoryOptions) -> None:
+    """Compare two revisions, or a revision with the live services."""
+    revisions = await cluster.stacks.history(name, allow_stale=options.stale)
+    if options.new == LIVE:
+        old = await _get_revision(cluster, name, revisions, options.old)
+        views = await cluster.services.list(stack=name, allow_stale=options.stale)
+        live = [view.service.spec for view in views]
+        show_changes(name, options.format, (old.number, "live services"), old.spec.services, live)
         return
-
-    async def diff_revisions(cluster: Cluster) -> None:
-        revisions = await cluster.stacks.history(options.ref)
-        new = await _get_revision(cluster, options.ref, revisions, options.new)
-        if options.live:
-            views = await cluster.services.list(stack=options.ref)
-            live = [view.service.spec for view in views]
-            _show_changes(options, (new.number, "live services"), new.spec.services, live)
-            return
-        if options.old is None and not new.predecessor:
-            raise Failure(
-                f"stack {options.ref} has no revision before {new.number} to compare with"
-            )
-        old = await _get_revision(
-            cluster, options.ref, revisions, new.predecessor if options.old is None else options.old
-        )
-        numbers = (old.number, new.number)
-        _show_changes(options, numbers, old.spec.services, new.spec.services)
-
-    session.run(options, diff_revisions)
+    new = await _get_revision(cluster, name, revisions, int(options.new) if options.new else None)
+    if options.old is None and not new.predecessor:
+        raise Failure(f"stack {name} has no revision before {new.number} to compare with")
+    number = new.predecessor if options.old is None else options.old
+    old = await _get_revision(cluster, name, revisions, number)
+    labels = (old.number, new.number)
+    show_changes(name, options.format, labels, old.spec.services, new.spec.services)
 
 
-def _show_changes(
-    options: StackDiffOptions,
-    labels: tuple[int | str, int | str],
-    old: Sequence[ServiceSpec],
-    new: Sequence[ServiceSpec],
-) -> None:
-    """Print the differences between two sets of services.
-
-    `labels` identifies the two sides, each by revision number or by description.
-    """
-    name = options.ref
-    differences = differ.stack_changes(
-        StackSpec(name=name, services=tuple(old)), StackSpec(name=name, services=tuple(new))
-    )
-    for caveat in differ.list_caveats((*old, *new)):
-        output.note(f"skep: note: {caveat}")
-    if options.format != "text":
-        header = {"stack": name, "from": labels[0], "to": labels[1]}
-        output.write(header | {"services": msgspec.to_builtins(differences)}, shape=options.format)
-        return
-    before, after = (f"revision {label}" if isinstance(label, int) else label for label in labels)
-    print(f"{name}: {before} to {after}")
-    for service, changes in differences.items():
-        if isinstance(changes, str):
-            print(colorize(f"{'+' if changes == 'added' else '-'} {service} {changes}"))
-            continue
-        print(f"{service}:")
-        for line in differ.lines(changes):
-            print(colorize(text.printable(line)))
-    if not differences:
-        print("no differences")
-
-
-@session.on_cluster
-async def show_file(cluster: Cluster, options: StackShowOptions) -> None:
+async def show_file(cluster: Cluster, name: str, options: HistoryOptions) -> None:
     """Print a revision as a stack file."""
-    revisions = await cluster.stacks.history(options.ref)
-    spec = (await _get_revision(cluster, options.ref, revisions, options.revision)).spec
-    output.write(stackfile.stack_values(spec), shape=options.format)
+    revisions = await cluster.stacks.history(name, allow_stale=options.stale)
+    number = None if options.revision in (None, LATEST) else int(str(options.revision))
+    spec = (await _get_revision(cluster, name, revisions, number)).spec
+    output.write(stackfile.stack_values(spec), shape="json" if options.format == "json" else "yaml")
 
 
-@session.on_cluster
-async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
-    """Roll back all services of a stack to an earlier revision, and wait for the rollout."""
+def rollback(options: RollbackOptions) -> None:
+    """Roll back a project or some of its services, and wait for the rollout."""
+    if options.services and options.message:
+        raise Failure("--message applies to the whole project; do not name services", Exit.USAGE)
+    scope = Scope(options)
+
+    async def script(cluster: Cluster) -> None:
+        if not scope.words:
+            await scope.list_services(cluster)
+            await _roll_back_stack(cluster, scope.require_project().name, options)
+        targets = await scope.resolve(cluster, accepts_tasks=False)
+        # A second rollback of the same service would undo the first.
+        for service_id in dict.fromkeys(target.service.id for target in targets):
+            await roll_back(cluster, service_id, options.to, options)
+
+    session.run(options, script)
+
+
+async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions) -> None:
     try:
         response = await cluster.stacks.rollback(
-            options.ref, options.to, force=options.force, message=options.message
+            name, options.to, force=options.force, message=options.message
         )
     except FailedPrecondition as error:
         if "downgrades" not in error.details:
             raise
         # Pin the target, so that a deploy during the prompt cannot change it.
-        revisions = await cluster.stacks.history(options.ref)
+        revisions = await cluster.stacks.history(name)
         revision = default_rollback_target(revisions) if options.to is None else options.to
         warning = downgrade_warning(error.details["downgrades"].split(","))
         output.note(f"skep: warning: {warning}")
-        question = f"Roll back {options.ref} to revision {revision} anyway?"
+        question = f"Roll back {name} to revision {revision} anyway?"
         deletion.confirm(question, "nothing was rolled back")
         response = await cluster.stacks.rollback(
-            options.ref,
+            name,
             options.to,
             force=True,
             message=options.message,

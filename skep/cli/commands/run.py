@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import shlex
 import signal
 import stat
@@ -12,10 +13,11 @@ import sys
 
 from skep import client
 from skep.cli.cluster import session
+from skep.cli.cluster.project import Scope
 from skep.cli.commands import job_run
-from skep.cli.commands.execute import parse_environment
+from skep.cli.commands.execute import parse_environment, uses_terminal
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.tasks import RunOptions
+from skep.cli.parser.tasks import NO_PORTS, RunOptions
 from skep.cli.terminal import streams
 from skep.cli.terminal.output import note
 from skep.client import Cluster
@@ -32,12 +34,15 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 def run(options: RunOptions) -> None:
     """Start a run. Unless it is detached, relay its streams and exit with its exit code."""
-    spec = _build_spec(options)
+    if re.fullmatch(r".*:.*|[0-9-]+/[a-z]+", options.name):
+        raise Failure(f"-p selects a project, and cannot publish a port: {NO_PORTS}", Exit.USAGE)
+    scope, spec = Scope(options, [options.service]), _build_spec(options)
     code = 0
 
     async def script(cluster: Cluster) -> None:
         nonlocal code
-        service = (await cluster.services.get(options.service)).service
+        ((service, _, _),) = await scope.resolve(cluster, accepts_tasks=False)
+        options.service = service.name
         if not options.no_deps:
             await job_run.start_dependencies(cluster, service)
         if service.spec.mode.is_job and service.one_off is None and not _has_overrides(options):
@@ -80,16 +85,11 @@ def _is_input_redirected() -> bool:
 
 
 def _build_spec(options: RunOptions) -> OneOffSpec:
-    has_terminal = bool(sys.stdin) and sys.stdin.isatty() and sys.stdout.isatty()
-    if options.tty and options.no_tty:
-        raise Failure("-t and -T cannot be used together", Exit.USAGE)
     if options.detach and (options.tty or options.rm):
         reason = "nothing can attach to it later" if options.tty else "it is removed after a day"
         flag = "-t" if options.tty else "--rm"
         raise Failure(f"{flag} cannot be used with a detached run: {reason}", Exit.USAGE)
-    if options.tty and not has_terminal:
-        raise Failure("the input device is not a TTY; omit -t", Exit.USAGE)
-    is_tty = has_terminal and options.tty is not False and not (options.no_tty or options.detach)
+    is_tty = uses_terminal(tty=options.tty, no_tty=options.no_tty) and not options.detach
     try:
         words = None if options.entrypoint is None else shlex.split(options.entrypoint)
     except ValueError as error:

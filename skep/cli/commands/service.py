@@ -8,20 +8,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
-from skep.cli.cluster import project, session
+from skep.cli.cluster import session, short_names
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.options import RolloutOptions
+from skep.cli.parser.everyday import ScaleOptions
 from skep.cli.parser.options import COUNT_DIGITS
 from skep.cli.parser.service import (
     ServiceInspectOptions,
     ServiceListOptions,
     ServiceRemoveOptions,
-    ServiceRestartOptions,
     ServiceRollbackOptions,
     ServiceScaleOptions,
     ServiceTasksOptions,
     ServiceWaitOptions,
-    TaskListOptions,
 )
 from skep.cli.parser.service_options import (
     ServiceCreateOptions,
@@ -66,12 +65,6 @@ async def ps(cluster: Cluster, options: ServiceTasksOptions) -> None:
         if not hint:
             raise
         raise Failure(hint) from None
-
-
-@session.on_cluster
-async def ps_anywhere(cluster: Cluster, options: TaskListOptions) -> None:
-    """List all tasks in the cluster, or the tasks of the given services and stacks."""
-    await shown.show(cluster, "service.ps_anywhere", options)
 
 
 def inspect(options: ServiceInspectOptions) -> None:
@@ -179,27 +172,50 @@ def scale(options: ServiceScaleOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         # Resolve all names first, so that a misspelled name changes nothing.
-        names = [await project.resolve(cluster, name) for name, _ in targets]
+        names = [await short_names.resolve(cluster, name) for name, _ in targets]
         services = [(await cluster.services.get(name)).service for name in names]
-        for service, (_, replicas) in zip(services, targets, strict=True):
-            if error := scaling_error(service.spec, replicas):
-                raise Failure(error, Exit.USAGE)
-        ids = [service.id for service in services]
-        for service_id, text in zip(ids, options.targets, strict=True):
-            if ids.count(service_id) > 1:
-                raise Failure(f"'{text}': service is specified more than once", Exit.USAGE)
-        updated = []
-        for service_id, (name, replicas) in zip(ids, targets, strict=True):
-            updated.append(await cluster.services.scale(service_id, replicas))
-            print(f"{name} scaled to {replicas}", flush=True)
-            if updated[-1].spec.autoscale is not None:
-                output.note(f"{name}: {MANUAL_SCALE_NOTE}")
-        async with _storage_notes(cluster, updated, options):
-            await _wait(cluster, updated, options)
-        for service in () if options.detach else updated:
-            await _check_count(cluster, service)
+        await _scale(cluster, services, targets, options)
 
     session.run(options, script)
+
+
+def scale_in_project(options: ScaleOptions) -> None:
+    """Scale services of a project, then wait for all of them to converge."""
+    from skep.cli.cluster.project import Scope
+
+    targets = [_parse_target(text) for text in options.services]
+    scope = Scope(options, [name for name, _ in targets])
+
+    async def script(cluster: Cluster) -> None:
+        services = [target.service for target in await scope.resolve(cluster, accepts_tasks=False)]
+        await _scale(cluster, services, targets, options)
+
+    session.run(options, script)
+
+
+async def _scale(
+    cluster: Cluster,
+    services: Sequence[Service],
+    targets: Sequence[tuple[str, int]],
+    options: RolloutOptions,
+) -> None:
+    for service, (_, replicas) in zip(services, targets, strict=True):
+        if error := scaling_error(service.spec, replicas):
+            raise Failure(error, Exit.USAGE)
+    ids = [service.id for service in services]
+    for service_id, (name, _) in zip(ids, targets, strict=True):
+        if ids.count(service_id) > 1:
+            raise Failure(f"'{name}': service is specified more than once", Exit.USAGE)
+    updated = []
+    for service_id, (name, replicas) in zip(ids, targets, strict=True):
+        updated.append(await cluster.services.scale(service_id, replicas))
+        print(f"{name} scaled to {replicas}", flush=True)
+        if updated[-1].spec.autoscale is not None:
+            output.note(f"{name}: {MANUAL_SCALE_NOTE}")
+    async with _storage_notes(cluster, updated, options):
+        await _wait(cluster, updated, options)
+    for service in () if options.detach else updated:
+        await _check_count(cluster, service)
 
 
 async def _check_count(cluster: Cluster, scaled: Service) -> None:
@@ -280,12 +296,14 @@ def update(options: ServiceUpdateOptions) -> None:
                 "service",
                 Exit.USAGE,
             )
-        session.run(options, lambda cluster: _roll_back(cluster, options.ref, None, options))
+        session.run(options, lambda cluster: roll_back(cluster, options.ref, None, options))
         return
     edit = flags.build_edit(options)
 
     async def script(cluster: Cluster) -> None:
-        before = (await cluster.services.get(await project.resolve(cluster, options.ref))).service
+        before = (
+            await cluster.services.get(await short_names.resolve(cluster, options.ref))
+        ).service
         for line in flags.missing_item_warnings(options, before.spec):
             output.note(line)
         if await _deploy_through_stack(cluster, before, edit(before.spec), options):
@@ -366,11 +384,17 @@ def _warn_of_steps(before: Service, after: Service) -> None:
         )
 
 
-@session.on_cluster
-async def restart(cluster: Cluster, options: ServiceRestartOptions) -> None:
+async def restart(
+    cluster: Cluster, targets: Sequence[Service | Task], options: RolloutOptions
+) -> None:
     """Restart services with a rolling update, or replace individual tasks, and wait."""
-    # Resolve all names first, so that a misspelled name changes nothing.
-    targets = [await _service_or_task(cluster, ref) for ref in options.refs]
+    for task in (target for target in targets if isinstance(target, Task)):
+        if task.is_terminal or not task.is_wanted:
+            raise Failure(
+                f"task '{task.id}' has terminated or is stopping; to replace all of the "
+                f"service's tasks, run: skep restart service/{task.service_name}",
+                Exit.REFUSED,
+            )
     services: dict[str, Service] = {}
     successors: dict[TaskId, TaskId] = {}
     for target in targets:
@@ -426,33 +450,16 @@ async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId])
         raise Failure("; ".join(problems))
 
 
-async def _service_or_task(cluster: Cluster, ref: str) -> Service | Task:
-    """Return the service or task named by `ref`. Raises Failure for a terminated task."""
-    with contextlib.suppress(NotFound):
-        return (await cluster.services.get(ref)).service
-    try:
-        task = await cluster.tasks.get(ref)
-    except NotFound:
-        raise Failure(f"service or task '{ref[:80]}' not found; see 'skep service ls'") from None
-    if task.is_terminal or not task.is_wanted:
-        service = (await cluster.services.get(task.service_id)).service.name
-        raise Failure(
-            f"task '{ref[:80]}' has terminated or is stopping; to replace all of the "
-            f"service's tasks, run: skep service restart {service}",
-            Exit.REFUSED,
-        )
-    return task
-
-
 @session.on_cluster
 async def rollback(cluster: Cluster, options: ServiceRollbackOptions) -> None:
     """Roll a service back to an earlier spec, and wait for it to converge."""
-    await _roll_back(cluster, options.ref, options.to, options)
+    await roll_back(cluster, options.ref, options.to, options)
 
 
-async def _roll_back(
+async def roll_back(
     cluster: Cluster, ref: str, revision: int | None, options: RolloutOptions
 ) -> None:
+    """Roll a service back to `revision` or its previous spec, and wait for it to converge."""
     from skep.cli.commands import canary
 
     before = (await cluster.services.get(ref)).service

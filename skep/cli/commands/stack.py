@@ -17,7 +17,7 @@ from skep.cli.cluster import (
 from skep.cli.commands import preview, stack_errors
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.project import find_sources, load_project
+from skep.cli.files.project import Project, find_sources, load_project
 from skep.cli.files.stack_loading import (
     Sources,
     check_name,
@@ -26,13 +26,13 @@ from skep.cli.files.stack_loading import (
     stack_reader,
 )
 from skep.cli.options import ProjectOptions
+from skep.cli.parser.everyday import RollbackOptions
 from skep.cli.parser.service_options import ServiceUpdateOptions
 from skep.cli.parser.stack import (
     StackChangeOptions,
     StackConfigOptions,
     StackDeployOptions,
     StackRemoveOptions,
-    StackRollbackOptions,
     StackServicesOptions,
     StackTasksOptions,
 )
@@ -70,9 +70,8 @@ def deploy(options: StackDeployOptions) -> None:
     if options.is_docker_command and not options.services:
         sources = stack_sources(options)
     else:
-        _, sources = load_project(
-            options, preview=options.preview, environ=preview.read_variables(options)
-        )
+        project, sources = load_files(options)
+        options.quiet = options.quiet or project.settings.quiet
     read = stack_reader(sources)
 
     async def script(cluster: Cluster) -> None:
@@ -115,6 +114,15 @@ def stack_sources(options: ProjectOptions) -> Sources:
     if isinstance(options, StackChangeOptions):
         name, variables = options.preview, preview.read_variables(options)
     return find_sources(options, preview=name, environ=variables)
+
+
+def load_files(options: StackChangeOptions) -> tuple[Project, Sources]:
+    """Return the project to deploy or plan, and apply its settings for orphans to `options`."""
+    variables = preview.read_variables(options)
+    project, sources = load_project(options, preview=options.preview, environ=variables)
+    options.prune = options.prune or (project.settings.remove_orphans and not options.services)
+    options.ignore_orphans = project.settings.ignore_orphans
+    return project, sources
 
 
 async def deploy_and_wait(
@@ -169,6 +177,8 @@ async def deploy_and_wait(
     _note(f"removed {name}" for name in sorted(before - after))
     if resolve_image is ResolveImage.NEVER:
         response = replace(response, image_problems=())
+    if options.ignore_orphans:
+        response = replace(response, retained=())
     return await report_and_wait(cluster, response, options)
 
 
@@ -181,7 +191,7 @@ def print_urls(view: StackView) -> None:
 async def report_and_wait(
     cluster: Cluster,
     response: DeployStackResponse,
-    options: StackDeployOptions | StackRollbackOptions | ServiceUpdateOptions,
+    options: StackDeployOptions | RollbackOptions | ServiceUpdateOptions,
 ) -> StackView:
     """Print a deploy's warnings, then each change as it finishes, and then the outcome."""
     if options.ignore_budget:

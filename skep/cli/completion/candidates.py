@@ -25,6 +25,7 @@ _BY_METAVAR = {
     "NODE": "nodes",
     "MANAGER": "nodes",
     "STACK": "stacks",
+    "PROJECT": "stacks",
     "TASK": "tasks",
     "NETWORK": "networks",
     "CONFIG": "configs",
@@ -45,10 +46,16 @@ _BY_GROUP = {
     ("secret", "REF"): "secrets",
     ("volume", "REF"): "volumes",
     ("local", "NAME"): "processes",
-    ("service", "A"): "revisions",
-    ("service", "B"): "revisions",
 }
-_BY_DEST = {"cluster": "clusters", "context": "contexts", "files": FILES, "file": FILES}
+# Project commands take the names in the project's files.
+_IN_PROJECT = {kind: f"project-{kind}" for kind in ("services", "scale", "revisions")}
+_BY_DEST = {
+    "cluster": "clusters",
+    "context": "contexts",
+    "files": FILES,
+    "file": FILES,
+    "profiles": "profiles",
+}
 
 
 class _Line:
@@ -70,7 +77,9 @@ class _Line:
                 self.pending = None
         elif word.startswith("-") and word != "-":
             name, separator, value = word.partition("=")
-            option = self.parser._option_string_actions.get(name)
+            # Project flags may precede the command.
+            parser = self.parser.commands().get("ps") if self.parser.prog == "skep" else None
+            option = (parser or self.parser).complete()._option_string_actions.get(name)
             if option is not None and option.nargs != 0:
                 self.pending = None if separator else option
                 if separator:
@@ -83,6 +92,13 @@ class _Line:
     def _set(self, option: argparse.Action, value: str) -> None:
         if option.dest in ClusterOptions.__annotations__:
             setattr(self.options, option.dest, value)
+        elif option.dest in ("files", "env_files"):
+            setattr(self.options, option.dest, [*getattr(self.options, option.dest), value])
+        elif option.dest in ("name", "project_directory"):
+            setattr(self.options, option.dest, value)
+
+    def _is_project_command(self) -> bool:
+        return "--project-name" in self.parser._option_string_actions
 
     def values(self, action: argparse.Action, names: Names) -> list[str]:
         """Return the possible values of an option or argument."""
@@ -99,11 +115,13 @@ class _Line:
         elif "=" in metavar:
             return []
         else:
-            group = self.parser.prog.split()[1]
+            group = self.parser.prog.removeprefix("skep").strip().partition(" ")[0]
             words = re.findall("[A-Z]+", metavar)
             kinds = [_BY_GROUP.get((group, word)) or _BY_METAVAR.get(word) for word in words]
         if FILES in kinds:
             return [FILES]
+        if self._is_project_command():
+            kinds = [_IN_PROJECT.get(kind or "", kind) for kind in kinds]
         self.options.of = self.arguments[0] if self.arguments else None
         groups = (names(kind, self.options) for kind in dict.fromkeys(kinds) if kind)
         return [name for group_names in groups for name in group_names]

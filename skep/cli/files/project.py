@@ -16,7 +16,8 @@ from skep import stackfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.files.compose_settings import ComposeSettings, read_settings, select_env_files
 from skep.cli.options import ProjectOptions
-from skep.cli.terminal.output import note
+from skep.cli.project_directory import OVERRIDES
+from skep.cli.terminal.output import note, warn
 from skep.client.adapters.project import GIT
 from skep.client.adapters.project import Project as Confinement
 from skep.client.adapters.stackfiles import NAMES, STDIN, Sources, load, load_variables, read_file
@@ -25,10 +26,6 @@ from skep.explain.text import printable
 from skep.stackfile.stack import list_profiles, name_of
 from skep.stackfile.variables import ALL_PROFILES
 
-OVERRIDES = (
-    *("compose.override.yml", "compose.override.yaml"),
-    *("docker-compose.override.yml", "docker-compose.override.yaml"),
-)
 NO_FILES = f"no {NAMES[0]} found in this directory or any parent"
 # Low enough for two swapped letters in a name of three, such as "wbe".
 _SIMILARITY_CUTOFF = 0.6
@@ -92,6 +89,8 @@ def load_project(
     """
     project = _read_project(find_sources(options, preview=preview, environ=environ))
     assert project.sources is not None
+    for message in project.settings.ignored:
+        warn(message)
     for service in options.services:
         if service not in project.services:
             raise reject_service(service, project.name, project.services)

@@ -43,14 +43,19 @@ _TOP_LEVEL_COMMANDS = (
     ("job", "", "service.job", "list jobs, and pause or resume their schedules"),
     ("up", "stack.deploy", "updown.up", "deploy or update the project (also: 'skep deploy')"),
     ("down", "down.down", "updown.down", "remove the project's services, but keep its data"),
-    ("stop", "lifecycle.stop", "lifecycle.in_project", "stop some or all services of a project"),
-    ("start", "lifecycle.start", "lifecycle.in_project", "start some or all services of a project"),
-    (
-        "restart",
-        "lifecycle.restart",
-        "lifecycle.restart_in_project",
-        "restart some or all services of a project",
-    ),
+    ("ps", "ps.ps", "everyday.ps", "list tasks (containers) and their nodes"),
+    ("logs", "logs.of_project", "everyday.logs", "show or follow logs"),
+    ("exec", "execute.execute", "everyday.execute", "execute a command in a running service"),
+    ("run", "run.run", "tasks.run", "run a job, or a one-off command with a service's settings"),
+    ("restart", "lifecycle.restart", "everyday.restart", "restart services with a rolling update"),
+    ("stop", "lifecycle.stop", "everyday.stop", "stop services without removing them"),
+    ("start", "lifecycle.start", "everyday.start", "start stopped services"),
+    ("scale", "service.scale_in_project", "everyday.scale", "set the number of replicas: web=3"),
+    ("cp", "copy.copy", "tasks.copy", "copy files to or from a running service"),
+    ("plan", "plan.plan", "stack.plan", "show what 'skep up' would change"),
+    ("why", "why.why", "everyday.why", "explain why services are not running, or are slow"),
+    ("history", "history.history", "everyday.history", "list revisions, or compare them"),
+    ("rollback", "release.rollback", "everyday.rollback", "undo the latest deploy"),
     ("stack", "", "stack.stack", "manage stacks (groups of services deployed together)"),
     ("network", "", "network.network", "manage networks"),
     ("ingress", "", "network.ingress", "manage HTTP and HTTPS routing to services"),
@@ -60,13 +65,7 @@ _TOP_LEVEL_COMMANDS = (
     ("registry", "", "storage.registry", "manage registry credentials"),
     ("volume", "", "storage.volume", "manage volumes"),
     ("backup", "", "volume_backup.backup", "manage scheduled backups"),
-    ("ps", "service.ps_anywhere", "service.ps", "list tasks"),
-    ("scale", "service.scale", "service.scale", "scale one or more services"),
-    ("logs", "logs.logs", "service.logs", "fetch the logs of services, stacks or tasks"),
-    ("exec", "execute.execute", "service.execute", "execute a command in a running task"),
-    ("run", "run.run", "tasks.run", "run a job, or a one-off command with a service's settings"),
     ("runs", "runs.ls", "tasks.runs", "list the runs of jobs, and one-off runs"),
-    ("cp", "copy.copy", "tasks.copy", "copy files to or from running tasks"),
     ("port-forward", "forward.forward", "tasks.forward", "forward local ports to a running task"),
     ("operation", "", "operation.operation", "follow and cancel long-running operations"),
     ("events", "events.events", "events.events", "stream real-time events from the cluster"),
@@ -103,7 +102,8 @@ class _RootParser(Parser):
 
         (commands,) = (a for a in self._actions if isinstance(a, argparse._SubParsersAction))
         texts = {action.dest: action.help for action in commands._choices_actions}
-        lines = ["usage: skep COMMAND ...", "", str(self.description)]
+        usage = "usage: skep [-p PROJECT] [-f FILE] [--profile NAME] COMMAND [SERVICE...]"
+        lines = [usage, "", str(self.description)]
         for title, words in (*GROUPS, ("other commands", " ".join(texts))):
             group_commands = [name for name in words.split() if name in texts]
             lines += ["", f"{title}:"] if group_commands else []
@@ -125,7 +125,8 @@ class _Version(argparse.Action):
 def root_parser() -> Parser:
     """Return the root parser. Subcommand parsers are built on first use."""
     parser = _RootParser(
-        prog="skep", description="Deploy and run self-healing services across multiple machines."
+        prog="skep",
+        description="Run Compose projects as self-healing services on one or more machines.",
     )
     parser.add_argument("--version", action=_Version, nargs=0, help="show the Skep version")
     commands = parser.add_commands(Parser)

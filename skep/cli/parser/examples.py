@@ -4,28 +4,32 @@ from __future__ import annotations
 
 GROUPS = (
     (
-        "common commands",
-        "up down stop start restart ps logs scale exec run cp port-forward top ui",
+        "project commands, as in Compose",
+        "up down ps logs exec run restart stop start scale cp plan why history rollback",
     ),
+    ("to create a cluster", "local init"),
+    ("other everyday commands", "port-forward top ui"),
     (
         "workload commands",
         "stack service job runs image network ingress config secret volume backup registry",
     ),
     (
         "cluster commands",
-        "cluster node operation events notify init join leave join-token ca unlock upgrade import",
+        "cluster node operation events notify join leave join-token ca unlock upgrade import",
     ),
     ("access commands", "user audit context"),
-    ("local commands", "local completion support-bundle version"),
+    ("utility commands", "completion support-bundle version"),
 )
-"""Command groups for `skep --help`. Ungrouped commands are listed last."""
+"""Command groups for `skep --help`. The first two fill 24 lines. Ungrouped commands come last."""
 
 _EXAMPLES = {
     "skep": (
         ("skep local up compose.yaml", "start a local cluster and deploy a stack"),
         ("skep up", "apply the changes in compose.yaml"),
         ("skep ps", "list tasks and their nodes"),
-        ("skep logs -f shop", "follow the logs of a stack"),
+        ("skep logs -f web", "follow the logs of the project's service web"),
+        ("skep -p shop ps", "select a project from any directory"),
+        ("skep why service/tick", "select any service by its full name"),
         ("skep help service create", "show help for a command"),
     ),
     "skep local up": (
@@ -44,22 +48,28 @@ _EXAMPLES = {
         ("skep down", "remove all services; the next 'skep up' finds their data"),
         ("skep down --volumes db", "remove the service db, and delete its data"),
     ),
-    "skep ps": (
-        ("skep ps", "list all tasks that should be running"),
-        ("skep ps shop_web", "list a service's tasks, including terminated tasks"),
-    ),
-    "skep scale": (("skep scale shop_web=5 shop_api=2", "scale two services at once"),),
+    "skep ps": (("skep ps -a web", "list a service's tasks, including terminated tasks"),),
+    "skep scale": (("skep scale web=5 api=2", "scale two services at once"),),
     "skep logs": (
-        ("skep logs -f shop_web", "follow the logs of a service"),
-        ("skep logs --since 10m shop", "show the last ten minutes of a stack's logs"),
+        ("skep logs -f --tail 20 web", "follow the logs of a service"),
+        ("skep logs --since 10m -p shop", "show the last ten minutes of another project's logs"),
     ),
-    "skep exec": (("skep exec -it shop_web.1 sh", "open a shell in a task"),),
+    "skep exec": (
+        ("skep exec web sh", "open a shell"),
+        ("skep exec --index 2 web env", "run a command in the second replica"),
+    ),
     "skep run": (
-        ("skep run shop_web ./manage.py migrate", "run a command with a service's settings"),
-        ("skep run -d shop_web ./reindex", "run a command in the background"),
+        ("skep run --rm web ./manage.py migrate", "run a command with a service's settings"),
+        ("skep run -d web ./reindex", "run a command in the background"),
     ),
-    "skep cp": (("skep cp shop_web:/app/report.csv .", "copy a file from a task"),),
-    "skep port-forward": (("skep port-forward shop_db 15432:5432", "reach an unpublished port"),),
+    "skep cp": (("skep cp web:/app/report.csv .", "copy a file from a service"),),
+    "skep port-forward": (("skep port-forward db 15432:5432", "reach an unpublished port"),),
+    "skep history": (
+        ("skep history --diff", "show what the latest deploy changed"),
+        ("skep history --from 3 --to 5 web", "compare two revisions of a service"),
+        ("skep history --to live", "show manual changes since the latest deploy"),
+    ),
+    "skep rollback": (("skep rollback --to 3", "restore revision 3; see 'skep history'"),),
     "skep service create": (
         (
             "skep service create --name web -p 8080:80 nginx",

@@ -33,7 +33,7 @@ ALIASES = {"ls": ("list",), "rm": ("remove",)}
 COUNT_DIGITS = 9
 # Commands that support server-side rendering. See `skep.cli.cluster.fastpath`.
 _FAST_PATH_COMMANDS = (
-    *("service.ls", "service.ps", "service.ps_anywhere", "service.inspect"),
+    *("service.ls", "service.ps", "ps.ps", "service.inspect"),
     *("node.ls", "node.ps", "node.inspect"),
     *("stack.services", "stack.ps", "wholestack.ls", "network.ls", "network.inspect"),
     *("files.ls_configs", "files.ls_secrets", "files.inspect_configs", "files.inspect_secrets"),
@@ -168,7 +168,7 @@ def task_filter(command: Parser) -> Parser:
     return filtered(command, "name= id= node= desired-state=ready|running|shutdown|remove")
 
 
-def log_flags(logs: Parser) -> None:
+def log_flags(logs: Parser, raw_flag: str = "--raw") -> None:
     """Add the common flags for log commands."""
     logs.switch("-f --follow", "follow log output")
     logs.value(
@@ -178,7 +178,8 @@ def log_flags(logs: Parser) -> None:
     logs.value("-n --tail", "N|all", text, default="all")
     logs.switch("-a --all", "with --tail, also include terminated tasks that have been replaced")
     logs.switch("-t --timestamps", "show timestamps")
-    logs.switch("--raw", "do not prefix lines with the task name")
+    text = "do not prefix lines with the task name"
+    logs.add_argument(raw_flag, action="store_true", dest="raw", help=text)
     logs.switch("--no-trunc", "do not truncate IDs")
     logs.switch("--no-resolve", "do not map IDs to names")
 

@@ -145,6 +145,9 @@ class Parser(argparse.ArgumentParser):
             name = word.partition("=")[0]
             if re.fullmatch("--[A-Za-z0-9-]+|-[A-Za-z]", name) and name not in option_names:
                 self._unknown(name, option_names)
+            if word[:2] in self._rejected:
+                # A short flag with its value attached, such as -t5.
+                self._unknown(word[:2], option_names)
         self._check_order(args, command)
         words, switches = self._split_switches(args)
         parsed, rest = super().parse_known_args(words, namespace)

@@ -6,6 +6,18 @@ from collections.abc import Sequence
 
 # The key is a command or a command group, optionally followed by one of its flags.
 REMOVED: dict[str, str] = {
+    **{
+        f"stack {name}": f"'skep {name}' in the project directory, or 'skep {name} -p STACK'"
+        for name in ("plan", "why", "history", "rollback", "stop", "start", "restart", "logs")
+    },
+    "stack diff": "'skep history -p STACK --diff', or 'skep plan --diff' to compare with files",
+    "stack show": "'skep history -p STACK --revision latest'",
+    **{
+        f"service {name}": f"'skep {name} SERVICE' in a project, or 'skep {name} service/NAME'"
+        for name in ("why", "history", "restart")
+    },
+    "service diff": "'skep history service/NAME --diff'",
+    "logs --raw": "'skep logs --no-log-prefix'",
     "manager": "'skep node add --role manager' or 'skep node demote'",
     "machine": "'skep node add' or 'skep join-token worker --format cloud-init'",
     "storage": "'skep cluster update --storage' or 'skep cluster status'",

@@ -1,4 +1,4 @@
-"""Flags for `skep service`, `job`, `logs` and `exec`."""
+"""Flags for `skep service` and `skep job`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ from skep.cli.parser.options import (
     docker_details,
     listing,
     log_flags,
-    report,
     seconds,
     service_filter,
     stale,
@@ -52,27 +51,16 @@ class ServiceTasksOptions(ServiceRefOptions, ListOptions, FilterOptions, StaleOp
     refs: list[str]
 
 
-class ServiceWhyOptions(ServiceRefOptions):
-    """Options for `skep service why`."""
-
-    format: str
-    refs: list[str]
-
-
 class ServiceLogsOptions(LogOptions, ServiceRefOptions):
-    """Options for `skep service logs` and `skep logs`."""
+    """Options for `skep service logs`."""
+
+    refs: list[str]
 
 
 class ServiceScaleOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
-    """Options for `skep service scale` and `skep scale`."""
+    """Options for `skep service scale`."""
 
     targets: list[str]
-
-
-class ServiceRestartOptions(ServiceRefOptions, RolloutOptions):
-    """Options for `skep service restart`."""
-
-    refs: list[str]
 
 
 class ServiceWaitOptions(ServiceRefOptions, RolloutOptions):
@@ -113,8 +101,6 @@ def add(service: Subparsers) -> None:
     command(
         service, "ps", "service.ps", ServiceTasksOptions, text, listing, target, task_filter, stale
     ).refs("SERVICE")
-    text = "diagnose services that are not in their desired state"
-    command(service, "why", "why.why", ServiceWhyOptions, text, target, report).refs("SERVICE|TASK")
     add_recover_command(service)
     text = "fetch the logs of services or tasks"
     logs_parser = command(service, "logs", "logs.logs", ServiceLogsOptions, text, target)
@@ -129,12 +115,6 @@ def add(service: Subparsers) -> None:
         service, "scale", "service.scale", ServiceScaleOptions, "scale one or more services", scale
     )
     command(service, "update", "service.update", Options, "update a service", target).delay(_update)
-    text = "restart services or individual tasks"
-    restart = command(service, "restart", "service.restart", ServiceRestartOptions, text, target)
-    restart.refs("SERVICE|TASK")
-    waiting(restart, for_updates=True)
-    restart.switch("-q --quiet", QUIET)
-    budget_override(restart)
     text = "wait for services to converge"
     command(
         service, "wait", "service.wait", ServiceWaitOptions, text, target, wait_only_flags
@@ -152,38 +132,11 @@ def add(service: Subparsers) -> None:
     ).refs("SERVICE")
 
 
-class TaskListOptions(ServiceRefOptions, ListOptions, FilterOptions, StaleOptions):
-    """Options for `skep ps`."""
-
-    all: bool
-    refs: list[str]
-
-
-def ps(ps: Parser) -> None:
-    """Add the options of `skep ps`."""
-    ps.options_type = TaskListOptions
-    task_filter(stale(target(listing(ps))))
-    ps.switch("-a --all", "include terminated tasks")
-    ps.argument(
-        "refs",
-        "SERVICE|STACK",
-        "only list the tasks of these services or stacks, including terminated tasks",
-        nargs="*",
-    )
-
-
 def scale(scale: Parser) -> None:
-    """Add the options of `skep scale`, and of `skep service scale`."""
+    """Add the options of `skep service scale`."""
     scale.options_type = ServiceScaleOptions
     waiting(target(scale)).refs("SERVICE=REPLICAS", name="targets")
     scale.switch("-q --quiet", QUIET)
-
-
-def logs(logs: Parser) -> None:
-    """Add the options of `skep logs`."""
-    logs.options_type = ServiceLogsOptions
-    target(logs).refs("SERVICE|STACK|TASK")
-    log_flags(logs)
 
 
 def _create(create: Parser) -> None:
@@ -233,12 +186,6 @@ class ServiceRollbackOptions(ServiceRefOptions, RolloutOptions):
     to: int | None
 
 
-class ServiceHistoryOptions(ServiceRefOptions, ListOptions, StaleOptions):
-    """Options for `skep service history`."""
-
-    ref: str
-
-
 class ServiceStatsOptions(ServiceRefOptions, ListOptions, StaleOptions):
     """Options for `skep service stats`."""
 
@@ -246,15 +193,6 @@ class ServiceStatsOptions(ServiceRefOptions, ListOptions, StaleOptions):
     stack: str | None
     since_s: float
     sort: str
-
-
-class ServiceDiffOptions(ServiceRefOptions):
-    """Options for `skep service diff`."""
-
-    ref: str
-    old: int | None
-    new: int | None
-    format: str
 
 
 def _add_history_commands(service: Subparsers) -> None:
@@ -272,11 +210,6 @@ def _add_history_commands(service: Subparsers) -> None:
     rollback.argument("ref", "SERVICE")
     text = "revision to roll back to (default: the last released one before the last update)"
     rollback.value("--to", "REVISION", text, type=count)
-    text = "list the revisions of a service"
-    history = command(
-        service, "history", "history.history", ServiceHistoryOptions, text, listing, target, stale
-    )
-    history.argument("ref", "SERVICE")
     text = "display current and historical resource usage of services"
     stats = command(
         service, "stats", "stats.stats", ServiceStatsOptions, text, listing, target, stale
@@ -291,20 +224,6 @@ def _add_history_commands(service: Subparsers) -> None:
         "sort order (default: cpu)",
         default="cpu",
     )
-    diff = command(
-        service,
-        "diff",
-        "history.diff",
-        ServiceDiffOptions,
-        "compare two revisions of a service",
-        target,
-    )
-    diff.argument("ref", "SERVICE")
-    diff.argument(
-        "old", "A", "old revision (default: the revision before B)", nargs="?", type=count
-    )
-    diff.argument("new", "B", "new revision (default: the current revision)", nargs="?", type=count)
-    diff.choice("--format", "text|json|yaml", "output format (default: text)", default="text")
 
 
 class JobListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
@@ -333,35 +252,3 @@ def job(job: Subparsers) -> None:
     command(job, "resume", "job.resume", JobResumeOptions, "resume job schedules", target).refs(
         "JOB"
     )
-
-
-class ExecOptions(ClusterOptions):
-    """Options for `skep exec`."""
-
-    interactive: bool
-    tty: bool
-    no_tty: bool
-    user: str
-    workdir: str
-    env: list[str]
-    task: str
-    command: list[str]
-
-
-def execute(run: Parser) -> None:
-    """Add the options of `skep exec`."""
-    run.options_type = ExecOptions
-    target(run)
-    run.switch("-i --interactive", "pass stdin to the command")
-    run.switch("-t --tty", "allocate a pseudo-TTY")
-    run.switch("-T --no-tty", "pass stdin to the command without a pseudo-TTY, as in Compose")
-    run.value("-u --user", "USER[:GROUP]", "user to run the command as", default="")
-    run.value("-w --workdir", "DIR", "working directory for the command", default="")
-    run.values(
-        "-e --env",
-        "NAME=VALUE",
-        "set an environment variable; without a value, copy it from the current environment",
-    )
-    run.argument("task", "TASK", "task name such as web.1, task ID or ID prefix")
-    run.argument("command", "COMMAND", "command to run", nargs="*")
-    run.set_defaults(needs_command=True, is_rest_command=True)

@@ -8,23 +8,18 @@ from skep.cli.options import (
     ClusterOptions,
     FilterOptions,
     ListOptions,
-    LogOptions,
     Options,
     ProjectOptions,
     RolloutOptions,
     StaleOptions,
     TimedWaitOptions,
 )
-from skep.cli.parser import lifecycle
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
     budget_override,
     command,
-    count,
     listing,
-    log_flags,
-    report,
     seconds,
     service_filter,
     stale,
@@ -33,23 +28,27 @@ from skep.cli.parser.options import (
     wait_only_flags,
     waiting,
 )
-from skep.cli.parser.project import file_context_flags
+from skep.cli.parser.project import file_context_flags, project_flags
 
 
 class StackChangeOptions(ClusterOptions, ProjectOptions):
     """Options shared by the commands that plan or apply stack files."""
 
     prune: bool = False
+    ignore_orphans: bool = False
     resolve_image: str = "always"
     preview: str = ""
     allow: Sequence[str] = ()
     preview_env: Sequence[str] = ()
+    no_deps: bool = False
     no_build: bool = False
     keep_images: bool = False
 
 
 class StackPlanOptions(ListOptions, StackChangeOptions):
-    """Options for `skep stack plan`."""
+    """Options for `skep plan`."""
+
+    diff: bool
 
 
 class StackConfigOptions(ProjectOptions):
@@ -78,19 +77,6 @@ class StackServicesOptions(ClusterOptions, ListOptions, FilterOptions):
     name: str
 
 
-class StackLogsOptions(LogOptions):
-    """Options for `skep stack logs`."""
-
-    name: str
-
-
-class StackWhyOptions(ClusterOptions):
-    """Options for `skep stack why`."""
-
-    format: str
-    refs: list[str]
-
-
 class StackWaitOptions(ClusterOptions, RolloutOptions):
     """Options for `skep stack wait`."""
 
@@ -117,13 +103,6 @@ def stack(stack: Subparsers) -> None:
         _add_stack_deploy_flags,
         aliases=("up",),
     )
-    text = "preview the changes that a deploy would make; exits with 8 if there are any"
-    plan = command(
-        stack, "plan", "plan.plan", StackPlanOptions, text, listing, target, _add_file_flags
-    )
-    _add_preview_options(plan)
-    _add_image_flags(plan)
-    _add_apply_flags(plan)
     _add_promote_command(stack)
     text = "print the merged and normalized stack files"
     config = command(stack, "config", "stack.config", StackConfigOptions, text, _add_file_flags)
@@ -156,21 +135,10 @@ def stack(stack: Subparsers) -> None:
         service_filter,
     )
     services.argument("name", "STACK")
-    text = "fetch the logs of a stack"
-    logs = command(stack, "logs", "logs.of_stack", StackLogsOptions, text, target)
-    logs.argument("name", "STACK")
-    logs.argument(
-        "refs", "SERVICE", "only show the logs of these services, such as 'web'", nargs="*"
-    )
-    log_flags(logs)
-    text = "diagnose stacks that are not in their desired state"
-    command(stack, "why", "why.of_stack", StackWhyOptions, text, target, report).refs("STACK")
     text = "wait for a stack's latest deploy to converge"
     command(
         stack, "wait", "wholestack.wait", StackWaitOptions, text, target, wait_only_flags
     ).argument("ref", "STACK")
-    _add_history_commands(stack)
-    lifecycle.add_stack_commands(stack)
     rm = command(
         stack, "rm", "stack.rm", StackRemoveOptions, "remove one or more stacks", target, waiting
     )
@@ -179,81 +147,24 @@ def stack(stack: Subparsers) -> None:
     rm.switch("-f --force -y --yes", "do not prompt before deleting data")
 
 
-class StackRollbackOptions(ClusterOptions, RolloutOptions):
-    """Options for `skep stack rollback`."""
-
-    force: bool
-    ref: str
-    to: int | None
-    message: str = ""
-
-
-class StackHistoryOptions(ClusterOptions, ListOptions, StaleOptions):
-    """Options for `skep stack history`."""
-
-    ref: str
-
-
-class StackDiffOptions(StackChangeOptions):
-    """Options for `skep stack diff`."""
-
-    ref: str
-    old: int | None
-    new: int | None
-    live: bool
-    format: str
-
-
-class StackShowOptions(ClusterOptions):
-    """Options for `skep stack show`."""
-
-    ref: str
-    revision: int | None
-    format: str
-
-
-def _add_history_commands(stack: Subparsers) -> None:
-    text = "roll back all services of a stack to an earlier revision"
-    rollback = command(stack, "rollback", "release.rollback", StackRollbackOptions, text, target)
-    waiting(rollback, for_updates=True)
-    rollback.switch("-q --quiet", "suppress progress output")
-    text = "do not prompt before starting an earlier version of a service on newer data"
-    rollback.switch("-f --force", text)
-    budget_override(rollback, has_force=True)
-    rollback.argument("ref", "STACK")
-    text = "revision to restore in full (default: undo the latest deploy, and keep later changes)"
-    rollback.value("--to", "REVISION", text, type=count)
-    rollback.value("-m --message", "TEXT", "reason to show in the stack's history", default="")
-    text = "list the revisions of a stack"
-    history = command(
-        stack, "history", "release.history", StackHistoryOptions, text, listing, target, stale
-    )
-    history.argument("ref", "STACK")
-    diff = command(
-        stack, "diff", "release.diff", StackDiffOptions, "compare two revisions of a stack", target
-    )
-    diff.argument("ref", "STACK")
-    diff.argument(
-        "old", "A", "old revision (default: the revision before B)", nargs="?", type=count
-    )
-    diff.argument("new", "B", "new revision (default: the current revision)", nargs="?", type=count)
-    diff.switch("--live", "compare the revision with the live services")
-    text = "compare the live services with this stack file; can be repeated"
-    diff.values("-c -f --compose-file --file", "FILE", text, dest="files")
-    diff.choice("--format", "text|json|yaml", "output format (default: text)", default="text")
-    diff.set_defaults(prune=True, resolve_image="changed")
-    text = "print a revision as a stack file"
-    show = command(stack, "show", "release.show_file", StackShowOptions, text, target)
-    show.argument("ref", "STACK")
-    show.value("--revision", "N", "revision to print (default: the current revision)", type=count)
-    show.choice("--format", "yaml|json", "output format (default: yaml)", default="yaml")
+def plan(command: Parser) -> None:
+    """Add the options of `skep plan`."""
+    command.options_type = StackPlanOptions
+    command.argument("services", "SERVICE", "only plan these services", nargs="*")
+    command.switch("--no-deps", "do not also plan the dependencies of the named services")
+    command.switch("--diff", "show the old and new value of each changed setting")
+    listing(command)
+    _add_preview_options(command)
+    _add_image_flags(command)
+    _add_apply_flags(command)
+    project_flags(command, file_flags="-f --file -c")
+    command.epilog = "Exits with 8 if anything would change."
 
 
 class StackDeployOptions(RolloutOptions, StackChangeOptions):
     """Options for `skep up` and `skep stack deploy`."""
 
     keep: bool = False
-    no_deps: bool = False
     message: str = ""
     expires: float | None = None
     build_only: bool = False

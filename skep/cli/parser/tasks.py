@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-import argparse
-
-from skep.cli.options import ClusterOptions, ListOptions, ProjectOptions, ServiceRefOptions
-from skep.cli.parser.options import Parser, listing, target
+from skep.cli.options import (
+    ClusterOptions,
+    ListOptions,
+    ProjectCommandOptions,
+    ProjectOptions,
+)
+from skep.cli.parser.everyday import process_flags
+from skep.cli.parser.options import Parser, listing
 from skep.cli.parser.project import project_flags
 
 # Flags of `docker compose run` and `docker run` that cannot be honored, and what to do instead.
-_NO_PORTS = "a run receives no traffic; start it with -d, and use 'skep port-forward RUN PORT'"
+NO_PORTS = "a run receives no traffic; start it with -d, and use 'skep port-forward RUN PORT'"
 _UNSUPPORTED = {
-    "-p --publish": _NO_PORTS,
-    "-P --service-ports": _NO_PORTS,
+    "--publish": NO_PORTS,
+    "-P --service-ports": NO_PORTS,
     "--use-aliases": "a run receives no traffic, so it has no DNS names",
     "-v --volume": "a run has the mounts of its service; use stdin, or 'skep cp'",
     "--name": "runs are named after their service; -d prints the name",
@@ -20,38 +24,11 @@ _UNSUPPORTED = {
     "--cap-add --cap-drop -l --label": "set it on the service",
     "--env-from-file": "pass each variable with -e",
     "-q --quiet --quiet-build --quiet-pull": "nothing is built, and progress goes to stderr",
-    "--dry-run": "'skep service inspect SERVICE' shows the settings that a run would have",
-    "--remove-orphans": "use 'skep deploy --prune'",
+    "--remove-orphans": "use 'skep up --remove-orphans'",
 }
 
 
-class _Unsupported(argparse.Action):
-    """Rejects a flag. `const` holds the reason."""
-
-    def __call__(
-        self,
-        parser: argparse.ArgumentParser,
-        namespace: argparse.Namespace,
-        values: object,
-        option_string: str | None = None,
-    ) -> None:
-        parser.error(f"{option_string} is not supported: {self.const}")
-
-
-def _reject(parser: Parser, names: str, reason: str) -> None:
-    hidden = argparse.SUPPRESS
-    parser.add_argument(
-        *names.split(),
-        action=_Unsupported,
-        dest="unsupported",
-        nargs="?",
-        const=reason,
-        default=hidden,
-        help=hidden,
-    )
-
-
-class RunOptions(ServiceRefOptions):
+class RunOptions(ProjectCommandOptions):
     """Options for `skep run`."""
 
     detach: bool
@@ -71,26 +48,17 @@ class RunOptions(ServiceRefOptions):
 def run(parser: Parser) -> None:
     """Add the options of `skep run`. They have the defaults of `docker compose run`."""
     parser.options_type = RunOptions
-    target(parser)
+    project_flags(parser)
     parser.switch("-d --detach", "start the run in the background and print its name or number")
-    parser.switch("-i --interactive", "pass stdin to the command (default, except for a job)")
-    parser.switch("-t --tty", "allocate a pseudo-TTY (default: if stdin and stdout are terminals)")
-    parser.switch("-T --no-tty --no-TTY", "do not allocate a pseudo-TTY")
+    process_flags(parser)
     parser.switch("--rm", "remove the run and its logs when it exits")
     parser.switch("--no-deps", "do not start the services and run the jobs that it depends on")
     parser.value("--entrypoint", "COMMAND", "override the entrypoint")
-    parser.value("-u --user", "USER[:GROUP]", "user to run the command as", default="")
-    parser.value("-w --workdir", "DIR", "working directory for the command", default="")
-    parser.values(
-        "-e --env",
-        "NAME=VALUE",
-        "set an environment variable; without a value, copy it from the current environment",
-    )
     for names, reason in _UNSUPPORTED.items():
-        _reject(parser, names, reason)
+        parser.reject(names, reason)
     parser.argument("service", "SERVICE", "job to run, or service whose image and settings to use")
     parser.argument("command", "COMMAND", "command to run (default: the service's)", nargs="*")
-    parser.set_defaults(interactive=None, tty=None, needs_command=False, is_rest_command=True)
+    parser.set_defaults(interactive=None, needs_command=False)
 
 
 class RunListOptions(ClusterOptions, ProjectOptions, ListOptions):
@@ -104,7 +72,7 @@ def runs(parser: Parser) -> None:
     parser.argument("services", "SERVICE", "service or job (default: all)", nargs="*")
 
 
-class CopyOptions(ClusterOptions):
+class CopyOptions(ProjectCommandOptions):
     """Options for `skep cp`."""
 
     archive: bool
@@ -118,18 +86,18 @@ class CopyOptions(ClusterOptions):
 def copy(parser: Parser) -> None:
     """Add the options of `skep cp`."""
     parser.options_type = CopyOptions
-    target(parser)
+    project_flags(parser)
     parser.switch("-a --archive", "preserve user and group IDs")
     parser.switch("-L --follow-link", "follow a symbolic link in SOURCE")
     parser.switch("-q --quiet", "do not print which tasks are used")
     parser.value("--index", "N", "use only this replica of the service", type=int)
-    _reject(parser, "--all", "runs are not included; specify a run by its name")
+    parser.reject("--all", "runs are not included; specify a run by its name")
     text = "local path, SERVICE:PATH or TASK:PATH, or - for a tar archive on"
     parser.argument("source", "SOURCE", f"{text} stdin")
     parser.argument("destination", "DEST", f"{text} stdout")
 
 
-class ForwardOptions(ServiceRefOptions):
+class ForwardOptions(ProjectCommandOptions):
     """Options for `skep port-forward`."""
 
     address: str
@@ -140,7 +108,7 @@ class ForwardOptions(ServiceRefOptions):
 def forward(parser: Parser) -> None:
     """Add the options of `skep port-forward`."""
     parser.options_type = ForwardOptions
-    target(parser)
+    project_flags(parser)
     text = "local IP address to listen on (default: 127.0.0.1)"
     parser.value("--address", "ADDRESS", text, default="127.0.0.1")
     parser.argument("task", "SERVICE", "service, task or run")

@@ -308,7 +308,7 @@ def _suggest_fix(service: Service, causes: Sequence[Cause]) -> Step | None:
     refusals = {name for facts in unplaced for name, _ in facts}
     if "constraints" in refusals:
         if len(task.placement.constraints) != 1:
-            return None  # 'service why' identifies the unsatisfied constraint.
+            return None  # 'why' identifies the unsatisfied constraint.
         constraint = shlex.quote(task.placement.constraints[0])
         return f"{change} --constraint-rm {constraint}", "allow it to run on other nodes"
     if "resources" in refusals:
@@ -325,13 +325,13 @@ def _next_steps(
     error: ClientError, service: Service, *, has_output: bool, restart: bool, rollback: bool
 ) -> list[Step]:
     name = service.name
-    why = (f"skep service why {name}", "diagnose each slot")
+    why = (f"skep why service/{name}", "diagnose each slot")
     logs = [(f"skep service logs {name}", "show its logs")] * has_output
     update = service.update
     if isinstance(error, RolledBack) and update is not None:
         steps = [
             (
-                f"skep service diff {name} {update.revision}",
+                f"skep history service/{name} --from {update.revision}",
                 "show the changes that were rolled back",
             )
         ]
@@ -348,7 +348,7 @@ def _next_steps(
         roll_back = (f"skep service rollback {name}", "roll back to the previous revision")
         return [*[roll_back] * rollback, resume, *logs, why]
     if isinstance(error, TasksFailed):
-        return [*logs, why, *[(f"skep service restart {name}", "retry")] * restart]
+        return [*logs, why, *[(f"skep restart service/{name}", "retry")] * restart]
     if isinstance(error, Superseded):
-        return [(f"skep service history {name}", "list its revisions")]
+        return [(f"skep history service/{name}", "list its revisions")]
     return [why, (f"skep service ps {name}", "list its tasks"), *logs]

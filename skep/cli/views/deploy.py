@@ -111,7 +111,7 @@ def list_failing_routes(view: StackView, since_ns: int) -> list[str]:
     return [
         printable(
             f"{item.service.name}: {route.percent}% of requests to {name_host(route)} are failing; "
-            f"to diagnose it: skep stack why {view.stack.name}"
+            f"to diagnose it: skep why -p {view.stack.name}"
         )
         for item in view.services
         for route in item.service.failing_routes

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 def request(command: str, options: Options) -> dict[str, Any]:
     """Return the `GetTableRequest` for a command such as "service.ls", keyed by field name."""
     filters = options.filter if isinstance(options, FilterOptions) else {}
+    if statuses := vars(options).get("status"):
+        filters = {**filters, "status": [*filters.get("status", ()), *statuses]}
     return {
         "command": command,
         "refs": _refs(options),

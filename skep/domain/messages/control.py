@@ -803,6 +803,8 @@ class StackServicesRequest(Struct, frozen=True, kw_only=True):
     ref: str
     services: tuple[str, ...] = ()
     """Service names, with or without the stack's prefix. Empty selects all services."""
+    excluded: tuple[str, ...] = ()
+    """Full names of services to leave alone, such as those of inactive profiles."""
 
 
 class StackServicesResponse(Struct, frozen=True, kw_only=True):

@@ -70,7 +70,7 @@ export function terminal(main, live, ref) {
     end();
     const runId = generation;
     const commandLine = input.value.trim() || SHELL;
-    const line = `skep exec -it${live.me.at} ${task?.name ?? ref} ${commandLine}`;
+    const line = `skep exec -it${live.me.at} service/${task?.name ?? ref} ${commandLine}`;
     fill(command, el("code", {}, line), copyButton(line));
     setText(state, "Starting…");
     try {

@@ -50,7 +50,7 @@ def run_trial(cluster: Cluster, stack: Stack) -> Outcome:
     code, output = deploy(stack)
     outcome = Outcome(stack, output)
     if code != 0:
-        was_created = stack.project.run("stack", "history", stack.name).returncode == 0
+        was_created = stack.project.run("history", "-p", stack.name).returncode == 0
         outcome.is_rejected = not was_created and not list_containers(cluster, stack.name)
         outcome.problems.append(f"skep deploy exited with code {code}")
     else:

@@ -207,7 +207,7 @@ class Operator:
         self.engines.advance(60.0)
 
     def restart(self, service: str) -> None:
-        """Run `skep service restart`."""
+        """Run `skep restart`."""
         spec = self.stage.service(f"{NAME}_{service}").spec
         task = replace(spec.task, force_update=spec.task.force_update + 1)
         self.stage.update(replace(spec, task=task))

@@ -119,37 +119,37 @@ def test_invalid_settings(shell: Shell, settings: str, more: str, error: str) ->
     engine = "docker" if "image" in more else "process"
     service = f"{{command: a, x-engine: {engine}, x-autoscale: {{{settings}}}, {more}}}"
     path = shell.file(f"services: {{a: {service}}}\nvolumes: {{data: }}")
-    assert shell.skep(f"deploy shop -c {path}") != 0
+    assert shell.skep(f"stack deploy shop -c {path}") != 0
     assert error in shell.err
     assert "shop.yml:1:" in shell.err
 
 
 def test_deploys_and_rollbacks_keep_the_count(shell: Shell, queue: Queue) -> None:
     cluster = shell.cluster
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     before = cluster.service(NAME)
     queue.expect(45, 5)
     event = "autoscaled 1 -> 5: queue length is 45 (target: 10 per replica)"
     assert describe_service(before, cluster.service(NAME)) == [event]
-    assert event in succeed(shell, f"service why {NAME}")
+    assert event in succeed(shell, f"why service/{NAME}")
     # From here on, the autoscaler cannot repair a wrong count.
     queue.length = None
-    succeed(shell, f"stack plan {file(shell)}")
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"plan -p {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     assert (count(shell), cluster.stack("shop").revision) == (5, 1)
-    succeed(shell, f"deploy {file(shell, 'v2', high=4)}")
+    succeed(shell, f"stack deploy {file(shell, 'v2', high=4)}")
     assert count(shell) == 4
-    succeed(shell, "stack rollback shop")
+    succeed(shell, "rollback -p shop")
     assert (count(shell), cluster.service(NAME).spec.task.run.args[-1]) == (4, "v1")
     cluster.agents.script(NAME, Exit(1), command="bad")
-    assert shell.skep(f"deploy {file(shell, 'bad', low=8, high=9)}") != 0
+    assert shell.skep(f"stack deploy {file(shell, 'bad', low=8, high=9)}") != 0
     assert (count(shell), cluster.service(NAME).spec.task.run.args[-1]) == (6, "v1")
     succeed(shell, f"service rollback {NAME} --to 2")
     assert count(shell) == 4
 
 
 def test_release_scales_up_but_not_down(shell: Shell, queue: Queue) -> None:
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     shell.cluster.agents.script(NAME, Hold(), command="v2")
     succeed(shell, f"service update -d --update-order start-first --args v2 {NAME}")
     queue.expect(30, 3)
@@ -176,7 +176,7 @@ def test_flags_and_manual_scaling(shell: Shell) -> None:
 
 
 def test_docker_update_keeps_the_settings_and_the_range(shell: Shell) -> None:
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     current = shell.cluster.service(NAME).spec
 
     def scale(replicas: int) -> Transaction:
@@ -203,18 +203,18 @@ def test_quota_capacity_and_maximum(shell: Shell, queue: Queue) -> None:
     succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
     succeed(shell, "user limit anna --tasks 2")
     shell.cluster.act_as("anna")
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     succeed(shell, f"service update --reserve-cpu 3 {NAME}")
     queue.expect(1000, 2)
     assert not queue.sources[-1].principal.is_admin
-    assert "cannot scale up: quota reached" in succeed(shell, f"service why {NAME}")
+    assert "cannot scale up: quota reached" in succeed(shell, f"why service/{NAME}")
     shell.cluster.act_as("olga")
     succeed(shell, "user limit anna --tasks 20")
     queue.expect(1000, 3)
-    assert "cannot scale up: no capacity" in succeed(shell, f"service why {NAME}")
+    assert "cannot scale up: no capacity" in succeed(shell, f"why service/{NAME}")
     succeed(shell, f"service update --reserve-cpu 1 {NAME}")
     queue.expect(1000, 6)
-    assert "than the maximum of 6" in succeed(shell, f"service why {NAME}")
+    assert "than the maximum of 6" in succeed(shell, f"why service/{NAME}")
 
 
 @pytest.mark.parametrize(("released", "replicas"), [(NAME, 3), ("shop_web", 4)])
@@ -225,19 +225,21 @@ def test_quota_for_a_release_is_left_free(
     succeed(shell, "user limit anna --tasks 8")
     shell.cluster.act_as("anna")
     web = "  web: {command: serve, user: nobody, deploy: {replicas: 2}}\n"
-    succeed(shell, f"deploy shop -c {shell.file(STACK.format(version=1, min=1, max=6) + web)}")
+    succeed(
+        shell, f"stack deploy shop -c {shell.file(STACK.format(version=1, min=1, max=6) + web)}"
+    )
     succeed(shell, f"service update --update-strategy blue-green {released}")
     queue.expect(1000, replicas)
     shell.cluster.advance(30)
     assert count(shell) == replicas
-    assert "blue-green releases need" in succeed(shell, f"service why {NAME}")
+    assert "blue-green releases need" in succeed(shell, f"why service/{NAME}")
     succeed(shell, f"service update --args next {released}")
     succeed(shell, f"service approve {released}")
 
 
 def test_deployer_cannot_run_a_command_in_a_privileged_task(shell: Shell, queue: Queue) -> None:
     add_deployer(shell, "anna", "shop")
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     succeed(shell, f"service update --user daemon {NAME}")
     shell.cluster.act_as("anna")
     assert shell.skep(f"service update --autoscale-queue-cmd id {NAME}") != 0
@@ -255,7 +257,7 @@ def test_queue_wakes_a_sleeping_service(shell: Shell, queue: Queue) -> None:
     add_deployer(shell, "anna", "shop")
     succeed(shell, "user limit anna --tasks 1")
     cluster.act_as("anna")
-    succeed(shell, f"deploy {file(shell, low=0)}")
+    succeed(shell, f"stack deploy {file(shell, low=0)}")
     queue.expect(0, 0)
     queue.expect(1, 1)
     assert queue.sources[-1].task.origin is not None
@@ -268,22 +270,22 @@ def test_queue_wakes_a_sleeping_service(shell: Shell, queue: Queue) -> None:
 
 
 def test_stopped_service_is_not_woken(shell: Shell, queue: Queue) -> None:
-    succeed(shell, f"deploy {file(shell, low=0)}")
+    succeed(shell, f"stack deploy {file(shell, low=0)}")
     queue.expect(0, 0)
-    succeed(shell, "stack stop shop")
+    succeed(shell, "stop -p shop")
     queue.length = 20
     shell.cluster.advance(11)
     assert (count(shell), watchers(shell)) == (0, [])
-    succeed(shell, "stack start shop")
+    succeed(shell, "start -p shop")
     queue.expect(20, 2)
 
 
 def test_unreadable_queue_wakes_the_service(shell: Shell, queue: Queue) -> None:
     add_deployer(shell, "bert", "bank")
-    succeed(shell, f"deploy {file(shell, low=0)}")
+    succeed(shell, f"stack deploy {file(shell, low=0)}")
     queue.expect(0, 0)
     queue.expect(None, 1)
-    assert "hunter2" in succeed(shell, f"service why {NAME}")
+    assert "hunter2" in succeed(shell, f"why service/{NAME}")
     shell.cluster.act_as("bert")
     assert "hunter2" not in succeed(shell, f"service inspect {NAME}")
 
@@ -291,7 +293,7 @@ def test_unreadable_queue_wakes_the_service(shell: Shell, queue: Queue) -> None:
 def test_watcher_makes_way_for_a_volume_operation(shell: Shell, queue: Queue) -> None:
     cluster = shell.cluster
     text = STACK.format(version="v1", min=0, max=1) + "    volumes: [data:/data]\nvolumes: {data: }"
-    succeed(shell, f"deploy shop -c {shell.file(text)}")
+    succeed(shell, f"stack deploy shop -c {shell.file(text)}")
     queue.expect(0, 0)
     assert watchers(shell)
     [volume] = cluster.all(Volume)
@@ -309,13 +311,13 @@ def test_starting_dependent_keeps_a_consumer_awake(shell: Shell, queue: Queue) -
     queue.length = 0
     succeed(shell, f"stack deploy -d shop -c {shell.file(text)}")
     shell.cluster.advance(25)
-    assert "autoscaled" not in succeed(shell, f"service why {NAME}")
+    assert "autoscaled" not in succeed(shell, f"why service/{NAME}")
     shell.cluster.agents.reset()
     queue.expect(0, 0)
 
 
 def test_watcher_is_not_mistaken_for_a_migration(shell: Shell, queue: Queue) -> None:
-    succeed(shell, f"deploy {file(shell, low=0)}")
+    succeed(shell, f"stack deploy {file(shell, low=0)}")
     queue.expect(0, 0)
     stack = shell.cluster.stack("shop")
     assert watchers(shell)
@@ -328,11 +330,11 @@ def test_admin_operations_do_not_lift_the_quota(shell: Shell, queue: Queue) -> N
     succeed(shell, f"user create olga --role admin --file {shell.directory / 'olga'}")
     succeed(shell, "user limit anna --tasks 2")
     shell.cluster.act_as("anna")
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     queue.expect(1000, 2)
     shell.cluster.act_as("olga")
     succeed(shell, f"service scale -d {NAME}=1")
-    succeed(shell, f"service restart {NAME}")
+    succeed(shell, f"restart service/{NAME}")
     shell.cluster.advance(20)
     assert count(shell) == 2
     succeed(shell, f"service update -d --autoscale-max 5 {NAME}")
@@ -340,8 +342,8 @@ def test_admin_operations_do_not_lift_the_quota(shell: Shell, queue: Queue) -> N
 
 
 def test_dependent_waits_until_an_updated_service_has_woken(shell: Shell, queue: Queue) -> None:
-    succeed(shell, f"deploy {file(shell, low=0)}")
-    succeed(shell, f"deploy {file(shell, 'v2', low=0)}")
+    succeed(shell, f"stack deploy {file(shell, low=0)}")
+    succeed(shell, f"stack deploy {file(shell, 'v2', low=0)}")
     queue.expect(0, 0)
     shell.cluster.agents.script(NAME, Hold())
     text = STACK.format(version="v2", min=0, max=6) + "  web: {command: web, depends_on: [mail]}"
@@ -369,7 +371,7 @@ def test_scale_up_during_a_long_deploy_gets_time_to_start(shell: Shell, queue: Q
 
 
 def test_update_of_count_fails_if_superseded(shell: Shell, queue: Queue) -> None:
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     shell.cluster.agents.script(NAME, Hold(), slot=2)
     assert shell.skep(f"service update --replicas 2 {NAME}") == 5
     assert "scaled to 1 in the meantime" in shell.err
@@ -377,7 +379,7 @@ def test_update_of_count_fails_if_superseded(shell: Shell, queue: Queue) -> None
 
 def test_scaling_errors_are_hidden_from_other_deployers(shell: Shell) -> None:
     add_deployer(shell, "bert", "bank")
-    succeed(shell, f"deploy {file(shell)}")
+    succeed(shell, f"stack deploy {file(shell)}")
     cluster = shell.cluster
     cluster.freeze()
     autoscale, sleep = AutoscaleStatus(limit="private"), SleepStatus(wake_blocker="private")

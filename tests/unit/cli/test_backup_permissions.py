@@ -37,8 +37,8 @@ def _users(shell: Shell) -> None:
 
 
 def test_requested_backup_does_not_stop_another_stack(shell: Shell) -> None:
-    succeed(shell, f"deploy files -c {shell.file(FILES % '{}')}")
-    succeed(shell, f"deploy bank -c {shell.file(READER % 'files_data')}")
+    succeed(shell, f"stack deploy files -c {shell.file(FILES % '{}')}")
+    succeed(shell, f"stack deploy bank -c {shell.file(READER % 'files_data')}")
     shell.cluster.act_as("anna")
     assert "of stack 'bank'" in fail(shell, "backup run files_data -d")
 
@@ -46,16 +46,16 @@ def test_requested_backup_does_not_stop_another_stack(shell: Shell) -> None:
 def test_preview_that_mounts_a_volume_does_not_prevent_its_backup(shell: Shell) -> None:
     offer = 'x-previews: {allow: ["volume:files_data:ro"]}'
     shell.cluster.act_as("anna")
-    succeed(shell, f"deploy files -c {shell.file(FILES % '{}' + offer)}")
+    succeed(shell, f"stack deploy files -c {shell.file(FILES % '{}' + offer)}")
     shell.cluster.act_as("olga")
-    succeed(shell, f"deploy files --preview pr-1 -c {shell.file(READER % 'files_data')}")
+    succeed(shell, f"stack deploy files --preview pr-1 -c {shell.file(READER % 'files_data')}")
     [(copy, _)] = match_copies(shell.cluster.tables, "files_data")
     assert len(list(find_tasks(shell.cluster.tables, copy))) == 2
     planned = plan_job(shell.cluster.tables, copy, 0, lambda node_id: True)
     assert planned.principal == DEPLOYER_PRINCIPAL
 
 
-@pytest.mark.parametrize("change", ["user rm anna", "deploy bank -c {}"])
+@pytest.mark.parametrize("change", ["user rm anna", "stack deploy bank -c {}"])
 def test_restore_is_authorized_again_before_it_stops_services(
     shell: Shell, nodes: Nodes, change: str
 ) -> None:

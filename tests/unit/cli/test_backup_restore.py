@@ -75,7 +75,7 @@ def nodes(shell: Shell) -> Iterator[Nodes]:
         attributes = tuple(sorted((*node.description.attributes, *NODE_ATTRIBUTES)))
         cluster.put(node, description=replace(node.description, attributes=attributes))
     cluster.agents.script(None, Run())
-    succeed(shell, f"deploy shop -c {shell.file(STACK)}")
+    succeed(shell, f"stack deploy shop -c {shell.file(STACK)}")
     for kind in (BackupKind.DUMP, BackupKind.FILES):
         cluster.write(partial(add_backup, name="shop_data", backup_id=kind.value, kind=kind))
     nodes = Nodes()
@@ -217,7 +217,7 @@ def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> Non
 def test_recover_moves_colocated_services(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "has no data that is lost" in fail(shell, "service recover shop_db")
     old_node = kill_database_node(shell)
-    shell.skep("service why shop_db")
+    shell.skep("why service/shop_db")
     assert "skep service recover shop_db" in shell.out
     assert "no matching backup of shop_logs" in fail(shell, "service recover shop_db --latest -y")
     assert "no eligible" in fail(shell, f"service recover shop_db --empty -y --node {old_node}")
@@ -355,7 +355,7 @@ def test_listed_time_selects_its_backup(shell: Shell, command: str) -> None:
 def deploy_preview(shell: Shell, service: str, *options: str) -> None:
     """Deploy a preview with one service that mounts the production volume."""
     offer = 'x-previews: {allow: ["volume:shop_data:ro"]}'
-    succeed(shell, f"deploy shop -c {shell.file(STACK + offer)}")
+    succeed(shell, f"stack deploy shop -c {shell.file(STACK + offer)}")
     fields = ", ".join(('image: app, x-engine: docker, volumes: ["data:/data:ro"]', *options))
     volumes = "volumes: {data: {external: true, name: shop_data}}"
     path = shell.file(f"services: {{{service}: {{{fields}}}}}\n{volumes}")

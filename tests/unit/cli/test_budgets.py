@@ -30,7 +30,7 @@ def survivor(shell: Shell) -> Task:
     """Deploy two members twice, lose the node of the second one, and return the first one."""
     shell.skep("node update w3 --availability pause")
     for version in (1, 2):
-        assert shell.skep(f"deploy shop -c {shell.file(STACK.format(version=version))}") == 0
+        assert shell.skep(f"stack deploy shop -c {shell.file(STACK.format(version=version))}") == 0
     assert shell.cluster.task("shop_db.2").node_id == "w2-id"
     shell.cluster.kill_node("w2")
     return shell.cluster.task("shop_db.1")
@@ -47,11 +47,11 @@ def run(shell: Shell, line: str) -> int:
 
 
 def test_blocked_deploy_is_predicted_and_explained(shell: Shell, survivor: Task) -> None:
-    assert run(shell, "stack plan shop -c FILE") == 8
+    assert run(shell, "plan -p shop -c FILE") == 8
     assert f"would wait: {REASON}" in shell.out
     assert run(shell, "stack deploy shop -c FILE --timeout 12s") == 3
     assert f"shop_db 1/2: waiting to stop shop_db.1: {REASON}" in shell.err
-    for line in ("service why shop_db", "service ls", "stack why shop"):
+    for line in ("why service/shop_db", "service ls", "why -p shop"):
         shell.skep(line)
         assert REASON in shell.out, line
     assert is_kept(shell, survivor)
@@ -60,7 +60,7 @@ def test_blocked_deploy_is_predicted_and_explained(shell: Shell, survivor: Task)
 @pytest.mark.parametrize(
     "line",
     [
-        "deploy shop -c FILE",
+        "stack deploy shop -c FILE",
         "service update shop_db --env-add A=1",
         "node update w1 --availability drain --wait",
     ],
@@ -92,18 +92,18 @@ def test_blocked_drain_is_not_reported_as_done(shell: Shell, survivor: Task) -> 
 @pytest.mark.parametrize(
     ("line", "is_overridden"),
     [
-        ("deploy shop -c FILE --force", True),
+        ("stack deploy shop -c FILE --force", True),
         ("service update shop_db --force", False),
         ("service update shop_db --force --ignore-budget", True),
         ("service update shop_db --rollback --ignore-budget", True),
         ("service rollback shop_db --force", True),
-        ("service restart shop_db", False),
-        ("service restart shop_db --force", True),
-        ("service restart shop_db.1 --force", True),
-        ("stack restart shop --force", True),
+        ("restart service/shop_db", False),
+        ("restart service/shop_db --force", True),
+        ("restart service/shop_db.1 --force", True),
+        ("restart -p shop --force", True),
         ("restart -p shop db --force", True),
-        ("stack rollback shop --force", False),
-        ("stack rollback shop --ignore-budget", True),
+        ("rollback -p shop --force", False),
+        ("rollback -p shop --ignore-budget", True),
     ],
 )
 def test_only_an_explicit_override_stops_the_survivor(
@@ -128,7 +128,7 @@ def test_waiting_deploy_can_be_overridden(shell: Shell, survivor: Task, line: st
 def test_stop_pauses_a_blocked_deploy(shell: Shell, survivor: Task) -> None:
     run(shell, "stack deploy shop -c FILE -d")
     assert is_kept(shell, survivor)
-    assert shell.skep("stack stop shop") == 0
+    assert shell.skep("stop -p shop") == 0
     assert not is_kept(shell, survivor)
     assert shell.skep("stack wait shop") != 0
     assert "paused because shop_db was stopped" in shell.err
@@ -164,7 +164,7 @@ def test_invalid_budget_is_located_in_the_file(shell: Shell, second: str, error:
         "  a: {command: x, x-disruption-budget: {group: db}}\n"
         f"  b: {{command: x, x-disruption-budget: {second}}}\n"
     )
-    assert shell.skep(f"deploy shop -c {path}") == 2
+    assert shell.skep(f"stack deploy shop -c {path}") == 2
     assert "shop.yml:3:" in shell.err
     assert error in shell.err
 

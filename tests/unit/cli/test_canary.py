@@ -20,7 +20,7 @@ def awaiting(shell: Shell) -> Shell:
 
 
 def test_release_is_displayed_and_promoted(awaiting: Shell) -> None:
-    for command in ("service ls --no-trunc", "service inspect --pretty web", "service why web"):
+    for command in ("service ls --no-trunc", "service inspect --pretty web", "why service/web"):
         awaiting.skep(command)
         assert "revision 2 receives 25% of requests" in awaiting.out
     assert "waiting to be updated" not in awaiting.out
@@ -72,8 +72,9 @@ def test_rollback_of_a_canary_waits_for_the_rest_of_its_deploy(shell: Shell) -> 
 )
 def test_release_without_evidence_pauses(shell: Shell, update: str, web: str, reason: str) -> None:
     assert shell.skep(f"stack deploy {write(shell, 'v1', update % '', web)}") == 0
-    for command, code in (("plan", Exit.CHANGES), ("deploy", Exit.NO_EVIDENCE)):
-        assert shell.skep(f"stack {command} {write(shell, 'v2', update % '', web)}") == code
+    for command, code in (("plan", Exit.CHANGES), ("up", Exit.NO_EVIDENCE)):
+        arguments = write(shell, "v2", update % "", web).removesuffix(" shop")
+        assert shell.skep(f"{command} -p shop {arguments}") == code
         assert "the release of shop_api will pause until you promote it" in shell.err
         assert reason in shell.err
     assert "skep service approve shop_api" in shell.err

@@ -21,7 +21,7 @@ def test_kills_are_staggered(shell: Shell, options: str, replicas: int, interval
     assert [(task.kill_at_ns or 0) - (tasks[0].kill_at_ns or 0) for task in tasks] == [
         number * interval_s * SECOND_NS for number in range(replicas)
     ]
-    shell.skep("service why shop_db")
+    shell.skep("why service/shop_db")
     assert "receives no traffic; it is replaced in" in " ".join(shell.out.split())
 
 
@@ -29,5 +29,5 @@ def test_why_shows_a_check_that_cannot_start(shell: Shell) -> None:
     shell.skep("service create --name db --health-cmd probe db")
     error = "health check could not be started: no engine"
     shell.cluster.report(shell.cluster.task("db.1"), check_error=error)
-    shell.skep("service why db")
+    shell.skep("why service/db")
     assert f"keeps running, but its {error}" in " ".join(shell.out.split())

@@ -198,7 +198,7 @@ def test_scale_accepts_several_services(shell: Shell) -> None:
     assert [row["running"] for row in shell.rows("service ls")] == [3, 0]
     shell.skep("service scale a=1 -d")
     assert shell.skep("service scale a=5 b=2 a=4") == 2
-    assert "'a=5': service is specified more than once" in shell.err
+    assert "'a': service is specified more than once" in shell.err
     assert [row["running"] for row in shell.rows("service ls")] == [1, 0]
     for invalid in ("a", "a=", "a=x", "=1", "a=-1"):
         assert shell.skep(f"service scale {invalid}") == 2
@@ -208,11 +208,11 @@ def test_scale_accepts_several_services(shell: Shell) -> None:
 def test_restart_accepts_services_and_tasks(shell: Shell) -> None:
     shell.skep("service create -q --name a --replicas 2 -- x")
     shell.skep("service create -q --name b -- x")
-    assert shell.skep("service restart a nope") == 1
+    assert shell.skep("restart service/a nope") == 1
     assert "service or task 'nope' not found" in shell.err
     assert {service.revision for service in shell.cluster.all(Service)} == {1}
     task = shell.cluster.task("b.1")
-    assert shell.skep("service restart a b.1") == 0
+    assert shell.skep("restart service/a b.1") == 0
     assert shell.out == "a\nb.1\n"
     assert shell.err.endswith("verify: 2 services converged: a 2/2, b 1/1\n")
     assert [shell.cluster.service(name).revision for name in "ab"] == [2, 1]
@@ -225,7 +225,7 @@ def test_task_is_not_restarted_if_its_replacement_never_becomes_ready(shell: She
     shell.cluster.transport.before(
         "RestartTask", lambda: shell.cluster.agents.script("web", Reject("web:1 is gone"))
     )
-    assert shell.skep("service restart web.1") == 1
+    assert shell.skep("restart service/web.1") == 1
     reason = "its replacement did not become ready: web:1 is gone"
     assert f"skep: error: web.1 was not replaced and is still running: {reason}" in shell.err
 
@@ -330,7 +330,7 @@ def test_wait_times_out_unless_detached(shell: Shell) -> None:
         f"skep: error: not converged after 25 s: web 0/1 ({problem})",
         "next steps:",
         "  skep node ls           check for nodes that are down, drained or paused",
-        "  skep service why web   diagnose each slot",
+        "  skep why service/web   diagnose each slot",
         "  skep service ps web    list its tasks",
     ]
     assert shell.skep("service update web --replicas 2 -d") == 0
@@ -391,7 +391,7 @@ def test_next_step_does_not_guess_among_several_constraints(shell: Shell) -> Non
     flags = "--constraint node.role==worker --constraint node.labels.disk==ssd"
     assert shell.skep(f"service create --name web --timeout 3s {flags} -- nope")
     lines = shell.err.splitlines()
-    assert lines[lines.index("next steps:") + 1].startswith("  skep service why web")
+    assert lines[lines.index("next steps:") + 1].startswith("  skep why service/web")
 
 
 def test_wait_fails_fast_if_a_task_will_not_be_restarted(shell: Shell) -> None:
@@ -401,7 +401,7 @@ def test_wait_fails_fast_if_a_task_will_not_be_restarted(shell: Shell) -> None:
     assert (
         "skep: error: crash: failed and will not be restarted: crash.1: non-zero exit (1)\n"
     ) in shell.err
-    assert "skep service restart crash   retry" in shell.err
+    assert "skep restart service/crash   retry" in shell.err
     assert shell.cluster.now() - started < 3
     assert shell.skep("service ls") == 0
     assert shell.out.splitlines()[1].endswith("Failed: crash.1: non-zero exit (1)")
@@ -454,7 +454,7 @@ def test_manual_rollback_is_shown_as_converged(shell: Shell) -> None:
     assert shell.skep("service ls") == 0
     assert columns(shell.out.splitlines()[1])[-1] == "Converged"
     assert [row["rolled_back"] for row in shell.rows("service ls")] == [False]
-    assert shell.skep("service why web") == 0
+    assert shell.skep("why service/web") == 0
     assert len(shell.out.splitlines()) == 1
     assert "rolled back to revision 1" in shell.out
 

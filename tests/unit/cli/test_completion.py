@@ -210,7 +210,10 @@ def test_commands_and_groups_are_offered() -> None:
         # Revisions of the service on the command line.
         ("service rollback web --to ", "revisions-of-web"),
         ("service rollback --to ", ""),
-        ("service diff --cluster=lab web 1 ", "revisions-of-weblab"),
+        ("history --cluster=lab web --from ", "project-revisionslab"),
+        ("-p shop -f prod.yml logs ", "project-services"),
+        ("scale ", "project-scale"),
+        ("-p ", "stacks"),
         # Files, and the arguments of the service's command.
         ("local up ", ":files"),
         ("stack deploy -c ", ":files"),

@@ -19,10 +19,9 @@ services:
 REJECTED = (
     *("up --watch", "up --force-recreate", "up --timeout 5", "up --scale web=2", "up wbe"),
     *("down wbe", "down -t 5", "down --rmi all", "down --preview pr"),
-    *("stop -t 5", "stop --timeout 5", "restart -t 5", "restart --timeout 5", "start --wait"),
-    *("config", "config --services", "config -q", "top web", "events web", "ps --services"),
-    *("ps --status running", "ps --filter status=running", "logs --no-log-prefix web"),
-    *("exec -d web true", "exec --index 2 web true", "scale --no-deps web=2"),
+    *("stop -t 5", "stop --timeout 5", "restart -t 5", "restart --timeout 5"),
+    *("config", "config --services", "config -q", "top web", "events web"),
+    *("exec -d web true", "exec --privileged web true", "run -p 80:80 web", "ps --orphans"),
     *("pull", "push", "build", "kill", "rm", "create", "pause", "unpause", "port web 80", "ls"),
     *("deploy wbe", "deploy staging", "deploy -c compose.yaml webb", "-p shop node ls"),
     *("deploy --force-recreate", "deploy --pru", "deploy -t 5"),
@@ -69,7 +68,7 @@ def test_deploy_selects(project: Shell, line: str, names: str) -> None:
 def test_a_partial_deploy_rolls_back(project: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert project.skep("deploy") == 0
     monkeypatch.setenv("RELEASE", "2")
-    for line, release in (("deploy --no-deps web", "2"), ("stack rollback shop", "1")):
+    for line, release in (("deploy --no-deps web", "2"), ("rollback -p shop", "1")):
         assert project.skep(line) == 0, project.err
         assert services(project)["shop_web"].spec.task.run.args == ("serve", release)
         assert services(project)["shop_db"].revision == 1
@@ -88,8 +87,8 @@ def test_stop_start_and_restart(project: Shell) -> None:
     assert project.skep("stop") == 0, project.err
     assert project.skep("stack ls") == 0
     assert "Stopped" in project.out
-    assert project.skep("stack why shop") == 0, project.out
-    assert project.skep("stack start shop db") == 0, project.err
+    assert project.skep("why -p shop") == 0, project.out
+    assert project.skep("start -p shop db") == 0, project.err
     assert [name for name, row in services(project).items() if row.is_stopped] == ["shop_web"]
     assert project.skep("restart web") == 0, project.err
     assert not services(project)["shop_web"].is_stopped
@@ -102,14 +101,14 @@ def test_a_project_name_is_not_an_id_prefix(
     [stack] = project.cluster.all(Stack)
     monkeypatch.setenv("COMPOSE_PROJECT_NAME", stack.id[:2])
     assert project.skep("stop") == Exit.ERROR
-    assert "not found" in project.err
+    assert "is not deployed" in project.err
 
 
 def test_only_inspect_accepts_a_short_id_prefix(project: Shell) -> None:
     assert project.skep("deploy") == 0
     [stack], [service, *_] = project.cluster.all(Stack), project.cluster.all(Service)
     short = service.id[:11]
-    commands = (f"service rm {short}", f"service scale {short}=0", f"service restart {short}")
+    commands = (f"service rm {short}", f"service scale {short}=0", f"restart service/{short}")
     for command in (
         f"stack rm {stack.id[0]}",
         f"stack rm --volumes --force {stack.id[0]}",

@@ -11,7 +11,7 @@ SEED = "x-engine: docker\nservices: {seed: {image: app, command: ./seed%s}}"
 def test_plan_and_every_deploy_warn_about_routes_without_ingress(shell: Shell) -> None:
     path = shell.file("services: {web: {command: serve, x-http: shop.example.org}}")
     for command, is_new in (
-        ("stack plan -c", True),
+        ("plan -c", True),
         ("up -p shop -f", True),
         ("up -p shop -f", False),
     ):
@@ -28,7 +28,7 @@ def test_slow_one_shot_service_is_reported_until_it_has_a_restart_policy(shell: 
     assert shell.skep("service ls") == 0
     assert "repeats" not in shell.out
     shell.cluster.advance(80)
-    for command in ("service ls", "stack why shop", deploy):
+    for command in ("service ls", "why -p shop", deploy):
         shell.skep(command)
         assert "repeats forever: it exits with code 0" in shell.out + shell.err
     shell.file(SEED % ", restart: on-failure")

@@ -38,7 +38,7 @@ URL = "http://127.32.0.4:8080/  (shop_proxy)\n"
 
 
 def deploy(shell: Shell, version: str, flags: str = "", text: str = PROJECT) -> int:
-    return shell.skep(f"deploy {flags} -c", shell.file(text.replace("VERSION", version)))
+    return shell.skep(f"stack deploy {flags} -c", shell.file(text.replace("VERSION", version)))
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_each_change_is_printed_once_and_the_outcome_last(shop: Shell) -> None:
     assert not shop.out
     shop.skep("service ls")
     assert "1/1 completed" in columns(next(x for x in shop.out.splitlines() if "migrate" in x))
-    for line in ("service ls", "stack services shop", "top --once", "service why shop_migrate"):
+    for line in ("service ls", "stack services shop", "top --once", "why service/shop_migrate"):
         assert shop.skep(line) == 0
         assert "0/1" not in shop.out
         assert "0 of 1" not in shop.out
@@ -104,7 +104,7 @@ def test_failure_of_an_added_service_is_explained_after_its_removal(shell: Shell
     assert deploy(shell, "", text=text) == Exit.ROLLED_BACK
     assert re.search(r"shop_new\.1 on \S+: .*exit", shell.err), shell.err
     assert "deploy again with --keep" in shell.err
-    assert "skep stack history shop" in shell.err
+    assert "skep history -p shop" in shell.err
     assert deploy(shell, "", "--keep", text) != 0
     assert shell.skep("service inspect shop_new") == 0
 

@@ -35,7 +35,7 @@ def report(shell: Shell, name: str, reason: str) -> None:
 def deploy(shell: Shell, settings: str, network: str = "driver_opts: {encrypted: ''}") -> None:
     service = f"web: {{command: web, networks: [back], deploy: {{{settings}}}}}"
     path = shell.file(f"services: {{{service}}}\nnetworks: {{back: {{{network}}}}}")
-    assert shell.skep(f"deploy shop -c {path}") == 0, shell.err
+    assert shell.skep(f"stack deploy shop -c {path}") == 0, shell.err
 
 
 def test_deploy_update_and_rollback_succeed_with_a_warning(shell: Shell) -> None:

@@ -29,13 +29,13 @@ from tests.support.inprocess.shell import STACK, Shell
         (
             "service frob",
             2,
-            "unknown command 'service frob'; available commands: ls, inspect, ps, why",
+            "unknown command 'service frob'; available commands: ls, inspect, ps, recover",
         ),
         ("servce ls", 2, "unknown command 'servce'; did you mean 'skep service'; see 'skep -"),
         ("service sacle web=2", 2, "did you mean 'skep service scale'; see 'skep service --help'"),
         ("swarm init", 2, "unknown command 'swarm'; 'skep init' creates a cluster"),
-        ("restart web.1", 2, "use 'skep service restart'"),
-        ("service kill web.1", 2, "'skep service restart TASK' replaces a task"),
+        ("service restart web.1", 2, "use 'skep restart SERVICE'"),
+        ("service kill web.1", 2, "'skep restart TASK' replaces a task"),
         ("service ls --timeout 3", 2, "unrecognized arguments"),
         ("service rm web --timeout soon", 2, "invalid duration 'soon'"),
         ("service create --name web", 2, "add it after the options"),
@@ -92,7 +92,11 @@ def test_closed_stdout_is_not_an_error(shell: Shell, monkeypatch: pytest.MonkeyP
 
 def test_missing_revision_is_not_a_usage_error(shell: Shell) -> None:
     assert shell.skep("service create --name web -- serve") == 0
-    for line in ("service rollback web --to 99", "service diff web 1 99", "service diff web 99"):
+    for line in (
+        "service rollback web --to 99",
+        "history service/web --from 1 --to 99",
+        "history service/web --from 99",
+    ):
         assert shell.skep(line) == 1
         assert "has no revision 99" in shell.err
 

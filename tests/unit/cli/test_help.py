@@ -155,9 +155,13 @@ def test_bare_group_name_and_help_command_print_help(shell: Shell) -> None:
     assert "\nexamples:\n" in shell.out
 
 
-def test_common_commands_are_listed_first(shell: Shell) -> None:
+def test_first_screen_has_what_a_newcomer_needs(shell: Shell) -> None:
     assert shell.skep("help") == 0
-    assert shell.out.index("\ncommon commands:\n  up ") < shell.out.index("\n  service ")
+    screen = shell.out.splitlines()[:24]
+    assert " ".join(line.split()[0] for line in screen if line.startswith("  ")) == (
+        "up down ps logs exec run restart stop start scale cp plan why history rollback local init"
+    )
+    assert max(map(len, screen)) <= 80
     # A command without a category would be listed at the end.
     assert "\nother commands:\n" not in shell.out
 
@@ -174,7 +178,7 @@ def test_examples_parse() -> None:
 def test_top_level_ps_accepts_a_service_a_stack_or_nothing(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
     clock, web = ["shop_clock.1"], ["shop_web.1", "shop_web.2", "shop_web.3"]
-    for target, expected in (("", clock + web), ("shop", clock + web), ("shop_web", web)):
+    for target, expected in (("", clock + web), ("-p shop", clock + web), ("shop_web", web)):
         assert [row["name"] for row in shell.rows(f"ps {target}")] == expected
     assert shell.skep("ps nope") == 1
     assert "nope" in shell.err

@@ -110,12 +110,12 @@ def test_host_conflict_is_reported_by_every_command(shell: Shell) -> None:
     assert shell.skep("service create --name a --http shop.org -- serve") == 0
     assert "shop.org" not in shell.err
     assert shell.skep("service create --name b --http Shop.org -- serve") == 0
-    warning = "shop.org is routed to a, which takes precedence over b; see 'skep service why b'"
+    warning = "shop.org is routed to a, which takes precedence over b; see 'skep why service/b'"
     assert warning in shell.err
     stack = shell.file("services: {web: {command: serve, x-http: shop.org}}")
     assert shell.skep(f"stack deploy -d -c {stack} c") == 0
     assert "shop.org is routed to a, which takes precedence over c_web" in shell.err
-    shell.skep("service why b")
+    shell.skep("why service/b")
     assert "shop.org  these requests are routed to a, which takes precedence" in shell.out
     shell.skep("ingress ls")
     assert (
@@ -123,7 +123,7 @@ def test_host_conflict_is_reported_by_every_command(shell: Shell) -> None:
         in shell.out
     )
     shell.skep("service update a --http-rm shop.org")
-    shell.skep("service why b")
+    shell.skep("why service/b")
     assert "takes precedence" not in shell.out
 
 
@@ -150,8 +150,8 @@ def test_plan_and_deploy_name_the_stack_that_serves_part_of_a_host(shell: Shell)
     stack = shell.file(
         "services: {web: {command: serve, x-http: hr.org}, api: {command: a, x-http: hr.org/api}}"
     )
-    for command in ("plan", "deploy -d"):
-        shell.skep(f"stack {command} -c {stack} hr")
+    for command in ("plan -p hr", "stack deploy -d hr"):
+        shell.skep(f"{command} -c {stack}")
         assert (
             "hr_web shares the host hr.org with early_web of stack early, which serves "
             "hr.org/login; if this is not intended, remove that route from early_web"

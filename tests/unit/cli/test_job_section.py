@@ -48,14 +48,14 @@ def test_deploy_runs_no_job_and_ignores_a_failed_run(shop: Shell) -> None:
     assert shop.skep("service wait migrate") == 7
     (shop.directory / "compose.yaml").write_text(STACK.replace("command: ", "command: new-"))
     assert shop.skep("deploy") == 0, shop.err
-    assert shop.skep("stack rollback shop") == 0, shop.err
+    assert shop.skep("rollback -p shop") == 0, shop.err
     assert list_runs(shop) == [("shop_migrate", "failed")]
 
 
 def test_plan_runs_no_job(shop: Shell) -> None:
     text = STACK.replace("0 0 1 1 *", "@daily") + "  new: {command: x, triggers: {manual: true}}"
     (shop.directory / "compose.yaml").write_text(text)
-    shop.skep("stack plan")
+    shop.skep("plan")
     changes = dict(line.split()[:2] for line in shop.out.splitlines())
     assert (changes["shop_rotate"], changes["shop_new"]) == ("adjust", "create")
 
@@ -63,7 +63,7 @@ def test_plan_runs_no_job(shop: Shell) -> None:
 def test_rollback_restores_a_removed_job(shop: Shell) -> None:
     (shop.directory / "compose.yaml").write_text(STACK.partition("  rotate:")[0])
     assert shop.skep("deploy --prune") == 0, shop.err
-    assert shop.skep("stack rollback shop") == 0, shop.err
+    assert shop.skep("rollback -p shop") == 0, shop.err
     assert not find(shop, "shop_rotate").is_removing
     assert list_runs(shop) == []
 

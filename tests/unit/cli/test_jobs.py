@@ -75,7 +75,7 @@ def test_drain_reports_running_jobs_and_how_to_stop_them(shell: Shell) -> None:
     assert shell.err == f"{notice}; to stop them now: {stop_command}\n"
     assert shell.skep("node ls") == 0
     assert notice in shell.err
-    assert shell.skep("service why sums") == 0
+    assert shell.skep("why service/sums") == 0
     assert f"node w1 is drained; the task may run until {until}" in shell.out
     assert stop_command in shell.out
     assert shell.skep(stop_command.removeprefix("skep ")) == 0
@@ -227,17 +227,17 @@ def test_runs_shows_runs_and_gaps(shell: Shell) -> None:
 def test_why_explains_a_job(shell: Shell) -> None:
     shell.cluster.freeze()
     shell.skep(NIGHTLY.replace(" -- ", " -d -- "))
-    assert shell.skep("service why backup") == 0
+    assert shell.skep("why service/backup") == 0
     assert shell.out == "backup: no run is scheduled\n"
     shell.cluster.put(replace(only_service(shell), job=replace(HISTORY, runs=HISTORY.runs[:1])))
-    assert shell.skep("service why backup") == 0
+    assert shell.skep("why service/backup") == 0
     assert "backup: run 1 failed, 1 of 2 completed: slot 1 failed: exit code 9" in shell.out
     assert "skipped 1970-01-01 00:02:00 to 1970-01-01 00:03:00: run 1 had not finished" in shell.out
-    assert "-> to run it now: skep run backup" in shell.out
+    assert "-> to run it now: skep run service/backup" in shell.out
     # `skep run` would be rejected while a run is in progress.
     running = replace(HISTORY.runs[0], state=RunState.RUNNING)
     shell.cluster.put(replace(only_service(shell), job=replace(HISTORY, runs=(running,))))
-    assert shell.skep("service why backup") == 0
+    assert shell.skep("why service/backup") == 0
     assert "-> to abort run 1 and start a new run: skep service update --force backup" in shell.out
 
 

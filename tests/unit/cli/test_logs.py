@@ -184,18 +184,17 @@ def test_logs_accepts_a_stack_or_some_of_its_services(shell: Shell, reader: Fake
     shop = cluster.stack("shop")
     web, clock = cluster.service("shop_web").id, cluster.service("shop_clock").id
     for line, expected in (
-        ("logs shop", [shop.id]),
         ("logs shop_web", [web]),
-        ("logs shop_clock shop", [clock, shop.id]),
-        ("stack logs shop", [shop.id]),
-        ("stack logs shop web", [web]),
-        ("stack logs shop clock shop_web", [clock, web]),
+        ("service logs shop_clock shop", [clock, shop.id]),
+        ("logs -p shop", [shop.id]),
+        ("logs -p shop web", [web]),
+        ("logs -p shop clock shop_web", [clock, web]),
     ):
         assert shell.skep(line) == 0, shell.err
         assert reader.refs == expected, line
     tasks = [cluster.task("shop_web.2"), cluster.task("shop_clock.1")]
     reader.events = [event(task.id, (1, "a"), name=task.name, node="w1") for task in tasks]
-    assert shell.skep("stack logs shop -f --tail 2 --since 10s -t") == 0
+    assert shell.skep("logs -p shop -f --tail 2 --since 10s -t") == 0
     assert (reader.query["follow"], reader.query["tail"]) == (True, 2)
     assert {line.split()[1].rpartition(".")[0] for line in shell.out.splitlines()} == {
         "shop_web.2",
@@ -208,7 +207,7 @@ def test_stack_name_takes_precedence_over_a_service_suffix(
 ) -> None:
     file = shell.file("services: {shop: {command: x}}", "old.yml")
     assert shell.skep("stack deploy -d -c", file, "old") == 0
-    assert shell.skep("logs shop") == 0
+    assert shell.skep("service logs shop") == 0
     assert reader.refs == [shell.cluster.stack("shop").id]
 
 
@@ -279,10 +278,10 @@ def test_follow_warns_once_per_node_outage(shell: Shell, reader: FakeLogReader) 
     ("line", "message"),
     [
         ("service logs nope", "service, stack or task 'nope' not found"),
-        ("stack logs nope", "stack 'nope' not found"),
+        ("logs -p nope", "project nope is not deployed"),
         (
-            "stack logs shop web db",
-            "service 'db' not found in stack shop; available services: clock, web",
+            "logs -p shop web db",
+            "no such service in project shop: db; its services are clock, web",
         ),
         ("service logs --tail x shop_web", "invalid --tail 'x': must be a number of lines"),
         ("service logs --since x shop_web", "invalid --since 'x': must be a duration"),

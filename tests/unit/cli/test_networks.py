@@ -617,7 +617,7 @@ def test_why_explains_a_name_without_working_endpoints(shell: Shell) -> None:
     lines = output_of(shell, "network doctor web --from shop_db.1").splitlines()
     assert lines[0].endswith("task addresses of service shop_web on network shop_back")
     assert lines[1:3] == ["  addresses  none", "  reason     no task is healthy"]
-    assert lines[-1] == "  -> no ready tasks; run 'skep service why shop_web' for details"
+    assert lines[-1] == "  -> no ready tasks; run 'skep why service/shop_web' for details"
     failing = (probe(shell, "shop_web.1", "10.0.1.5:80", error="timed out"),)
     inject_resolution(shell, replace(no_endpoints, kind="vip", reason="", probes=failing))
     assert "no response from 1 endpoint" in output_of(shell, "network doctor web --from shop_db.1")

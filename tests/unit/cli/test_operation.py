@@ -30,7 +30,7 @@ def test_a_release_is_listed_until_it_has_completed(shell: Shell) -> None:
     ]
     assert shell.skep(f"operation wait {RELEASE} --timeout 2s") == 3
     assert shell.skep(f"operation cancel {RELEASE}") == 5
-    assert "skep stack rollback shop" in shell.err
+    assert "skep rollback -p shop" in shell.err
     shell.cluster.agents.script("shop_web", Run(), command="v2")
     assert shell.skep(f"operation wait {RELEASE}") == 0, shell.err
     assert shell.rows("operation ls") == []
@@ -45,7 +45,7 @@ def test_waiting_for_a_release_that_is_rolled_back_fails(shell: Shell) -> None:
 
 def test_a_release_does_not_take_the_outcome_of_its_rollback(shell: Shell) -> None:
     start_release(shell)
-    assert shell.skep("stack rollback shop") == 0, shell.err
+    assert shell.skep("rollback -p shop") == 0, shell.err
     assert shell.skep(f"operation wait {RELEASE}") == 5
 
 

@@ -15,7 +15,7 @@ from skep.cli.parser.parser import Parser
 from tests.unit.cli.parsing import handler_path
 
 # Destinations that control parsing and never reach the options object.
-PARSER_SETTINGS = {"help", "run", "needs_command", "is_rest_command", "unsupported"}
+PARSER_SETTINGS = {"help", "run", "needs_command", "is_rest_command"}
 
 
 def leaf_commands(parser: Parser) -> Iterator[Parser]:

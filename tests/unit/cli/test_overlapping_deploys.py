@@ -45,4 +45,4 @@ def test_failed_hotfix_suggests_no_rollback_that_would_abort_the_canary(shell: S
     for version in ("v1", "v2"):
         assert deploy(shell, api=version, db="v1") == 0
     assert deploy(shell, api="v2", db="bad") == Exit.ROLLED_BACK
-    assert "stack rollback" not in shell.err
+    assert "rollback" not in shell.err

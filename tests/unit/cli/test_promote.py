@@ -36,7 +36,7 @@ def test_promotion_maps_and_skips_services(shell: Shell) -> None:
     runs = [shell.cluster.service(name).spec.task.run for name in ("prod_web", "staging_front")]
     assert runs[0].image_digest == runs[1].image_digest != ""
     assert image_of(shell, "prod_db") == "db:1"
-    assert shell.skep("stack rollback prod") == 0
+    assert shell.skep("rollback -p prod") == 0
     assert image_of(shell, "prod_web") == "web:1"
     assert shell.cluster.service("prod_web").spec.task.run.image_digest
 
@@ -68,7 +68,7 @@ def test_lost_image_node_is_reported(shell: Shell) -> None:
     assert deploy(shell, "prod", web=f"skep.internal/prod/web@{DIGEST}") == 0, shell.err
     shell.cluster.kill_node("w1")
     assert shell.rows("image ls")[0]["copies"] == "1 of 2 (w1 is down)"
-    shell.skep("stack why prod")
+    shell.skep("why -p prod")
     assert "prod/web has reduced redundancy" in shell.out
 
 
@@ -118,7 +118,7 @@ def test_rolled_back_migration_image_does_not_return(shell: Shell, is_automatic:
         shell.cluster.agents.script("staging_web", Exit(1), revision=2)
         assert release("staging", "app:2") != 0
     else:
-        assert release("staging", "app:2") == shell.skep("stack rollback staging") == 0, shell.err
+        assert release("staging", "app:2") == shell.skep("rollback -p staging") == 0, shell.err
         assert shell.skep("stack promote staging prod") == 0, shell.err
         assert image_of(shell, "prod_migrate") == "app:1"
     assert release("staging --keep-images", "app:2", "debug") == 0, shell.err

@@ -66,7 +66,7 @@ def test_every_view_reports_not_ready(shell: Shell, was_ready: bool) -> None:
     cluster.report(cluster.task("shop_db.2"), is_leader=True)
     for command, texts in {
         "service ps shop_db": ("(not ready)", OUTPUT, "Running (leader)"),
-        "service why shop_db": ("(no quorum); it keeps running", "shop_db.2 is the leader"),
+        "why service/shop_db": ("(no quorum); it keeps running", "shop_db.2 is the leader"),
         "stack services shop": (f"shop_db.1: {OUTPUT}",),
         "service ls": ("1/2", "Not ready"),
     }.items():
@@ -174,7 +174,7 @@ def test_tasks_that_have_never_been_ready_are_killed_in_turn(shell: Shell) -> No
     assert second.kill_delay_ns
     assert display_state(second) == "unhealthy"
     for command, text in (("ps", "(unhealthy)"), ("why", "killed one at a time")):
-        shell.skep(f"service {command} shop_db")
+        shell.skep(f"{command} shop_db")
         assert text in " ".join(shell.out.split())
         assert "not ready" not in shell.out
 

@@ -22,7 +22,7 @@ def test_next_leader_recovers_the_data_of_the_dead_leader(shell: Shell) -> None:
         attributes = tuple(sorted((*agent.description.attributes, *NODE_ATTRIBUTES)))
         agent.description = replace(agent.description, attributes=attributes)
         succeed(shell, f"node update {name} --availability pause")
-    succeed(shell, f"deploy shop -c {shell.file(STACK)}")
+    succeed(shell, f"stack deploy shop -c {shell.file(STACK)}")
     for name in workers:
         succeed(shell, f"node update {name} --availability active")
     for name in ("shop_data", "shop_logs"):
@@ -30,7 +30,7 @@ def test_next_leader_recovers_the_data_of_the_dead_leader(shell: Shell) -> None:
     assert cluster.leader.config.node_id == get_volume(shell).locations[0].node_id == "m1-id"
 
     cluster.kill_node("m1")
-    shell.skep("service why shop_db")
+    shell.skep("why service/shop_db")
     assert "skep service recover shop_db" in shell.out
     nodes = Nodes()
     with mock.patch.object(jobs, "run_job", nodes.run_job):

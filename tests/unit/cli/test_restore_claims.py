@@ -173,7 +173,7 @@ def test_it_lends_its_volume_while_it_waits_for_a_budget(shell: Shell, nodes: No
     nodes.failing = {"stage": Code.UNAVAILABLE}
     restore_id = succeed(shell, "backup restore shop_data -yd")
     budget = "depends_on: [db], deploy: {replicas: 2}, x-disruption-budget: {max_unavailable: 1}"
-    succeed(shell, f"deploy shop -c {shell.file(STACK.replace('depends_on: [db]', budget))}")
+    succeed(shell, f"stack deploy shop -c {shell.file(STACK.replace('depends_on: [db]', budget))}")
     nodes.failing = {}
     await_reason(shell, restore_id, WaitReason.BUDGET)
     nodes.actions.clear()
@@ -181,7 +181,7 @@ def test_it_lends_its_volume_while_it_waits_for_a_budget(shell: Shell, nodes: No
     await_reason(shell, restore_id, WaitReason.OPERATION)
     assert get(shell, OTHER).is_admitted
     assert is_running(shell, "shop_db")
-    succeed(shell, f"deploy shop -c {shell.file(STACK)}")
+    succeed(shell, f"stack deploy shop -c {shell.file(STACK)}")
     finish_other(shell)
     succeed(shell, f"operation wait {restore_id}")
     assert nodes.actions == ["stage", "swap", "commit"]

@@ -53,7 +53,7 @@ def make_mixed(shell: Shell) -> None:
 
 @pytest.mark.parametrize("name", ["db", "renamed"])
 def test_files_are_staged_and_each_dump_is_loaded_in_isolation(shell: Shell, name: str) -> None:
-    succeed(shell, f"deploy shop --prune -c {shell.file(MIXED % name)}")
+    succeed(shell, f"stack deploy shop --prune -c {shell.file(MIXED % name)}")
     make_mixed(shell)
     steps: list[object] = []
 
@@ -99,7 +99,7 @@ def test_dump_is_rejected_if_no_service_mounts_its_path(shell: Shell) -> None:
 
 
 def test_lone_dump_does_not_delete_files_that_were_added_since(shell: Shell) -> None:
-    succeed(shell, f"deploy shop --prune -c {shell.file(MIXED % 'db')}")
+    succeed(shell, f"stack deploy shop --prune -c {shell.file(MIXED % 'db')}")
     line = "backup restore shop_data -y --backup dump"
     remedy = fail(shell, line).partition(", add ")[2].strip()
     assert "restored shop_data-restored" in succeed(shell, f"{line} {remedy}")
@@ -107,9 +107,9 @@ def test_lone_dump_does_not_delete_files_that_were_added_since(shell: Shell) -> 
 
 def test_dump_is_not_loaded_into_another_mount(shell: Shell) -> None:
     line = "backup restore shop_data -y --backup dump"
-    succeed(shell, f"deploy shop -c {shell.file(STACK.replace('[/data]', '[/logs]'))}")
+    succeed(shell, f"stack deploy shop -c {shell.file(STACK.replace('[/data]', '[/logs]'))}")
     assert "may load backup dump into /logs" in fail(shell, line)
-    succeed(shell, f"deploy shop -c {shell.file(STACK)}")
+    succeed(shell, f"stack deploy shop -c {shell.file(STACK)}")
     succeed(shell, line)
 
 
@@ -124,8 +124,8 @@ def test_suspect_backup_names_the_pinned_one(shell: Shell) -> None:
 
 def test_recovery_does_not_wait_for_a_service_that_is_renamed(shell: Shell) -> None:
     text = "services: {%s: {image: db, x-engine: docker, volumes: ['d:/d']}}\nvolumes: {d: }"
-    succeed(shell, f"deploy lab -c {shell.file(text % 'pg')}")
-    succeed(shell, "stack stop lab")
+    succeed(shell, f"stack deploy lab -c {shell.file(text % 'pg')}")
+    succeed(shell, "stop -p lab")
     node = get_volume(shell, "lab_d").locations[0].node_id.removesuffix("-id")
     shell.cluster.kill_node(node)
     succeed(shell, f"node rm --force {node}")

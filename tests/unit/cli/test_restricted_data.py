@@ -67,7 +67,7 @@ def backend(shell: Shell) -> Iterator[FakeBackend]:
 
 
 def deploy(shell: Shell, text: str, stack: str = "files") -> None:
-    succeed(shell, f"deploy {stack} -c {shell.file(text)}")
+    succeed(shell, f"stack deploy {stack} -c {shell.file(text)}")
 
 
 def back_up(shell: Shell, name: str = "files_data") -> Backup:
@@ -108,18 +108,18 @@ def test_restored_volume_and_its_backups_are_restricted(shell: Shell) -> None:
     shell.cluster.act_as("anna")
     assert "only admins" in fail(shell, f"volume export files_copy {shell.directory / 'out'}")
     for name in ("files_copy", "files_c{{.Task.Name}}"):
-        assert "only admins" in fail(shell, f"deploy files -c {shell.file(READER % name)}")
+        assert "only admins" in fail(shell, f"stack deploy files -c {shell.file(READER % name)}")
 
     deploy(shell, PLAIN + OFFER % "files_copy")
     shell.cluster.act_as("olga")
     preview = shell.file((READER % "files_copy").replace("/c}", "/c, read_only: true}"))
-    assert "previews cannot mount" in fail(shell, f"deploy files --preview pr-1 -c {preview}")
+    assert "previews cannot mount" in fail(shell, f"stack deploy files --preview pr-1 -c {preview}")
 
     deploy(shell, FILES % ("", "", "{external: true, name: files_copy}"), "files2")
     assert back_up(shell, "files_copy").restriction == ADMIN_ONLY
     shell.cluster.act_as("anna")
     assert "only admins" in fail(shell, "exec files2_app true")
-    succeed(shell, "service restart files2_app")
+    succeed(shell, "restart service/files2_app")
 
 
 def test_data_of_two_stacks_requires_access_to_both(shell: Shell) -> None:
@@ -134,9 +134,9 @@ def test_data_of_two_stacks_requires_access_to_both(shell: Shell) -> None:
     shell.cluster.act_as("anna")
     assert "access to 'bank'" in fail(shell, "backup restore files_data --to files_other")
     reader = shell.file(READER % "files_copy")
-    assert "access to 'bank'" in fail(shell, f"deploy files2 -c {reader}")
+    assert "access to 'bank'" in fail(shell, f"stack deploy files2 -c {reader}")
     shell.cluster.act_as("bert")
-    succeed(shell, f"deploy files2 -c {reader}")
+    succeed(shell, f"stack deploy files2 -c {reader}")
 
     shell.cluster.act_as("olga")
     succeed(shell, "user rm bert")
@@ -177,14 +177,14 @@ def test_restore_in_place_does_not_restrict_a_volume_that_deployers_could_mount(
 def test_backup_of_a_host_directory_does_not_seed_a_preview(shell: Shell) -> None:
     deploy(shell, FILES % ("", "", HOST_DIRECTORY) + OFFER % "files_data")
     back_up(shell)
-    succeed(shell, f"deploy files --preview pr-1 -c {shell.file(PLAIN)}")
+    succeed(shell, f"stack deploy files --preview pr-1 -c {shell.file(PLAIN)}")
     assert "belongs to a preview" in fail(shell, "backup restore files_data -y --preview pr-1")
 
 
 def test_admin_seeds_a_preview_from_an_offered_volume_of_an_admins_service(shell: Shell) -> None:
     deploy(shell, PRIVILEGED + OFFER % "files_data")
     back_up(shell)
-    succeed(shell, f"deploy files --preview pr-1 -c {shell.file(PLAIN)}")
+    succeed(shell, f"stack deploy files --preview pr-1 -c {shell.file(PLAIN)}")
     shell.cluster.act_as("anna")
     assert "only admins" in fail(shell, "backup restore files_data -y --preview pr-1")
     shell.cluster.act_as("olga")
@@ -205,7 +205,9 @@ def test_restriction_that_only_the_node_knows_survives_the_node(
     shell.cluster.act_as("olga")
     succeed(shell, "service recover files_app --latest -y")
     shell.cluster.act_as("anna")
-    assert "only admins" in fail(shell, f"deploy files2 -c {shell.file(READER % 'files_data')}")
+    assert "only admins" in fail(
+        shell, f"stack deploy files2 -c {shell.file(READER % 'files_data')}"
+    )
 
 
 def test_output_of_a_verification_is_restricted(shell: Shell) -> None:

@@ -62,9 +62,9 @@ def test_command_prompts_for_confirmation(
     revision: int,
 ) -> None:
     monkeypatch.setattr(sys, "stdin", stdin)
-    assert upgraded.skep(f"stack rollback shop -d {flags}") == code, upgraded.err
+    assert upgraded.skep(f"rollback -p shop -d {flags}") == code, upgraded.err
     assert ("earlier version of shop_clock" in upgraded.err) == (not flags)
-    assert upgraded.rows("stack history shop")[0]["revision"] == revision
+    assert upgraded.rows("history -p shop")[0]["revision"] == revision
 
 
 def test_the_web_ui_warns_before_the_user_confirms(upgraded: Shell) -> None:

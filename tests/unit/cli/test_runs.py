@@ -78,7 +78,7 @@ def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell
     assert shell.skep("run -d shop_web sh") != 0
     assert "the limit is 1" in shell.err
     shell.cluster.act_as("ben")
-    for line in ("run -d shop_web sh", f"service restart {task.id}", f"service rm {name}"):
+    for line in ("run -d shop_web sh", f"restart service/{task.id}", f"service rm {name}"):
         assert shell.skep(line) != 0, line
     assert shell.cluster.tasks(name)[0].is_wanted
 

@@ -31,7 +31,7 @@ __all__ = ["nodes"]
 @pytest.fixture(autouse=True)
 def asleep(shell: Shell, nodes: Nodes) -> None:
     stack = STACK.replace("command: serve", "command: wait\n    x-autoscale: {min: 0, max: 1}")
-    succeed(shell, f"deploy shop -c {shell.file(stack)}")
+    succeed(shell, f"stack deploy shop -c {shell.file(stack)}")
     succeed(shell, "service scale shop_db=0")
     shell.cluster.wait_until(lambda: not shell.cluster.tasks("shop_db"))
 
@@ -41,7 +41,7 @@ def test_a_restore_wakes_the_service_and_restarts_dependents(shell: Shell, nodes
     succeed(shell, "backup restore shop_data -y")
     assert is_running(shell, "shop_db")
     assert list_expiries(shell) == [RETENTION_NS]
-    assert "woken by a restore" in succeed(shell, "service why shop_db")
+    assert "woken by a restore" in succeed(shell, "why service/shop_db")
 
 
 def test_data_with_which_the_service_cannot_start_is_reverted(shell: Shell, nodes: Nodes) -> None:
@@ -100,6 +100,6 @@ def test_status_shows_that_it_cannot_wake(shell: Shell) -> None:
     assert "Sleeping" in list_services()
     kill_database_node(shell)
     assert "Cannot wake" in list_services()
-    for command in ("service why shop_db", "service wait shop_db", "stack ls", "stack why shop"):
+    for command in ("why service/shop_db", "service wait shop_db", "stack ls", "why -p shop"):
         shell.skep(command)
         assert "cannot wake" in (shell.out + shell.err).lower(), command

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from skep.cli.errors import Failure
-from skep.cli.parser.service import ExecOptions
+from skep.cli.parser.everyday import ExecOptions
 from skep.cli.parser.service_options import ServiceCreateOptions, ServiceUpdateOptions
 from skep.cli.spec import flags as service_flags
 from skep.domain.base import replace

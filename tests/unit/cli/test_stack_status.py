@@ -1,4 +1,4 @@
-"""Tests for a stack's status in `stack ls`, `stack why` and `stack wait`."""
+"""Tests for a stack's status in `stack ls`, `why` and `stack wait`."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
             updating(UpdateState.UPDATING),
             [
                 "  update  updating to revision 4 for 60 s",
-                "          -> to undo the latest deploy: skep stack rollback shop",
+                "          -> to undo the latest deploy: skep rollback -p shop",
             ],
         ),
         (
@@ -219,7 +219,7 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
                 "  update  update to revision 4 paused 0.0 s ago: shop_web.1: task: non-zero exit "
                 "(1); manual action required",
                 "          -> fix the problem and deploy the stack again; to undo the latest "
-                "deploy: skep stack rollback shop; check the logs: skep service logs shop_web",
+                "deploy: skep rollback -p shop; check the logs: skep service logs shop_web",
             ],
         ),
         (
@@ -243,7 +243,7 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
             [
                 "  update  rollback from revision 4 to revision 3 also failed 0.0 s ago: "
                 "shop_web.1: task: non-zero exit (1)",
-                "          -> deploy a working stack; list the revisions: skep stack history shop",
+                "          -> deploy a working stack; list the revisions: skep history -p shop",
             ],
         ),
         (
@@ -252,7 +252,7 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
                 "  update  revision 4 failed 0.0 s ago: shop_web.1: task: non-zero exit (1); "
                 "rolled back to revision 3",
                 "          -> fix the problem and deploy the stack again; see what changed: skep "
-                "stack diff shop; check the logs: skep service logs shop_web",
+                "history -p shop --diff; check the logs: skep service logs shop_web",
             ],
         ),
         (updating(UpdateState.COMPLETED), []),
@@ -268,7 +268,7 @@ def test_update_diagnosis_includes_advice(update: StackUpdate, expected: list[st
 def test_advice_targets_the_same_cluster() -> None:
     paused = stack_view(WEB, update=updating(UpdateState.PAUSED))
     (finding,) = explain(paused, [], NOW, " --context test").findings
-    assert finding.advice.endswith("skep stack rollback shop --context test")
+    assert finding.advice.endswith("skep rollback -p shop --context test")
     rollback = Action(name="rollback-stack", ref="shop")
     assert finding.actions == (rollback,)
 
@@ -316,15 +316,15 @@ def crash_service(shell: Shell, name: str) -> None:
 
 def test_stack_why_finds_the_cause(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
-    assert shell.skep("stack why shop") == 0
+    assert shell.skep("why -p shop") == 0
     assert shell.out == "shop: revision 1, 2 of 2 services converged\n"
     crash_service(shell, "shop_db")
-    assert shell.skep("stack why shop") == 0
+    assert shell.skep("why -p shop") == 0
     assert shell.out.startswith("shop: revision 1, 1 of 2 services converged\nshop_db: 0 of 1")
     assert "skep service logs shop_db" in shell.out
-    (row,) = shell.rows("stack why shop")
+    (row,) = shell.rows("why -p shop")
     assert (row["stack"], row["is_healthy"]) == ("shop", False)
-    assert shell.skep("stack why nope") == 1
+    assert shell.skep("why -p nope") == 1
 
 
 def test_stack_wait_exits_like_a_deploy(shell: Shell) -> None:
@@ -405,7 +405,7 @@ def test_preview_runs_alongside_its_stack_and_expires(shell: Shell) -> None:
         "name: shop\nservices: {web: {command: serve, ports: ['80:80'], x-http: shop.org}}"
     )
     assert shell.skep("stack deploy -c", file) == 0
-    assert shell.skep(f"deploy -c {file} --preview pr-1 --expires 2d") == 0, shell.err
+    assert shell.skep(f"stack deploy -c {file} --preview pr-1 --expires 2d") == 0, shell.err
     assert shell.out.splitlines() == [
         "http://pr-1.shop.org/  (shop-pr-1_web), only after 'skep ingress enable'",
         "http://127.32.0.4:30000/  (shop-pr-1_web)",
@@ -423,14 +423,14 @@ def test_preview_runs_alongside_its_stack_and_expires(shell: Shell) -> None:
         ("--allow network:proxy", "--allow requires --preview"),
         ("--preview pr-1 --allow proxy", "invalid allowance 'proxy'"),
     ):
-        assert shell.skep(f"deploy -c {file} {options}") == 2
+        assert shell.skep(f"stack deploy -c {file} {options}") == 2
         assert message in shell.err
 
 
 @pytest.mark.parametrize("name", ["", "shop"])
 def test_preview_request_says_whether_the_stack_name_was_inferred(shell: Shell, name: str) -> None:
     file = shell.file("name: shop\nservices: {web: {command: serve}}")
-    assert shell.skep(f"deploy -c {file} --preview pr-1 {name}") == 0, shell.err
+    assert shell.skep(f"stack deploy -c {file} --preview pr-1 {name}") == 0, shell.err
     requests = shell.cluster.transport.requests("DeployStack", DeployStackRequest)
     previews = [request.preview for request in requests]
     assert [preview and preview.is_stack_inferred for preview in previews] == [not name]

@@ -360,7 +360,7 @@ def test_every_plan_and_deploy_prints_its_warnings_once_and_no_notes(shell: Shel
         "  b: {command: x, labels: [a=b], environment: ['PASSWORD=${UNSET_PASSWORD}']}\n"
         "  c: {command: x, profiles: [debug]}\n"
     )
-    for command, code in (("stack plan", 8), ("stack deploy -d", 0), ("stack deploy -d", 0)):
+    for command, code in (("plan", 8), ("stack deploy -d", 0), ("stack deploy -d", 0)):
         assert shell.skep(f"{command} -c {path}") == code, shell.err
         broken, changed = (line for line in shell.err.splitlines() if "shop.yml:" in line)
         assert "variable 'UNSET_PASSWORD' is not set" in broken
@@ -376,39 +376,39 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     shell.file("services: {web: {command: serve new, ports: ['8080:80']}, extra: {command: x}}")
     assert shell.skep(f"{line} --prune") == 0
     assert shell.skep("stack wait shop") == 0
-    rows = shell.rows("stack history shop")
+    rows = shell.rows("history -p shop")
     assert [row["revision"] for row in rows] == [2, 1]
     changes = "shop_web: command; shop_extra added; shop_clock removed"
     assert rows[0]["changes"] == changes
-    assert shell.skep("stack diff shop") == 0
+    assert shell.skep("history -p shop --diff") == 0
     assert "shop_web:\n" in shell.out
     assert "+ shop_extra added" in shell.out
-    assert shell.skep("stack diff shop --format json") == 0
+    assert shell.skep("history -p shop --diff --format json") == 0
     diff = json.loads(shell.out)
     assert (diff["from"], diff["to"]) == (1, 2)
-    assert shell.skep("stack diff shop --live") == 0
+    assert shell.skep("history -p shop --to live") == 0
     assert shell.out == "shop: revision 2 to live services\nno differences\n"
     assert shell.skep("service update -d --label-add by=hand shop_web") == 0
-    assert shell.skep("stack diff shop --live") == 0
+    assert shell.skep("history -p shop --to live") == 0
     assert "by" in shell.out
-    assert shell.skep("stack show shop --revision 1") == 0
+    assert shell.skep("history -p shop --revision 1") == 0
     assert "command: [tick]" in shell.out or "- tick" in shell.out
-    assert shell.skep("stack rollback shop -d") == 0, shell.err
+    assert shell.skep("rollback -p shop -d") == 0, shell.err
     assert "rolling back shop as revision 4" in shell.err
     assert "removing shop_extra" in shell.err
-    assert [row["revision"] for row in shell.rows("stack history shop")] == [4, 3, 2, 1]
-    for command in ("rollback shop --to 3", "show shop --revision 3", "diff shop 2 3"):
-        assert shell.skep(f"stack {command}") == 1
-        assert "changed only shop_web, outside a deploy; see: skep service history" in shell.err
-    assert shell.skep("service diff shop_web 2 3") == 0
+    assert [row["revision"] for row in shell.rows("history -p shop")] == [4, 3, 2, 1]
+    for command in ("rollback --to 3", "history --revision 3", "history --from 2 --to 3"):
+        assert shell.skep(f"-p shop {command}") == 1
+        assert "changed only shop_web, outside a deploy; see: skep history" in shell.err
+    assert shell.skep("history service/shop_web --from 2 --to 3") == 0
     assert "hand" in shell.out
-    assert shell.skep("stack rollback shop --to 9") == 1
+    assert shell.skep("rollback -p shop --to 9") == 1
     assert "revision 9 of stack 'shop' not found; available revisions: 4, 2, 1" in shell.err
 
 
 def test_rollback_is_suggested_only_if_the_deploy_changed_something(shell: Shell) -> None:
     line = f"stack deploy --timeout 5s -c {shell.file(STACK)}"
-    suggestion = "skep stack rollback shop"
+    suggestion = "skep rollback -p shop"
     assert shell.skep(line) == 0, shell.err
     shell.cluster.agents.script(None, Hold())
     shell.file(STACK.replace("tick", "tock"))
@@ -422,4 +422,4 @@ def test_revision_that_never_completed_is_not_suggested(shell: Shell) -> None:
     shell.cluster.agents.script(None, Hold())
     for text in (STACK, STACK.replace("tick", "tock")):
         assert shell.skep(f"stack deploy --timeout 5s -c {shell.file(text)}") == 3
-        assert "stack rollback" not in shell.err
+        assert "rollback" not in shell.err

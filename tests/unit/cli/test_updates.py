@@ -215,9 +215,9 @@ def test_automatic_rollback_exits_with_6_and_shows_recent_logs(release: Release)
         *[f"    line {n}" for n in range(11, 20)],
         "            no [2J",
         "next steps:",
-        "  skep service diff web 2   show the changes that were rolled back",
-        "  skep service logs web     show its logs",
-        "  skep service why web      diagnose each slot",
+        "  skep history service/web --from 2   show the changes that were rolled back",
+        "  skep service logs web               show its logs",
+        "  skep why service/web                diagnose each slot",
     ]
 
 
@@ -258,7 +258,7 @@ def test_timeout_exits_with_3_and_shows_the_slow_task(release: Release) -> None:
     assert release.shell.skep("service update web --image v2 --timeout 4s") == 3
     assert "skep: error: not converged after 4 s: web 2/3 (update in progress)" in release.shell.err
     assert "    waiting for the database\n" in release.shell.err
-    assert "  skep service why web    diagnose each slot\n" in release.shell.err
+    assert "  skep why service/web    diagnose each slot\n" in release.shell.err
 
 
 def test_logs_are_shown_for_the_task_named_in_the_reason(release: Release) -> None:
@@ -279,7 +279,7 @@ def test_superseded_update_exits_with_5(release: Release) -> None:
     release.after(1.0, lambda: release.cluster.call("UpdateService", request, Service))
     assert release.shell.skep("service update web --image v2") == 5
     assert "revision 2 was superseded by revision 3" in release.shell.err
-    assert "skep service history web   list its revisions" in release.shell.err
+    assert "skep history service/web   list its revisions" in release.shell.err
 
 
 @pytest.fixture
@@ -368,7 +368,7 @@ def test_service_history_lists_revisions(release: Release) -> None:
     shell.skep("service update web --image v2 --env-add A=1 -d")
     release.wait_for(UpdateState.COMPLETED)
     shell.skep("service scale web=2 -d")
-    assert shell.skep("service history web") == 0
+    assert shell.skep("history service/web") == 0
     lines = [columns(line) for line in shell.out.splitlines()]
     assert lines[0] == ["REVISION", "CREATED", "IMAGE", "TASKS", "OUTCOME", "CHANGES"]
     assert [line[0] for line in lines[1:]] == ["2 *", "1"]
@@ -377,10 +377,10 @@ def test_service_history_lists_revisions(release: Release) -> None:
         ["v1", "0", "superseded", "created"],
     ]
     shell.skep("service rollback web --to 1 -d")
-    rows = shell.rows("service history web")
+    rows = shell.rows("history service/web")
     assert (rows[0]["note"], rows[0]["is_present"]) == ("rollback to 1", True)
     assert rows[0]["changes"] == "image, environment"
-    assert shell.skep("service history web -q") == 0
+    assert shell.skep("history service/web -q") == 0
     assert shell.out.split() == ["3", "2", "1"]
 
 
@@ -388,14 +388,14 @@ def test_service_diff_compares_two_revisions(release: Release) -> None:
     shell = release.shell
     shell.skep("service update web --image v2 --env-add A=1 --update-delay 90s -d")
     shell.skep("service update web --image v3 --env-rm A -d")
-    assert shell.skep("service diff web") == 0
+    assert shell.skep("history service/web --diff") == 0
     assert shell.out.splitlines() == [
         "web: revision 2 to 3",
         "- image: v2",
         "+ image: v3",
         "- environment.A: 1",
     ]
-    assert shell.skep("service diff web 1 2") == 0
+    assert shell.skep("history service/web --from 1 --to 2") == 0
     assert shell.out.splitlines() == [
         "web: revision 1 to 2",
         "- image: v1",
@@ -404,7 +404,7 @@ def test_service_diff_compares_two_revisions(release: Release) -> None:
         "- deploy.update_config.delay: 0s",
         "+ deploy.update_config.delay: 1m30s",
     ]
-    assert shell.skep("service diff web 1 --format json") == 0
+    assert shell.skep("history service/web --from 1 --format json") == 0
     assert json.loads(shell.out) == {
         "service": "web",
         "from": 1,
@@ -414,9 +414,9 @@ def test_service_diff_compares_two_revisions(release: Release) -> None:
             {"field": "deploy.update_config.delay", "old": "0s", "new": "1m30s"},
         ],
     }
-    assert shell.skep("service diff web 2 2") == 0
+    assert shell.skep("history service/web --from 2 --to 2") == 0
     assert shell.out.splitlines()[1:] == ["no differences"]
-    assert shell.skep("service diff web 7") == 1
+    assert shell.skep("history service/web --from 7") == 1
     assert "web has no revision 7; available revisions: 1, 2, 3" in shell.err
 
 
@@ -439,7 +439,7 @@ def test_diff_is_colored_only_on_a_terminal(
 
 
 def test_service_diff_needs_an_earlier_revision(release: Release) -> None:
-    assert release.shell.skep("service diff web") == 1
+    assert release.shell.skep("history service/web --diff") == 1
     assert "has no revision before 1 to compare with" in release.shell.err
 
 

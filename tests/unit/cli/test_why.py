@@ -1,4 +1,4 @@
-"""Tests for the diagnoses of `skep service why`."""
+"""Tests for the diagnoses of `skep why`."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def test_healthy_service_is_one_line() -> None:
 
 
 LOGS = "check the logs: skep service logs web"
-FORCE = f"to run it again: skep service restart web; {LOGS}"
+FORCE = f"to run it again: skep restart service/web; {LOGS}"
 
 
 @pytest.mark.parametrize(
@@ -625,13 +625,13 @@ PAUSED = {
             {**PAUSED, "state": UpdateState.ROLLBACK_PAUSED},
             "rollback from revision 4 to 3 also failed and paused 20 s ago, slot 1 failed: 1 of 1 "
             "slots failed -> fix the spec and update again: skep service update web ...; list the "
-            "revisions: skep service history web",
+            "revisions: skep history service/web",
         ),
         (
             {**PAUSED, "state": UpdateState.ROLLBACK_COMPLETED},
             "the latest update, to revision 4 (v4), failed 20 s ago: 1 of 1 slots failed; rolled "
             "back to revision 3 (v3) -> fix the spec and update again; list the revisions: skep "
-            "service history web; check the logs: skep service logs web",
+            "history service/web; check the logs: skep service logs web",
         ),
     ],
 )
@@ -707,7 +707,7 @@ def test_port_conflict_advice_is_a_complete_command(port: Port, advice: str) -> 
     assert finding.endswith(advice)
 
 
-RETRY_ADVICE = " -> after fixing the cause, retry immediately: skep service restart web"
+RETRY_ADVICE = " -> after fixing the cause, retry immediately: skep restart service/web"
 
 
 @pytest.mark.parametrize(
@@ -739,7 +739,7 @@ def test_job_retry_advice_uses_detach() -> None:
     rejected = replace(task(status=status), desired_state=DesiredState.RUNNING)
     service = replace(WEB, spec=replace(SPEC, mode=ServiceMode.REPLICATED_JOB))
     assert diagnose([rejected], service)[1].endswith(
-        "retry immediately: skep service restart -d web"
+        "retry immediately: skep restart -d service/web"
     )
 
 
@@ -757,7 +757,7 @@ def test_task_that_never_started_gets_a_fix_instead_of_logs() -> None:
         UPDATING, state=UpdateState.ROLLBACK_COMPLETED, cause=cause_of(NO_EXECUTABLE)
     )
     (_, finding) = diagnose([task()], replace(WEB, revision=5, update=rolled_back))
-    assert finding.endswith(f"-> {fix}; list the revisions: skep service history web")
+    assert finding.endswith(f"-> {fix}; list the revisions: skep history service/web")
     paused = replace(rolled_back, state=UpdateState.PAUSED)
     assert diagnose([task()], replace(WEB, update=paused))[1].endswith(f"or {fix}")
 
@@ -990,20 +990,20 @@ def test_service_being_removed() -> None:
 
 def test_service_why_command(shell: Shell) -> None:
     shell.skep("service create -q --name web --replicas 2 -- serve")
-    assert shell.skep("service why web") == 0
+    assert shell.skep("why service/web") == 0
     assert shell.out == "web: 2 of 2 running, revision 1; converged\n"
-    assert shell.skep("service why web.2") == 0
+    assert shell.skep("why service/web.2") == 0
     assert shell.out == "web: 2 of 2 running, revision 1; converged\n"
-    assert shell.skep("service why web.9") == 1
+    assert shell.skep("why service/web.9") == 1
     shell.cluster.freeze()
     first = shell.cluster.task("web.1")
     shell.cluster.delete(first)
     status = replace(first.status, state=TaskState.PENDING, error="no node\x1b[2J")
     shell.cluster.put(first, status=status)
-    assert shell.skep("service why web") == 0
+    assert shell.skep("why service/web") == 0
     assert "web.1  pending for" in shell.out
     assert "\x1b" not in shell.out
-    (diagnosis,) = shell.rows("service why web")
+    (diagnosis,) = shell.rows("why service/web")
     assert diagnosis["is_healthy"] is False
     assert json.dumps(diagnosis["findings"]).count("no node") == 1
 
@@ -1016,7 +1016,7 @@ def test_advice_commands_target_the_same_cluster() -> None:
         )
     )
     assert diagnosis.findings[0].advice == (
-        "to run it again: skep service restart web --context a; check the logs: skep service logs "
+        "to run it again: skep restart service/web --context a; check the logs: skep service logs "
         "web --context a"
     )
 

@@ -109,7 +109,7 @@ def test_drain_plan_lists_global_services_separately(cluster: InProcessCluster) 
 def test_restart_and_remove_service(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         plan = await plan_and_apply(sdk, "restart-service", ref="web", at=" --context lab")
-        assert plan["command"] == "skep service restart web --context lab"
+        assert plan["command"] == "skep restart service/web --context lab"
         assert (await sdk.services.get("web")).service.spec.task.force_update == 1
         plan = await plan_and_apply(sdk, "remove", ref="web")
         assert (plan["command"], plan["is_dangerous"]) == ("skep service rm web", True)

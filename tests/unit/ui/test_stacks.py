@@ -193,7 +193,7 @@ configs: {note: {content: a}}
             (1, "created with 2 services", True),
         ]
         result: Any = await plan_or_apply(sdk, "rollback-stack", {"ref": "shop", "revision": 1})
-        assert result["command"] == "skep stack rollback shop --to 1"
+        assert result["command"] == "skep rollback -p shop --to 1"
         assert result["is_dangerous"]
         assert result["effects"] == (
             "shop will be rolled back to revision 1; volume data is not affected",

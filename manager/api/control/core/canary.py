@@ -35,7 +35,7 @@ def promote_service(tx: Transaction, request: PromoteServiceRequest) -> Service:
     if not is_ready or (status.phase is CanaryPhase.STARTING and not status.share):
         raise failed_precondition(
             f"the new tasks of service {service.name!r} are not ready yet; to see what they are "
-            f"waiting for: skep service why {service.name}"
+            f"waiting for: skep why service/{service.name}"
         )
     return canary.promote(tx, service, f"promoted by {author_of(tx)}")
 

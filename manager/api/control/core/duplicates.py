@@ -34,7 +34,7 @@ def accept_duplicate(
     if (task := machines.find_unfenced_task(tx, node)) is not None:
         raise failed_precondition(
             f"exclusive task {task.name} may still be running at {address}; try again once it is "
-            f"confirmed stopped (see 'skep service why {task.service_name}')"
+            f"confirmed stopped (see 'skep why service/{task.service_name}')"
         )
     if node.storage_role and not request.force:
         raise failed_precondition(

@@ -138,7 +138,7 @@ def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServic
     names = {service.name for service in services}
     dependents = {
         item.service for item in stack.spec.dependencies if item.is_restarted and item.on in names
-    }
+    }.difference(request.excluded)
     changed, number = [], next_stack_number(tx, stack)
     for service in _services_of(tx, stack):
         is_named = bool(request.services) and service.name in names
@@ -161,6 +161,8 @@ def take_down_stack(tx: Transaction, request: StackServicesRequest) -> StackServ
         CallError: A service is not in the stack, a release in progress needs a named service, or a
             run that must not be interrupted is active.
     """
+    if request.excluded:
+        raise CallError(Code.INVALID_ARGUMENT, "excluded: name the services to remove instead")
     stack = _find_stack(tx, request)
     live = _services_of(tx, stack)
     specs = {spec.name: spec for spec in (*stack.spec.services, *(row.spec for row in live))}
@@ -201,7 +203,7 @@ def _reject_jobs(services: Iterable[Service]) -> None:
     for service in services:
         if service.spec.mode.is_job:
             raise failed_precondition(
-                f"{service.name!r} is a job; to run it, use: skep run {service.name}"
+                f"{service.name!r} is a job; to run it, use: skep run service/{service.name}"
             )
 
 
@@ -227,7 +229,8 @@ def _select(
             )
     by_name = {service.name: service for service in _services_of(tx, stack)}
     selected = dict.fromkeys(_resolve_name(stack, name, by_name) for name in request.services)
-    return stack, [by_name[name] for name in selected or by_name]
+    excluded = set(request.excluded)
+    return stack, [by_name[name] for name in selected or by_name if name not in excluded]
 
 
 def _find_stack(tx: Transaction, request: StackServicesRequest) -> Stack:

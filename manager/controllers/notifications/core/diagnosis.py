@@ -1,4 +1,4 @@
-"""Runs the diagnosis of `skep service why` on input that is safe to send to third parties."""
+"""Runs the diagnosis of `skep why` on input that is safe to send to third parties."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FINDINGS_LIMIT = 4
 
 def describe_service(view: View, service: Service, now_ns: int) -> list[str]:
     """Return the lines of a service's diagnosis, without any text from its tasks."""
-    hint = f"Details: skep service why {service.name}"
+    hint = f"Details: skep why service/{service.name}"
     current, tasks = view.get(Service, service.id), tuple(view.tasks_of_service(service.id))
     if current is None or len(tasks) > TASKS_LIMIT:
         return [hint]

@@ -96,7 +96,7 @@ class Workloads:
             service = self._view.named(Service, update.failed)
             culprit = [f"Service {update.failed} {ended}."] if update.failed else []
             details = self._describe(service)()[:-1] if service else []
-            return [*culprit, *details, f"Details: skep stack why {stack.name}"]
+            return [*culprit, *details, f"Details: skep why -p {stack.name}"]
 
         title = f"Release of stack {stack.name} {ended} and {outcome}"
         return Condition(key, State.FAILING, title, describe, 0.0, str(update.revision))

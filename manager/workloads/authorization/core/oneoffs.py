@@ -27,7 +27,7 @@ def check_writes(tx: Transaction, user: User | None) -> None:
             if any(getattr(before, field) != getattr(after, field) for field in fields):
                 raise failed_precondition(
                     f"{after.name!r} is a one-off run, which cannot be changed or repeated; start "
-                    f"another with 'skep run {after.one_off.origin.service_name}'"
+                    f"another with 'skep run service/{after.one_off.origin.service_name}'"
                 )
         elif user is not None:
             parent = tx.get(Service, after.one_off.origin.service_id)

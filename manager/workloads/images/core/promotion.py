@@ -54,7 +54,7 @@ def promote(tx: Transaction, request: DeployStackRequest, user: User | None) -> 
     revision = tx.get(StackRevision, stack_revision_id(source.id, source.revision))
     if problem := _find_source_problem(tx, source, revision):
         raise failed_precondition(
-            f"cannot promote stack {source.name!r}: {problem}; see 'skep stack why {source.name}'"
+            f"cannot promote stack {source.name!r}: {problem}; see 'skep why -p {source.name}'"
         )
     spec = request.spec if request.spec.services else _current_spec(tx, target, request.spec.name)
     sources = _match(spec, promotion, running.running_specs(tx, source))

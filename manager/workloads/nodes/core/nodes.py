@@ -120,8 +120,8 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
         spec = spec_of(tx, task.service_id, task.revision)
         if not task.is_terminal and spec is not None and spec.task.is_exclusive:
             advice = (
-                "try again once the task is confirmed stopped (see 'skep service why "
-                f"{task.service_name}')"
+                "try again once the task is confirmed stopped (see 'skep why "
+                f"service/{task.service_name}')"
                 if node.state is NodeState.DOWN
                 else (
                     "drain the node first: skep node update --availability drain --wait "

@@ -38,7 +38,7 @@ def apply_decision(  # noqa: PLR0913 - independent options
         tx: The transaction to write to. It needs no caller.
         service: The service's current row.
         replicas: The desired count.
-        reason: The cause of the change, which `service why` and events show.
+        reason: The cause of the change, which `why` and events show.
         limit: Why `replicas` is fewer than the service needs, if it is.
         check: Raises CallError if a write exceeds another of the owner's limits.
 

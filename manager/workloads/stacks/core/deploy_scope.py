@@ -106,7 +106,7 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
     if stack.revision != revision:
         raise failed_precondition(
             f"stack {stack.name!r} has changed from revision {revision} to {stack.revision}; "
-            f"check its history, and try again: skep stack history {stack.name}"
+            f"check its history, and try again: skep history -p {stack.name}"
         )
     history, update = revisions_of(view, stack), stack.unfinished_update
     undo = undo_latest(history)
@@ -123,7 +123,7 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
         raise failed_precondition(
             f"later updates have replaced all changes of revision {undo.deploys[0]}; to undo such "
             f"an update: skep service rollback {updated[0].name}; to return to all of revision "
-            f"{undo.base.number}: skep stack rollback {stack.name} --to {undo.base.number}"
+            f"{undo.base.number}: skep rollback -p {stack.name} --to {undo.base.number}"
         )
     return DeployScope(
         spec=replace(undo.spec, services=tuple(specs.values())),

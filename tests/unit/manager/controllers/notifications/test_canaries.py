@@ -15,7 +15,7 @@ def test_paused_release_is_notified_and_resumed(shell: Shell, inbox: Inbox) -> N
     assert inbox.titles() == ["Release of service shop_api is paused for a lack of evidence"]
     assert shell.skep("service update --detach shop_api") == 0
     assert "resuming its update" in shell.err
-    shell.skep("service why shop_api")
+    shell.skep("why service/shop_api")
     assert "paused" not in shell.out
     assert shell.skep("service wait shop_api") == Exit.NO_EVIDENCE
     assert shell.skep("service approve shop_api") == 0

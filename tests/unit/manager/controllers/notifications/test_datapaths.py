@@ -40,13 +40,13 @@ def test_commands_name_the_path(shell: Shell) -> None:
     set_faults(shell, FAULT)
     assert shell.skep("service create --name web --publish 8080:80 --replicas 2 -- serve") == 0
     assert f"warning: some nodes cannot reach every task of web: {TEXT}" in shell.err
-    for line in ("node ls", "node inspect w1 --pretty", "service why web", "service ls"):
+    for line in ("node ls", "node inspect w1 --pretty", "why service/web", "service ls"):
         shell.skep(line)
         assert TEXT in shell.out + shell.err, line
     assert viewmodels.build_node(shell.cluster.node("w1"), None).path_problems == (TEXT,)
-    assert shell.skep("service why private") == 0
+    assert shell.skep("why service/private") == 0
     set_faults(shell)
-    assert shell.skep("service why web") == 0
+    assert shell.skep("why service/web") == 0
 
 
 def test_notification_and_recovery(shell: Shell, inbox: Inbox) -> None:

@@ -86,7 +86,7 @@ def test_failing_service(
     shell.cluster.agents.script("web", behavior)
     shell.skep("service create -d --name web --env TOKEN=canary -- canary")
     assert reason in expect(shell, inbox, seconds, f"Service web is {state}")
-    shell.skep("service why web")
+    shell.skep("why service/web")
     assert "canary" in shell.out
     shell.cluster.agents.reset()
     expect(shell, inbox, 60, "Service web has recovered")
@@ -106,7 +106,7 @@ def test_deliberate_stops_are_not_outages(shell: Shell, inbox: Inbox) -> None:
     cluster = shell.cluster
     cluster.agents.script("once", Exit(0, after_s=1))
     for line in (
-        "stack stop shop",
+        "stop -p shop",
         "service create --name held -- serve",
         "service create --name none --replicas 0 -- serve",
         "service create -d --name once --restart-condition on-failure -- setup",

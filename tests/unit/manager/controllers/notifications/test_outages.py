@@ -38,7 +38,7 @@ def test_outage_is_shown_once_confirmed_and_notifies_once_it_lasts(
     set_outage(shell, NETPROXY, OutageStage.BRIEF)
     assert "navailable" not in read(shell, "node ls") + read(shell, "service ls")
     set_outage(shell, NETPROXY, OutageStage.CONFIRMED)
-    for line in ("node ls", "node inspect w1 --pretty", "service why web", "service ls"):
+    for line in ("node ls", "node inspect w1 --pretty", "why service/web", "service ls"):
         assert "is unavailable (it hangs)" in read(shell, line), line
     assert "Degraded" in shell.out
     assert viewmodels.build_node(shell.cluster.node("w1"), None).outage == "netproxy unavailable"
@@ -56,7 +56,7 @@ def test_unknown_health_is_degraded_but_stops_nothing(shell: Shell, inbox: Inbox
     for line, text in {
         "service ls": f"Degraded: web.1: health unknown: {error}",
         "service ps web": "Running (health unknown)",
-        "service why web": "receives traffic only if no task is healthy",
+        "why service/web": "receives traffic only if no task is healthy",
     }.items():
         assert text in read(shell, line), line
     assert viewmodels.display_state(task) == "unknown"

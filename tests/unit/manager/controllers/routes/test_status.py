@@ -53,7 +53,10 @@ def test_thresholds(
 
 
 def deploy(shell: Shell, version: str) -> None:
-    assert shell.skep(f"deploy -m {version} -c", shell.file(STACK.replace("VERSION", version))) == 0
+    assert (
+        shell.skep(f"stack deploy -m {version} -c", shell.file(STACK.replace("VERSION", version)))
+        == 0
+    )
 
 
 def report(
@@ -85,7 +88,7 @@ def test_release_of_a_back_end_is_blamed_until_it_is_rolled_back(shop: Shell) ->
     deploy(shop, "v2")
     shop.cluster.advance(30.0)
     report(shop, [0.06] * 20 + [0.91] * 6)
-    shop.skep("stack why shop")
+    shop.skep("why -p shop")
     assert "3 of 3 services converged, but requests to shop.test are failing" in shop.out
     assert "requests began to fail after revision 2 (" in shop.out
     assert "91% of requests are failing" in shop.out
@@ -123,7 +126,7 @@ def test_release_that_rejects_every_request_is_reported_until_one_succeeds(shop:
     deploy(shop, "v2")
     shop.cluster.advance(50.0)
     assert report(shop, [0.0] * 20 + [1.0] * 4, is_rejected=True)
-    shop.skep("stack why shop")
+    shop.skep("why -p shop")
     assert "100% of requests are failing with a 4xx status" in shop.out
     assert "the likely cause is revision 2 of shop_api" in shop.out
     shop.cluster.advance(100.0)
