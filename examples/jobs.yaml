@@ -1,7 +1,7 @@
 # A scheduled job and two manual jobs. They run as host processes, so they need no Docker.
 #
 #     skep local up examples/jobs.yaml
-#     skep run reports_send     # runs "collect" first
+#     skep -p reports run send     # runs "collect" first
 #     skep -p reports runs
 name: reports
 jobs:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from skep.cli.cluster import session
-from skep.cli.files.project import Project, find_project, reject_service
+from skep.cli.cluster.project import Scope
 from skep.cli.parser.tasks import RunListOptions
 from skep.cli.views.table import show
 from skep.client import Cluster
@@ -112,33 +112,30 @@ def _to_row(view: OneOffView) -> _Row:
     )
 
 
-async def _select(cluster: Cluster, project: Project | None, refs: list[str]) -> list[Service]:
+async def _select(cluster: Cluster, scope: Scope) -> list[Service]:
     """Return the named services, or all services of the project or the cluster."""
-    if project is None and refs:
-        return [(await cluster.services.get(ref)).service for ref in dict.fromkeys(refs)]
-    views = await cluster.services.list(stack=project and project.name)
-    if project is None or not refs:
-        return [view.service for view in views]
-    by_key = {view.service.name.removeprefix(f"{project.name}_"): view.service for view in views}
-    for ref in refs:
-        if ref not in by_key:
-            raise reject_service(ref, project.name, by_key)
-    return [by_key[ref] for ref in dict.fromkeys(refs)]
+    if scope.words:
+        targets = await scope.resolve(cluster, accepts_tasks=False)
+        return list({target.service.id: target.service for target in targets}.values())
+    if scope.project is not None:
+        return list((await scope.list_services(cluster)).values())
+    return [view.service for view in await cluster.services.list()]
 
 
 def ls(options: RunListOptions) -> None:
     """List runs and skipped schedule times, latest first."""
-    project = find_project(options)
+    scope = Scope(options)
+    project = scope.project
 
     async def script(cluster: Cluster) -> None:
-        services = await _select(cluster, project, list(options.services))
+        services = await _select(cluster, scope)
         ids = {service.id for service in services}
         rows = [row for service in services for row in _list_job_rows(service)]
         for view in await cluster.runs.list():
             # A run outlives a service that a deploy prunes.
             stack = labeled_stack(view.service.spec.labels)
             is_in_scope = not options.services and (project is None or project.name == stack)
-            if is_in_scope or view.one_off.origin.service_id in ids:
+            if is_in_scope or ids & {view.service.id, view.one_off.origin.service_id}:
                 rows.append(_to_row(view))
         rows.sort(key=lambda row: row.planned_at_ns or row.started_at_ns or 0)
         listed = [row for row in reversed(rows) if row.run or not options.quiet]

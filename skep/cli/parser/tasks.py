@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from skep.cli.options import (
-    ClusterOptions,
     ListOptions,
     ProjectCommandOptions,
-    ProjectOptions,
 )
 from skep.cli.parser.everyday import process_flags
 from skep.cli.parser.options import Parser, listing
@@ -61,7 +59,7 @@ def run(parser: Parser) -> None:
     parser.set_defaults(interactive=None, needs_command=False)
 
 
-class RunListOptions(ClusterOptions, ProjectOptions, ListOptions):
+class RunListOptions(ProjectCommandOptions, ListOptions):
     """Options for `skep runs`."""
 
 

@@ -93,6 +93,8 @@ def test_run_with_a_command_is_a_one_off_run(shop: Shell) -> None:
     assert shop.skep("run -d migrate sh") == 0, shop.err
     name = shop.out.strip()
     assert [(row["run"], row["command"]) for row in shop.rows("runs migrate")] == [(name, ["sh"])]
+    assert shop.rows("runs service/shop_migrate") == shop.rows(f"runs {name}")
+    assert shop.skep("runs migrat") == 2
     assert shop.skep(f"service rm {name}") == 0, shop.err
     assert list_runs(shop) == []
 
