@@ -42,7 +42,8 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
 
 def may_interrupt(spec: ServiceSpec) -> bool:
     """Return whether the default update order can cause downtime for this spec."""
-    if spec.canary.is_enabled:
+    # A health check would keep a one-shot service from ever being done.
+    if spec.canary.is_enabled or spec.may_complete:
         return False
     parallelism = spec.update.parallelism
     has_others = (spec.mode.is_counted and 0 < parallelism < spec.replicas) or keeps_members_up(

@@ -41,7 +41,8 @@ def test_slow_one_shot_service_is_reported_until_it_has_a_restart_policy(shell: 
 def test_start_first_is_never_suggested_for_a_database(shell: Shell) -> None:
     path = shell.file(
         "x-engine: docker\nvolumes: {data: }\n"
-        "services: {db: {image: db, volumes: ['data:/data']}, bare: {image: db}}"
+        "services: {db: {image: db, volumes: ['data:/data'], restart: always},"
+        " bare: {image: db, restart: always}}"
     )
     assert shell.skep(f"up -p shop -f {path}") == 0, shell.err
     assert "updates cause downtime for shop_bare (" in shell.err

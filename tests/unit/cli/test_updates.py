@@ -526,7 +526,8 @@ services:
     healthcheck: {test: "true"}
   api: {command: serve, deploy: {replicas: 2}}
   chosen: {command: serve, deploy: {update_config: {order: stop-first}}}
-  bare: {command: serve}
+  bare: {command: serve, restart: always}
+  once: {command: seed}
 """
 
 
