@@ -48,7 +48,8 @@ CLUSTER_ERRORS = [
     "secret 'key' not found",
     "network 'front' not found",
     "'shop_db' cannot run 2 replicas",
-    "port 8080/tcp is already published by service 'other_proxy', and 8443/tcp by 'other_proxy'",
+    "port 8080/tcp is already published by service 'other_proxy'",
+    "port 8443/tcp is already published by service 'other_proxy'",
     "port 9000/tcp is already published",
 ]
 INVALID = """\

@@ -11,7 +11,7 @@ SEED = "x-engine: docker\nservices: {seed: {image: app, command: ./seed%s}}"
 def test_plan_and_every_deploy_warn_about_routes_without_ingress(shell: Shell) -> None:
     path = shell.file("services: {web: {command: serve, x-http: shop.example.org}}")
     for command, is_new in (
-        ("plan -c", True),
+        ("plan -p shop -f", True),
         ("up -p shop -f", True),
         ("up -p shop -f", False),
     ):
