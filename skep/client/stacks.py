@@ -473,7 +473,7 @@ class Stacks(StackLifecycle):
         stack_view = await self.status(ref)
         stack = stack_view.stack
         if stack.update is not None and stack.update.state.is_active:
-            advice = f"wait for the update to finish: skep stack wait {stack.name}"
+            advice = f"wait for the update to finish: skep service wait -p {stack.name}"
             raise FailedPrecondition(f"stack {stack.name!r} is being updated; {advice}")
         current_specs = (
             view.service.spec for view in stack_view.services if not view.service.is_removing

@@ -116,7 +116,7 @@ def test_a_removed_stack_is_deployed_again_or_discarded(
     message = stack.why("db", "is missing on node w1")
     stack.skep("restart", "-p", "gone", "cache", "--detach")
     stack.follow(message, "service recover", "--latest", "-y")
-    stack.skep("stack", "wait", "gone")
+    stack.skep("service", "wait", "-p", "gone")
     assert [stack.read(name) for name in services] == ["db", "", "web"]
 
     stack.skep("stop", "-p", "gone")

@@ -40,7 +40,7 @@ def test_nodes_with_data_are_removed(make_cluster: MakeCluster, tmp_path: Path) 
     eventually(lambda: cluster.sdk.nodes.get("w1").status == "down", WITHIN_S)
     message = stack.fail("node", "rm", "w1")
     cluster.start("w1")
-    stack.skep("stack", "wait", "shop")
+    stack.skep("service", "wait", "-p", "shop")
     stack.follow(message, "volume export", VOLUME="shop_files", FILE=archive)
     assert read_archive(archive) == b"files"
     stack.follow(message, "node update")

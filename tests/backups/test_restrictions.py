@@ -55,8 +55,8 @@ def test_copies_of_a_volume_that_only_the_node_knows_to_be_admin_only(site: Site
     [id_] = (
         row.id for row in site.cluster.sdk.operations.list(include_finished=True) if row.restore
     )
-    assert "CANARY" in site.skep("operation", "inspect", id_)
-    inspected = anna.run("operation", "inspect", id_)
+    assert "CANARY" in site.skep("operation", "ls", "--format", "json", id_)
+    inspected = anna.run("operation", "ls", "--format", "json", id_)
     assert (inspected.returncode, "CANARY" in inspected.stdout) == (0, False)
 
     site.skep("stack", "rm", "--force", "own")

@@ -51,7 +51,7 @@ def test_update_and_drain_wait_for_a_lost_member(cluster: Cluster) -> None:
         assert containers(cluster) == before
     finally:
         lost.boot()
-    project.skep("stack", "wait", "quorum")
+    project.skep("service", "wait", "-p", "quorum")
     updated = containers(cluster)
     assert all(updated)
     assert not set(updated) & set(before)

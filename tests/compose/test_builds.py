@@ -96,11 +96,11 @@ def test_plan_rollback_and_promotion_release_the_intended_image(cluster: Cluster
     assert "was rolled back" in project.run("deploy", "-p", "staging", "--no-build").stdout
     project.skep("deploy", "-p", "staging", "--keep-images")
     assert version(project, "staging_web") == "1"
-    project.skep("stack", "promote", "staging", "prod", "-c", "compose.yaml")
+    project.skep("stack", "release", "staging", "prod", "-c", "compose.yaml")
     assert version(project, "prod_web") == "1"
     project.skep("deploy", "-p", "staging", "--build-only")
     project.skep("deploy", "-p", "staging", "--no-build")
-    project.skep("stack", "promote", "staging", "prod")
+    project.skep("stack", "release", "staging", "prod")
     assert version(project, "prod_web") == "2"
     project.skep("stack", "rm", "staging", "prod")
 
@@ -113,7 +113,7 @@ def test_promoted_image_outlives_its_source_and_can_be_pushed_again(tmp_path: Pa
         # The manager never gets the image.
         project.skep("node", "update", "--availability", "drain", "n1")
         project.skep("deploy", "-p", "staging")
-        project.skep("stack", "promote", "staging", "prod", "-c", "compose.yaml")
+        project.skep("stack", "release", "staging", "prod", "-c", "compose.yaml")
         project.skep("stack", "rm", "staging")
         (image,) = (row for row in project.rows("image", "ls") if row["name"] == "staging/web")
         remove = ("image", "rm", f"staging/web@{image['digest']}")

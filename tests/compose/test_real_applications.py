@@ -171,7 +171,7 @@ def drain_and_reactivate(project: Project, service: str, stack: str) -> None:
     assert node in project.run("why", service).stdout
     project.skep("node", "update", "--availability", "active", node)
     wait_for(lambda: running_nodes(project, service) == [node])
-    project.skep("stack", "wait", stack)
+    project.skep("service", "wait", "-p", stack)
 
 
 def test_gitea(cluster: Cluster) -> None:

@@ -44,7 +44,7 @@ def test_late_crashes_roll_the_release_back(cluster: Cluster) -> None:
     eventually(is_blamed, within_s=90)
     print(project.skep("why", "-p", "watched"))
     eventually(lambda: len(project.rows("history", "-p", "watched")) == 4, within_s=120)
-    project.skep("stack", "wait", "watched", codes=(6,))
+    project.skep("service", "wait", "-p", "watched", codes=(6,))
     assert served() == b"two"
     current, crashed, *_ = project.rows("history", "-p", "watched")
     assert (crashed["outcome"], crashed["message"]) == ("rolled back", "Release three")

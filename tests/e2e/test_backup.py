@@ -111,8 +111,8 @@ def test_corrupt_backup_is_rejected_and_creates_no_cluster(
     flipped = content[:middle] + bytes([content[middle] ^ 1]) + content[middle + 1 :]
     for data, pattern in ((flipped, "corrupt"), (content[:middle], "truncated")):
         file.write_bytes(data)
-        for command in ("verify", "restore"):
-            result = copy.run("cluster", command, str(file))
+        for flags in (("--dry-run",), ()):
+            result = copy.run("cluster", "restore", *flags, str(file))
             assert result.returncode != 0
             assert re.search(pattern, result.stderr), result.stderr
     assert not copy.home.exists()

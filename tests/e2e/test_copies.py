@@ -158,6 +158,6 @@ def test_a_container_that_the_engine_forgets_exits_before_its_replacement_starts
     site.engine.forget_containers()
     eventually(site.list_containers, WITHIN_S, "the replacement runs")
     assert not is_alive(pid)
-    site.skep("stack", "wait", "kept")
+    site.skep("service", "wait", "-p", "kept")
     assert len(site.inside("kept", "uniq /data/writers").split()) == 2
     site.skep("stack", "rm", "--volumes", "--force", "kept")

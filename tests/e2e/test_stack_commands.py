@@ -39,7 +39,7 @@ def test_stack_commands_and_preview(
     file = tmp_path / "shop.yaml"
     file.write_text(STACK.replace("SITE", str(public_path / "site")))
     cluster.skep("stack", "deploy", "-c", str(file), "-d")
-    cluster.skep("stack", "wait", "shop")
+    cluster.skep("service", "wait", "-p", "shop")
     assert cluster.skep("why", "-p", "shop") == "shop: revision 1, 2 of 2 services converged\n"
     assert cluster.run("plan", "-c", str(file)).returncode == 0
     changed = tmp_path / "changed.yaml"

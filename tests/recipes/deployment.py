@@ -182,7 +182,9 @@ class Deployment:
             return is_agreed and len(views) == self.recipe.size
 
         self.ask("list_members", until=is_one_cluster)
-        self.project.skep("stack", "wait", "--timeout", f"{DEADLINE_S:.0f}s", self.recipe.name)
+        self.project.skep(
+            "service", "wait", "--timeout", f"{DEADLINE_S:.0f}s", "-p", self.recipe.name
+        )
         self.check_writes()
 
     def describe(self) -> str:

@@ -103,7 +103,7 @@ def test_join_is_rejected_until_the_ingress_network_has_moved(topology: Topology
     assert download(topology.client, m1.address, 8101, timeout_s=60.0) == "m1"
     assert list_task_ids(m1) == tasks
     check_succeeds(w1, *join)
-    m1.skep("stack", "wait", "app")
+    m1.skep("service", "wait", "-p", "app")
     assert {download(topology.client, w1.address) for _ in range(4)} == {"m1", "w1"}
     assert "br-" in w1.configure("ip route get 10.255.0.2")
 
@@ -147,7 +147,7 @@ def test_later_conflict_is_shown_until_containers_have_moved(topology: Topology)
         with topology.client.call(dial) as connection:
             assert connection.recv(100) == b"canary\n"
     eventually(lambda: not m1.run("node", "ls").stderr, CONVERGE_S)
-    m1.skep("stack", "wait", "app")
+    m1.skep("service", "wait", "-p", "app")
     assert list_task_ids(m1) == tasks
 
 
@@ -172,7 +172,7 @@ def test_init_and_restore_stay_out_of_the_machines_networks(topology: Topology) 
     warnings = check_succeeds(m2, "init", "--restore", "/var/lib/root/backup", *passphrase)
     assert "using 10.79.0.0/16 instead" in warnings
     assert "eth0" in m2.configure("ip route get 10.72.0.2")
-    m2.skep("stack", "wait", "app")
+    m2.skep("service", "wait", "-p", "app")
     eventually(lambda: m2.run("network", "doctor").returncode == 0, CONVERGE_S)
     assert download(topology.client, m2.address) == "m2"
 

@@ -255,7 +255,7 @@ def test_a_router_without_service_metrics_pauses_the_release(site: Site) -> None
     shop.deploy("2", "failing", "--detach")
     status = shop.wait_for_verdict()
     assert status.is_held
-    for command in (("stack", "wait", "outdated"), ("service", "wait", "outdated_web")):
+    for command in (("service", "wait", "-p", "outdated"), ("service", "wait", "outdated_web")):
         result = site.cluster.run(*command, within_s=WAIT_S)
         assert result.returncode == Exit.NO_EVIDENCE, result.stderr
         assert "skep service approve outdated_web" in result.stderr

@@ -66,7 +66,7 @@ class Site:
 
     def wait_until_converged(self) -> None:
         eventually(lambda: "navailable" not in self.read("node", "ls"), WITHIN_S, "it recovers")
-        self.cluster.skep("stack", "wait", "shop", within_s=WITHIN_S)
+        self.cluster.skep("service", "wait", "-p", "shop", within_s=WITHIN_S)
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +103,9 @@ def test_lasting_outage_degrades_and_then_replaces_stateless_tasks(site: Site) -
         eventually(lambda: "Degraded" in site.read("service", "ls"), WITHIN_S, "service ls")
         assert "(health unknown)" in site.read("service", "ps", "shop_web")
         # A shorter wait also fails for a converged stack, which must first stay stable.
-        waited = site.cluster.run("stack", "wait", "shop", "--timeout", "8s", within_s=WITHIN_S)
+        waited = site.cluster.run(
+            "service", "wait", "-p", "shop", "--timeout", "8s", within_s=WITHIN_S
+        )
         assert waited.returncode != 0
         eventually(lambda: site.backends() == healthy, WITHIN_S, "healthy tasks are preferred")
         eventually(lambda: len(site.backends() - set(before)) == 1, WITHIN_S, "the replacement")

@@ -187,7 +187,7 @@ def test_front_ends_agree(shell: Shell, cluster: InProcessCluster, situation: Si
     assert is_complete == (exit_code == 0 or situation.completes)
     assert (f"revision {revision} had already completed" in deploy_output) == situation.completes
 
-    assert shell.skep("stack wait shop --timeout 3s") == exit_code, shell.err
+    assert shell.skep("service wait -p shop --timeout 3s") == exit_code, shell.err
     wait_output = shell.err
 
     view = read_view(cluster)

@@ -11,7 +11,12 @@ from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.client.errors import FailedPrecondition
-from skep.domain.rows.notifications import Notification, NotificationChannel, NotificationStatus
+from skep.domain.rows.notifications import (
+    HEARTBEAT,
+    Notification,
+    NotificationChannel,
+    NotificationStatus,
+)
 from skep.explain.notifications import PAUSED, describe_channel, describe_delivery
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
@@ -41,8 +46,10 @@ def add(options: NotifyAddOptions) -> None:
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: NotifyListOptions) -> None:
-    """List the channels."""
+    """List the channels, followed by the latest notifications."""
     status = await _fetch_status(cluster, allow_stale=options.stale)
+    latest = status.notifications[: options.tail]
+    records = [{field.key: field.value(row) for field in _HISTORY_FIELDS} for row in latest]
     fields: Fields[NotificationChannel] = (
         Field("name", "NAME", lambda row: row.id),
         Field("kind", "KIND", lambda row: row.kind),
@@ -54,15 +61,12 @@ async def ls(cluster: Cluster, options: NotifyListOptions) -> None:
         ),
         Field("pending", "PENDING", lambda row: status.count_pending(row.id)),
         Field("status", "STATUS", lambda row: describe_channel(status, row)[1]),
+        Field("notifications", "", lambda row: [] if row.kind == HEARTBEAT else records),
     )
     show(status.channels, fields, options, key="name")
-
-
-@session.on_cluster
-async def history(cluster: Cluster, options: NotifyListOptions) -> None:
-    """List the recent notifications."""
-    status = await _fetch_status(cluster, allow_stale=options.stale)
-    show(status.notifications, _HISTORY_FIELDS, options)
+    if latest and options.format == "table" and not options.quiet:
+        print()
+        show(latest, _HISTORY_FIELDS, options)
 
 
 @session.on_cluster

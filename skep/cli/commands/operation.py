@@ -9,7 +9,6 @@ from skep.cli.cluster.operation_wait import follow
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.operation import (
     OperationCancelOptions,
-    OperationInspectOptions,
     OperationListOptions,
     OperationWaitOptions,
 )
@@ -25,7 +24,7 @@ from skep.listing.objects import to_json_value
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: OperationListOptions) -> None:
-    """List operations."""
+    """List operations, or display the named operations in full."""
     fields: Fields[Operation] = (
         Field("id", "", lambda row: row.id),
         Field("", "OPERATION", lambda row: row.id if options.no_trunc else display_id(row)),
@@ -38,19 +37,20 @@ async def ls(cluster: Cluster, options: OperationListOptions) -> None:
         Field("phase", "PHASE", lambda row: row.phase.value),
         Field("message", "MESSAGE", describe_status),
     )
+    if options.refs:
+        details: Fields[Operation] = (Field("details", "", to_json_value),)
+        show(
+            [await cluster.operations.get(ref) for ref in options.refs],
+            (*fields, *details),
+            options,
+        )
+        return
     rows = await cluster.operations.list(include_finished=options.all, allow_stale=options.stale)
     show(rows, fields, options)
 
 
 def _get_start_s(operation: Operation) -> float | None:
     return to_seconds(operation.created_at_ns or None)
-
-
-@session.on_cluster
-async def inspect(cluster: Cluster, options: OperationInspectOptions) -> None:
-    """Display operations in full."""
-    operations = [await cluster.operations.get(ref) for ref in options.refs]
-    output.write([to_json_value(operation) for operation in operations], shape=options.format)
 
 
 @session.on_cluster

@@ -1,4 +1,4 @@
-"""`skep stack promote`: releases the images of one stack to another."""
+"""`skep stack release`: releases the images of one stack to another."""
 
 from __future__ import annotations
 

@@ -20,7 +20,6 @@ from skep.cli.parser.service import (
     ServiceRollbackOptions,
     ServiceScaleOptions,
     ServiceTasksOptions,
-    ServiceWaitOptions,
 )
 from skep.cli.parser.service_options import (
     ServiceCreateOptions,
@@ -412,24 +411,6 @@ async def restart(
     await _wait(cluster, list(services.values()), options)
     if not options.detach:
         await _check_replaced(cluster, successors)
-
-
-@session.on_cluster
-async def wait(cluster: Cluster, options: ServiceWaitOptions) -> None:
-    """Wait until services have converged on their last requested spec, or runs have finished."""
-    from skep.cli.cluster import service_wait
-    from skep.cli.commands.run import wait_for_detached
-
-    services = [(await cluster.services.get(ref)).service for ref in options.refs]
-    for service in services:
-        await wait_for_detached(cluster, service, options.timeout)
-    if not (services := [service for service in services if service.one_off is None]):
-        return
-    limits = await service_wait.compute_limits(
-        cluster, options.timeout, [service.spec for service in services]
-    )
-    revisions = {service.id: service.requested_revision for service in services}
-    await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
 
 
 async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId]) -> None:

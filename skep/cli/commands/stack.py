@@ -235,7 +235,7 @@ async def _report_detached(
         outcome = f"not released yet; awaiting promotion: {join_names(view.awaiting_promotion)}"
     elif started or view.verdict is not StackVerdict.SUCCEEDED:
         state = "is rolling out" if started else "is unchanged, but has not converged"
-        wait = f"skep stack wait {stack.name}{flags}"
+        wait = f"skep service wait -p {stack.name}{flags}"
         outcome = f"revision {stack.revision} {state}; to wait for it: {wait}"
     output.note(outcome)
     return view

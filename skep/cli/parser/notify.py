@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
-from skep.cli.parser.options import Subparsers, command, listing, stale, target
+from skep.cli.parser.options import Subparsers, command, count, listing, stale, target
 
 
 class NotifyAddOptions(ClusterOptions):
@@ -15,7 +15,9 @@ class NotifyAddOptions(ClusterOptions):
 
 
 class NotifyListOptions(ClusterOptions, ListOptions, StaleOptions):
-    """Options for `skep notify ls` and `skep notify history`."""
+    """Options for `skep notify ls`."""
+
+    tail: int
 
 
 class ChannelsOptions(ClusterOptions):
@@ -31,10 +33,10 @@ def notify(group: Subparsers) -> None:
     add.argument("url", "URL", "the channel's URL, or - to read it from stdin")
     add.value("--name", "NAME", "channel name (default: its kind, such as slack)", default="")
     add.switch("--heartbeat", "request the URL every minute instead of sending notifications")
-    text = "list channels and their delivery status"
-    command(group, "ls", "notify.ls", NotifyListOptions, text, listing, target, stale)
-    text = "list recent notifications"
-    command(group, "history", "notify.history", NotifyListOptions, text, listing, target, stale)
+    text = "list channels, their delivery status, and recent notifications"
+    ls = command(group, "ls", "notify.ls", NotifyListOptions, text, listing, target, stale)
+    text = "number of notifications to list, up to 100 (default: 10)"
+    ls.value("-n --tail", "N", text, type=count, default=10)
     test = command(group, "test", "notify.test", ChannelsOptions, "send a test message", target)
     test.argument("names", "CHANNEL", "channels to test (default: all)", nargs="*")
     remove = command(group, "rm", "notify.rm", ChannelsOptions, "remove channels", target)

@@ -63,6 +63,10 @@ REMOVED: dict[str, str] = {
     "unlock --unlock-key-file": "--key-file",
     "service promote": "'skep service approve'",
     "service abort": "'skep service rollback'",
+    "stack promote": "'skep stack release'",
+    "stack wait": "'skep service wait -p STACK'",
+    "operation inspect": "'skep operation ls OPERATION --format json'",
+    "notify history": "'skep notify ls'",
 }
 
 

@@ -9,6 +9,7 @@ from skep.cli.options import (
     ListOptions,
     LogOptions,
     Options,
+    ProjectOptions,
     RolloutOptions,
     ServiceRefOptions,
     StaleOptions,
@@ -32,6 +33,7 @@ from skep.cli.parser.options import (
     wait_only_flags,
     waiting,
 )
+from skep.cli.parser.project import project_flags
 from skep.cli.parser.volume_restore import add_recover_command
 
 QUIET = "suppress progress output"
@@ -63,7 +65,7 @@ class ServiceScaleOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
     targets: list[str]
 
 
-class ServiceWaitOptions(ServiceRefOptions, RolloutOptions):
+class ServiceWaitOptions(ServiceRefOptions, ProjectOptions, RolloutOptions):
     """Options for `skep service wait`."""
 
     refs: list[str]
@@ -115,10 +117,10 @@ def add(service: Subparsers) -> None:
         service, "scale", "service.scale", ServiceScaleOptions, "scale one or more services", scale
     )
     command(service, "update", "service.update", Options, "update a service", target).delay(_update)
-    text = "wait for services to converge"
-    command(
-        service, "wait", "service.wait", ServiceWaitOptions, text, target, wait_only_flags
-    ).refs("SERVICE")
+    text = "wait for services to converge, for runs to finish, or for a project's latest deploy"
+    wait = command(service, "wait", "wait.wait", ServiceWaitOptions, text, wait_only_flags)
+    wait.argument("refs", "SERVICE", "service or run (default: the whole project)", nargs="*")
+    project_flags(wait)
     add_approve_command(service)
     _add_history_commands(service)
     command(

@@ -25,7 +25,6 @@ from skep.cli.parser.options import (
     stale,
     target,
     task_filter,
-    wait_only_flags,
     waiting,
 )
 from skep.cli.parser.project import file_context_flags, project_flags
@@ -75,12 +74,6 @@ class StackServicesOptions(ClusterOptions, ListOptions, FilterOptions):
     """Options for `skep stack services`."""
 
     name: str
-
-
-class StackWaitOptions(ClusterOptions, RolloutOptions):
-    """Options for `skep stack wait`."""
-
-    ref: str
 
 
 class StackRemoveOptions(ClusterOptions, TimedWaitOptions):
@@ -135,10 +128,6 @@ def stack(stack: Subparsers) -> None:
         service_filter,
     )
     services.argument("name", "STACK")
-    text = "wait for a stack's latest deploy to converge"
-    command(
-        stack, "wait", "wholestack.wait", StackWaitOptions, text, target, wait_only_flags
-    ).argument("ref", "STACK")
     rm = command(
         stack, "rm", "stack.rm", StackRemoveOptions, "remove one or more stacks", target, waiting
     )
@@ -193,7 +182,7 @@ def add_deploy_flags(deploy: Parser) -> None:
 
 
 class StackPromoteOptions(StackDeployOptions):
-    """Options for `skep stack promote`."""
+    """Options for `skep stack release`."""
 
     source: str
     mappings: Sequence[str] = ()
@@ -202,7 +191,7 @@ class StackPromoteOptions(StackDeployOptions):
 
 def _add_promote_command(stack: Subparsers) -> None:
     text = "release the running images of one stack to another, without rebuilding them"
-    promote = command(stack, "promote", "promote.promote", StackPromoteOptions, text, target)
+    promote = command(stack, "release", "promote.promote", StackPromoteOptions, text, target)
     waiting(promote, for_updates=True)
     promote.argument("source", "SOURCE", "the stack that runs the images, such as staging")
     promote.argument("name", "TARGET", "the stack to release them to")

@@ -352,7 +352,7 @@ def test_dependent_waits_until_an_updated_service_has_woken(shell: Shell, queue:
     shell.cluster.advance(3)
     assert shell.cluster.tables.named(Service, "shop_web") is None
     shell.cluster.agents.reset()
-    succeed(shell, "stack wait shop")
+    succeed(shell, "service wait -p shop")
 
 
 def test_scale_up_during_a_long_deploy_gets_time_to_start(shell: Shell, queue: Queue) -> None:

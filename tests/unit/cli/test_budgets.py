@@ -130,7 +130,7 @@ def test_stop_pauses_a_blocked_deploy(shell: Shell, survivor: Task) -> None:
     assert is_kept(shell, survivor)
     assert shell.skep("stop -p shop") == 0
     assert not is_kept(shell, survivor)
-    assert shell.skep("stack wait shop") != 0
+    assert shell.skep("service wait -p shop") != 0
     assert "paused because shop_db was stopped" in shell.err
     assert run(shell, "stack deploy shop -c FILE -d") == 0
     shell.cluster.advance(5.0)

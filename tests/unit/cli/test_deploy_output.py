@@ -124,7 +124,7 @@ def test_detached_deploy_names_its_cluster_in_the_command_to_wait(shop: Shell) -
     flag = f"--managers-address {ADDRESSES[0]}"
     assert deploy(shop, "v2", f"--detach {flag}") == 0
     command = shop.err.rstrip().rpartition("to wait for it: skep ")[2]
-    assert command == f"stack wait shop {flag}"
+    assert command == f"service wait -p shop {flag}"
     assert shop.skep(command) == 0
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from skep.cli.parser import command_line, examples
+from skep.cli.parser.removed import REMOVED
 from skep.cli.parser.service import ServiceRemoveOptions
 from skep.explain import typos
 from tests.support.inprocess.shell import STACK, Shell
@@ -22,6 +23,47 @@ def walk_commands(parser: argparse.ArgumentParser) -> Iterator[argparse.Argument
         if isinstance(action, argparse._SubParsersAction):
             for child in action.choices.values():
                 yield from walk_commands(child)
+
+
+def test_the_number_of_commands_and_flags_is_bounded() -> None:
+    """Before you raise a bound, try to extend an existing command or to reuse a flag."""
+    parsers = list(walk_commands(command_line.build()))
+    commands = {parser.prog for parser in parsers if parser.get_default("run")}
+    flags = {
+        next((name for name in names if name.startswith("--")), names[0])
+        for parser in parsers
+        for action in parser._actions
+        if (names := action.option_strings)
+    }
+    assert len(commands) <= 145
+    assert len(flags) <= 336
+
+
+def test_removed_spellings_name_their_replacements(capsys: pytest.CaptureFixture[str]) -> None:
+    for spelling, replacement in REMOVED.items():
+        with pytest.raises(SystemExit):
+            command_line.parse(spelling.split())
+        assert replacement in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("ca --force", "require --rotate"),
+        ("cluster update --storage-node w1", "require --storage"),
+        ("cluster update --storage=false", "cannot be disabled"),
+        ("cluster restore --dry-run", "specify the backup"),
+        ("cluster restore skep.backup --context prod", "restored to a new cluster"),
+        ("backup policy --schedule off --keep 3", "takes no settings"),
+        ("backup destination set s3 s3:https://example.org/b --limit 1G", "only to"),
+        ("join-token worker --package https://example.org/skep.deb", "requires --format"),
+        ("node resolve-duplicate w1", "required: --keep"),
+        ("node setup --engine podman --no-reload", "require --engine docker"),
+    ],
+)
+def test_flags_that_would_be_ignored_are_rejected(shell: Shell, line: str, message: str) -> None:
+    assert shell.skep(line) == 2
+    assert message in shell.err
 
 
 def help_text(shell: Shell, line: str) -> str:

@@ -63,8 +63,8 @@ def test_a_drain_is_listed_until_its_tasks_have_left(shell: Shell) -> None:
     assert shell.skep(f"node update {node} --availability drain") == 0, shell.err
     (row,) = shell.rows("operation ls")
     assert (row["id"], row["message"]) == (f"drain-{node}", "waiting for shop_web.1 to exit")
-    assert shell.skep(f"operation inspect drain-{node}") == 0
-    assert json.loads(shell.out)[0]["waiting_for"]["reason"] == "task-exit"
+    assert shell.skep(f"operation ls --format json drain-{node}") == 0
+    assert json.loads(shell.out)[0]["details"]["waiting_for"]["reason"] == "task-exit"
     shell.cluster.thaw()
     assert shell.skep(f"operation wait drain-{node}") == 0, shell.err
     assert shell.rows("operation ls") == []
@@ -79,7 +79,7 @@ def test_a_user_sees_only_the_releases_of_their_stacks(shell: Shell) -> None:
     assert [row["id"] for row in shell.rows("operation ls")] == [RELEASE]
     shell.cluster.act_as("bob")
     assert shell.rows("operation ls") == []
-    assert shell.skep(f"operation inspect {RELEASE}") == 5
+    assert shell.skep(f"operation ls --format json {RELEASE}") == 5
 
 
 def test_waiting_outlasts_an_outage(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

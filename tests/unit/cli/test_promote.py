@@ -1,4 +1,4 @@
-"""Tests for `skep stack promote` and `skep deploy --keep-images`."""
+"""Tests for `skep stack release` and `skep deploy --keep-images`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_keep_images_requires_a_running_image(shell: Shell) -> None:
 def test_promotion_maps_and_skips_services(shell: Shell) -> None:
     assert deploy(shell, "staging", front="web:2", db="db:2") == 0
     assert deploy(shell, "prod", web="web:1", db="db:1") == 0
-    assert shell.skep("stack promote staging prod --map web=front --skip db") == 0, shell.err
+    assert shell.skep("stack release staging prod --map web=front --skip db") == 0, shell.err
     runs = [shell.cluster.service(name).spec.task.run for name in ("prod_web", "staging_front")]
     assert runs[0].image_digest == runs[1].image_digest != ""
     assert image_of(shell, "prod_db") == "db:1"
@@ -45,7 +45,7 @@ def test_unfinished_release_can_be_neither_promoted_nor_kept(shell: Shell) -> No
     assert deploy(shell, "staging", web="web:1") == deploy(shell, "prod", web="web:1") == 0
     shell.cluster.agents.script("staging_web", Hold(), revision=2)
     assert deploy(shell, "staging -d", web="web:2") == 0
-    assert shell.skep("stack promote staging prod") != 0
+    assert shell.skep("stack release staging prod") != 0
     assert "it is being rolled out" in shell.err
     assert deploy(shell, "staging --keep-images", web="web:2") != 0
     assert "has not completed" in shell.err
@@ -57,7 +57,7 @@ def test_promotion_requires_access_to_both_stacks(shell: Shell, stack: str) -> N
     user = User(id="dora", role=UserRole.DEPLOYER, stacks=(stack,), serials=("1",))
     shell.cluster.write(lambda tx: tx.create(user))
     shell.cluster.act_as("dora")
-    assert shell.skep("stack promote staging prod") != 0
+    assert shell.skep("stack release staging prod") != 0
     assert "cannot access" in shell.err
 
 
@@ -119,7 +119,7 @@ def test_rolled_back_migration_image_does_not_return(shell: Shell, is_automatic:
         assert release("staging", "app:2") != 0
     else:
         assert release("staging", "app:2") == shell.skep("rollback -p staging") == 0, shell.err
-        assert shell.skep("stack promote staging prod") == 0, shell.err
+        assert shell.skep("stack release staging prod") == 0, shell.err
         assert image_of(shell, "prod_migrate") == "app:1"
     assert release("staging --keep-images", "app:2", "debug") == 0, shell.err
     for key in ("migrate", "web", "web-pre-start-1"):

@@ -229,5 +229,5 @@ def test_a_detached_verification_reports_everything(
     assert "warning: the content was not checked" in shell.err
     verification_id = succeed(shell, "backup verify shop_data -d --check false")
     assert "exited with code 4" in fail(shell, f"operation wait {verification_id}")
-    (row,) = json.loads(succeed(shell, f"operation inspect {verification_id}"))
-    assert row["restore"]["output"] == "no rows"
+    (row,) = json.loads(succeed(shell, f"operation ls --format json {verification_id}"))
+    assert row["details"]["restore"]["output"] == "no rows"

@@ -218,7 +218,7 @@ def test_output_of_a_verification_is_restricted(shell: Shell) -> None:
     id_ = next(row.id for row in shell.cluster.all(Operation) if row.restore)
     for user, is_shown in (("olga", True), ("anna", False)):
         shell.cluster.act_as(user)
-        assert ("canary" in succeed(shell, f"operation inspect {id_}")) is is_shown
+        assert ("canary" in succeed(shell, f"operation ls --format json {id_}")) is is_shown
 
 
 def add_copy(shell: Shell, *, is_unknown: bool) -> str:
@@ -311,7 +311,7 @@ def list_readers_of_errors(shell: Shell) -> list[str]:
     ids = [row.id for row in shell.cluster.all(Operation) if row.stack == "files"]
     for user in ("olga", "anna"):
         shell.cluster.act_as(user)
-        output = "".join(succeed(shell, f"operation inspect {id_}") for id_ in ids)
+        output = "".join(succeed(shell, f"operation ls --format json {id_}") for id_ in ids)
         shell.skep("backup status --format json")
         readers += [user] * ("canary" in output + shell.out + shell.err)
     return readers

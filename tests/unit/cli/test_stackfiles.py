@@ -63,7 +63,7 @@ def test_redeploy_keeps_the_scale_unless_the_file_sets_replicas(shell: Shell) ->
     assert shell.err == (
         "scaling s_web down from 4 to 1 to match the stack file; omit 'replicas' to "
         "keep the current count\nupdating s_web\n"
-        "revision 2 is rolling out; to wait for it: skep stack wait s\n"
+        "revision 2 is rolling out; to wait for it: skep service wait -p s\n"
     )
 
 
@@ -375,7 +375,7 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     assert shell.skep(line) == 0
     shell.file("services: {web: {command: serve new, ports: ['8080:80']}, extra: {command: x}}")
     assert shell.skep(f"{line} --prune") == 0
-    assert shell.skep("stack wait shop") == 0
+    assert shell.skep("service wait -p shop") == 0
     rows = shell.rows("history -p shop")
     assert [row["revision"] for row in rows] == [2, 1]
     changes = "shop_web: command; shop_extra added; shop_clock removed"

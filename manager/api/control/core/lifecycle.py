@@ -224,8 +224,8 @@ def _select(
             raise _awaiting_promotion_error(name)
         if not _find_service_without_data(tx, stack):
             raise failed_precondition(
-                f"stack {stack.name!r} is being updated; wait for the update to finish: skep stack "
-                f"wait {stack.name}"
+                f"stack {stack.name!r} is being updated; wait for the update to finish: "
+                f"skep service wait -p {stack.name}"
             )
     by_name = {service.name: service for service in _services_of(tx, stack)}
     selected = dict.fromkeys(_resolve_name(stack, name, by_name) for name in request.services)

@@ -114,7 +114,7 @@ def _current_spec(view: View, stack: Stack | None, name: str) -> StackSpec:
         )
     if stack.update is not None and stack.update.state.is_active:
         raise failed_precondition(
-            f"stack {name!r} is being updated; wait for the update: skep stack wait {name}"
+            f"stack {name!r} is being updated; wait for the update: skep service wait -p {name}"
         )
     changes = () if stack.update is None else stack.update.services
     waiting = {change.name for change in changes if change.is_waiting}

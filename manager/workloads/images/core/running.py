@@ -30,7 +30,7 @@ def keep_images(view: View, spec: StackSpec) -> StackSpec:
     if stack is not None and (name := _find_unfinished(view, stack, running)):
         raise failed_precondition(
             f"cannot keep the images: the rollout of a new image for service {name!r} has not "
-            f"completed; wait for it ('skep stack wait {stack.name}'), roll it back ('skep "
+            f"completed; wait for it ('skep service wait -p {stack.name}'), roll it back ('skep "
             f"rollback -p {stack.name}'), or deploy without --keep-images"
         )
     if stack is not None and (name := _find_abandoned_job(view, stack, running, spec)):

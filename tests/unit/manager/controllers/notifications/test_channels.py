@@ -59,7 +59,7 @@ def test_only_the_channel_row_has_the_url(shell: Shell, caplog: pytest.LogCaptur
 def test_deployers_are_denied(shell: Shell) -> None:
     shell.cluster.put(User(id="anna", role=UserRole.DEPLOYER, serials=("1",)))
     shell.cluster.act_as("anna")
-    for line in (f"add {URL}2", "ls", "history", "rm webhook", "test webhook"):
+    for line in (f"add {URL}2", "ls", "rm webhook", "test webhook"):
         assert shell.skep(f"notify {line}") != 0
         assert "restricted to admins" in shell.err
 
@@ -70,7 +70,9 @@ def test_failing_channel_is_retried_in_order(shell: Shell, inbox: Inbox) -> None
     for node in ("w1", "w2"):
         shell.cluster.kill_node(node)
         shell.cluster.advance(20)
-    assert [row["delivery"] for row in shell.rows("notify history")] == ["Pending: other"] * 2
+    assert shell.skep("notify ls") == 0
+    assert shell.out.count("Pending: other") == 2
+    assert str(shell.rows("notify ls --tail 1")[0]["notifications"]).count("Pending: other") == 1
     inbox.broken.clear()
     shell.cluster.advance(60)
     assert inbox.titles() == inbox.titles("other") == ["Node w1 is down", "Node w2 is down"]
