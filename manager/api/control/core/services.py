@@ -416,4 +416,4 @@ def _advise_routing(tx: Transaction, spec: ServiceSpec, stack: str) -> str:
     advice = advise_override(spec, stack)
     if not advice or any(is_router(service.spec) for service in tx.all(Service)):
         return advice
-    return f"the ingress router can share port 80, so run 'skep ingress enable', and {advice}"
+    return f"to share it, first run 'skep ingress enable'; then, {advice}"
