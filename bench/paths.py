@@ -149,7 +149,7 @@ def _measure_cut(topology: Topology, machines: Sequence[Machine], hook: str) -> 
     rerouted_s = _wait(lambda: serves_from(machines[:-1])) - cut_at
     yield at_most(f"requests stop failing, {hook} blocked", "s", rerouted_s, LIMIT_S)
     yield at_most(
-        f"service why names the path, {hook} blocked", "s", _wait(is_named) - cut_at, LIMIT_S
+        f"skep why names the path, {hook} blocked", "s", _wait(is_named) - cut_at, LIMIT_S
     )
     victim.heal()
     healed_at = time.monotonic()

@@ -55,9 +55,9 @@ USER = Scene(
             printf 2 | skep secret create new -
             skep service update shop --secret-add old
         """,
-        "skep exec -it demo_web.1 sh": "skep service create --name web nginx:1.27",
+        "skep exec -p demo web sh": "skep service create --name web nginx:1.27",
         "skep exec -u *": """
-            skep exec web.1 -- sh -c 'printf "#!/bin/sh" >/srv/report; chmod +x /srv/report'
+            skep exec service/web.1 -- sh -c 'printf "#!/bin/sh" >/srv/report; chmod +x /srv/report'
         """,
         "skep network create front*": """
             skep service rm shop

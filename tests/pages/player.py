@@ -18,7 +18,7 @@ DEFAULT_INPUTS = (
     (r"^skep ui(?!.*--link)", (KeyInput("http", CTRL_C),)),
     (r"^skep (service |stack )?logs\b.* (-f|--follow)\b", (KeyInput("\n", CTRL_C),)),
     (r"^skep (events$|audit .*--follow)", (KeyInput("\n", CTRL_C),)),
-    (r"^skep exec -it \S+ sh$", (KeyInput("#", "exit\n"),)),
+    (r"^skep exec (-it|-p \S+) \S+ sh$", (KeyInput("#", "exit\n"),)),
     (
         r"^skep cluster export (?!.*--key-file)",
         (KeyInput("assphrase", "correct horse\n"), KeyInput("Confirm", "correct horse\n")),

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shlex
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.files.project import NO_FILES, Project, find_project, reject_service
-from skep.cli.options import ProjectOptions, RolloutOptions, StaleOptions
+from skep.cli.options import ProjectCommandOptions, RolloutOptions, StaleOptions
 from skep.cli.terminal.output import note, warn
 from skep.client import Cluster, InvalidArgument, NotFound
 from skep.domain.base import matches_id
@@ -44,12 +46,13 @@ class Target(NamedTuple):
 class Scope:
     """The project of a command, which is determined before connecting to the cluster."""
 
-    def __init__(self, options: ProjectOptions, words: Sequence[str] | None = None) -> None:
+    def __init__(self, options: ProjectCommandOptions, words: Sequence[str] | None = None) -> None:
         """Read the project's files. `words` defaults to the options' services. Raises Failure."""
         self.words = options.services if words is None else words
         # Full names also work if the files in this directory are broken.
         is_needed = not self.words or not all(word.startswith(FULL_NAME) for word in self.words)
         self.project: Project | None = find_project(options) if is_needed else None
+        self._flags = _format_flags(options)
         self._allow_stale = isinstance(options, StaleOptions) and options.stale
         if self.project is not None and isinstance(options, RolloutOptions):
             options.quiet = options.quiet or self.project.settings.quiet
@@ -122,8 +125,10 @@ class Scope:
         if word in project.services:
             raise NotDeployed(
                 f"service {word} of project {project.name} is not deployed; to deploy it, run: "
-                f"skep up {word}"
+                f"skep up{self._flags} {word}"
             )
+        if not (services or project.services):
+            raise NotDeployed(f"project {project.name} has no deployed services")
         ids = {service.id for service in services.values()}
         for ref in (f"{project.name}_{word}", word):
             target = await self._find(cluster, ref)
@@ -131,7 +136,9 @@ class Scope:
             if target and (run.origin.service_id if run else target.service.id) in ids:
                 return target
         if key in services:
-            raise Failure(f"service {key} has no task {printable(word)}; see 'skep ps {key}'")
+            raise Failure(
+                f"service {key} has no task {printable(word)}; see 'skep ps{self._flags} {key}'"
+            )
         if target and target.service.name == word:
             raise Failure(
                 f"{word} is not in project {project.name}; to select it, use {FULL_NAME}{word}",
@@ -164,3 +171,15 @@ class Scope:
                 view = await cluster.services.get(task.service_id, allow_stale=stale)
                 return Target(view.service, task)
         return None
+
+
+def _format_flags(options: ProjectCommandOptions) -> str:
+    """Return the flags with which a suggested command selects the same project and cluster."""
+    values = {
+        "-p": [options.name],
+        "--file": options.files,
+        "--env-file": options.env_files,
+        "--project-directory": [options.project_directory],
+    }
+    flags = (f" {flag} {shlex.quote(item)}" for flag in values for item in values[flag] if item)
+    return "".join(flags) + contextfile.cluster_flags(options)

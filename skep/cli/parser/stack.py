@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Sequence
 
 from skep.cli.options import (
@@ -99,6 +100,8 @@ def stack(stack: Subparsers) -> None:
     _add_promote_command(stack)
     text = "print the merged and normalized stack files"
     config = command(stack, "config", "stack.config", StackConfigOptions, text, _add_file_flags)
+    text = "stack name, as for 'skep up'"
+    config.value("-p --project-name", "PROJECT", text, dest="name", default=argparse.SUPPRESS)
     config.choice("--format", "yaml|json", "output format (default: yaml)", default="yaml")
     config.choice(
         "--engine",
@@ -243,16 +246,36 @@ def _add_apply_flags(command: Parser) -> None:
     command.choice("--resolve-image", "always|changed|never", text, default="always")
 
 
+class _File(argparse.Action):
+    """Collects stack files. With Compose's spelling, the stack is named as `skep up` names it."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        path: object,
+        flag: str | None = None,
+    ) -> None:
+        namespace.files = [*namespace.files, path]
+        if flag in ("-f", "--file"):
+            namespace.is_docker_command = False
+
+
 def _add_file_flags(command: Parser) -> None:
     text = (
         "stack file, or '-' for stdin; multiple files are merged in order (default: compose.yaml "
         "and its override file, in the current directory or a parent)"
     )
-    command.values("-c -f --compose-file --file", "FILE", text, dest="files")
+    names = "-c -f --compose-file --file"
+    command.value(names, "FILE", text, action=_File, default=[], dest="files")
     file_context_flags(command)
     command.set_defaults(is_docker_command=True)
     command.argument(
-        "name", "STACK", "stack name (default: the file's 'name')", nargs="?", default=""
+        "name",
+        "STACK",
+        "stack name (default: the file's 'name')",
+        nargs="?",
+        default=argparse.SUPPRESS,
     )
 
 

@@ -92,7 +92,8 @@ def test_outside_a_project(project: Shell, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_profiles_select_services(project: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert project.skep("up debug") == project.skep("stop") == 0
+    assert project.skep("-f compose.yaml logs debug") == Exit.ERROR
+    assert project.skep(project.err.partition("run: skep ")[2]) == project.skep("stop") == 0
     assert list_stopped(project) == ["shop_db", "shop_web"]
     assert "skipping debug" in project.err
     assert project.skep("--profile tools stop") == project.skep("start") == 0
@@ -166,7 +167,7 @@ def test_project_name(
         Path(path).write_text(text)
     for variable, value in environ.items():
         monkeypatch.setenv(variable, value)
-    for line in (f"{flags} logs -f", f"stop {flags}"):
+    for line in (f"{flags} logs -f", f"stop {flags}", f"{flags} stack config"):
         _, options = command_line.parse(line.split())
         assert isinstance(options, ProjectOptions)
         project = find_project(options)

@@ -30,7 +30,7 @@ def stack_config(shell: Shell, line: str) -> Any:
 @pytest.mark.parametrize("flag", ["-c", "-f", "--compose-file", "--file"])
 def test_later_files_are_merged_over_earlier_ones(shell: Shell, flag: str) -> None:
     first, second = shell.file(STACK), shell.file(OVER, "over.yml")
-    assert shell.skep(f"stack deploy -d {flag} {first} {flag} {second}") == 0, shell.err
+    assert shell.skep(f"stack deploy -d {flag} {first} {flag} {second} shop") == 0, shell.err
     rows = {row["name"]: row for row in shell.rows("service ls")}
     assert sorted(map(str, rows)) == ["shop_clock", "shop_web"]
     assert "5" in str(rows["shop_web"])

@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from skep.cli.commands import history
+from skep.cli.views.changes import colorize
 from skep.cli.views.convergence import evidence, warnings
 from skep.client import cluster as waits
 from skep.client import stacks
@@ -426,16 +426,16 @@ def test_diff_is_colored_only_on_a_terminal(
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setattr(sys, "stdout", io.StringIO())
-    assert history.colorize("- a: 1") == "- a: 1"
+    assert colorize("- a: 1") == "- a: 1"
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert history.colorize("- a: 1") == "\x1b[31m- a: 1\x1b[0m"
-    assert history.colorize("+ a: 1") == "\x1b[32m+ a: 1\x1b[0m"
-    assert history.colorize("no difference") == "no difference"
+    assert colorize("- a: 1") == "\x1b[31m- a: 1\x1b[0m"
+    assert colorize("+ a: 1") == "\x1b[32m+ a: 1\x1b[0m"
+    assert colorize("no difference") == "no difference"
     monkeypatch.setenv("NO_COLOR", "1")
-    assert history.colorize("- a: 1") == "- a: 1"
+    assert colorize("- a: 1") == "- a: 1"
     monkeypatch.delenv("NO_COLOR")
     monkeypatch.setenv("TERM", "dumb")
-    assert history.colorize("- a: 1") == "- a: 1"
+    assert colorize("- a: 1") == "- a: 1"
 
 
 def test_service_diff_needs_an_earlier_revision(release: Release) -> None:

@@ -40,7 +40,7 @@ def find_migrations(view: View, stack: Stack, release: StackUpdate) -> tuple[str
 
 def describe_run(service: Service) -> str:
     """Return the entry in `ReleaseWatch.migrations` for the one-off runs of a service."""
-    return f"'skep run service/{service.name}'"
+    return f"'skep run {service.name}'"
 
 
 def _has_run(view: View, service: Service, since_ns: int, *, is_changed: bool) -> bool:
