@@ -32,12 +32,12 @@ def test_example_loads_without_warnings(names: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_first_steps_stack_works_with_every_engine(engine: str) -> None:
+def test_first_steps_process_stack_works_with_every_engine(engine: str) -> None:
     (text,) = re.findall(
-        r"^    name: shop\n(?:    .*\n)+", (ROOT / "docs/first-steps.md").read_text(), re.M
+        r"^    name: hello\n(?:    .*\n)+", (ROOT / "docs/first-steps.md").read_text(), re.M
     )
     options = ReadOptions({}, default_engine=engine, has_containers=engine == DOCKER)
-    stack = read([StackText("shop.yaml", textwrap.dedent(text))], options)
+    stack = read([StackText("hello.yaml", textwrap.dedent(text))], options)
     assert [service.task.engine for service in stack.spec.services] == [PROCESS]
 
 
