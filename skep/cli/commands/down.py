@@ -26,30 +26,32 @@ def down(options: DownOptions) -> None:
     project = find_project(options)
     if project is None:
         raise Failure(f"{NO_FILES}; select a project with -p NAME", Exit.USAGE)
+    for message in project.settings.ignored:
+        output.warn(message)
     session.run(options, lambda cluster: _take_down(cluster, project, options))
 
 
 async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -> None:
     view = await _read_stack(cluster, project.name)
-    selected = _select_services(project, view, options.services)
+    selected = _select_services(project, view, options)
     names = set() if selected == () else teardown.list_names(view, selected or ())
     live = [item.service for item in view.services if item.service.name in names]
     volumes: Sequence[Volume] = ()
     if options.volumes and selected != ():
         volumes = await deletion.select_volumes(cluster, [view], selected or ())
+    is_all = len(live) == len(view.services) and not options.services
     is_deployed = bool(view.stack.id) and not (view.stack.is_down and not view.services)
-    if not (volumes or live or (is_deployed and selected is None)):
+    if not (volumes or live or (is_deployed and is_all)):
         where = await _describe_cluster(cluster, options)
         output.note(f"nothing of project {project.name} to remove on {where}")
         return
     _warn_of_dependents(view, names)
     await _confirm(cluster, view, [service.name for service in live], volumes, options)
     await _warn_of_lost_nodes(cluster, {service.id for service in live})
-    if is_deployed:
-        await cluster.stacks.down(view.stack.id, selected or ())
     grace_s = sum(service.spec.task.run.stop_grace_ns for service in live) / SECOND_NS
     timeout_s = options.timeout or TIMEOUT_S + grace_s
-    if is_deployed:
+    if is_deployed and (is_all or selected):
+        await cluster.stacks.down(view.stack.id, () if is_all else selected or ())
         await _wait(cluster, view.stack, names, timeout_s)
     for service in live:
         print(service.name)
@@ -72,27 +74,36 @@ async def _read_stack(cluster: Cluster, name: str) -> StackView:
 
 
 def _select_services(
-    project: Project, view: StackView, words: Sequence[str]
+    project: Project, view: StackView, options: DownOptions
 ) -> tuple[str, ...] | None:
     """Return the full names of the stack's services to remove, or None for all. Raises Failure."""
     known, prefix = teardown.list_names(view), f"{project.name}_"
+    words = options.services
     keys = {name.removeprefix(prefix): name for name in known}
     for word in words:
         if word not in keys and word not in project.services:
             raise reject_service(word, project.name, {*keys, *project.services})
     if words:
         return tuple(keys[word] for word in words if word in keys)
-    # As in Compose, the services of inactive profiles stay.
-    kept = {
-        item.service.name: item.service.spec
-        for item in view.services
-        if (key := item.service.name.removeprefix(prefix)) in project.services
-        and not project.is_enabled(key)
-    }
-    for key in (name.removeprefix(prefix) for name in kept):
-        output.note(f"kept {key}, whose profile is not active; to remove it: skep down {key}")
-    steps = {job.name for spec in kept.values() for job in step_jobs(spec)}
-    return tuple(sorted(known - kept.keys() - steps)) if kept else None
+    # As in Compose, the services of inactive profiles and of other files stay.
+    has_orphans = options.remove_orphans or project.settings.remove_orphans
+    enabled = [
+        key
+        for key in keys
+        if project.is_enabled(key) or (has_orphans and key not in project.services)
+    ]
+    steps = {job.name for spec in view.stack.spec.services for job in step_jobs(spec)}
+    enabled = [key for key in enabled if keys[key] not in steps]
+    selected = teardown.list_names(view, enabled) if enabled else set()
+    for name in sorted({item.service.name for item in view.services} - selected - steps):
+        key = name.removeprefix(prefix)
+        if key in project.services:
+            output.note(f"kept {key}, whose profile is not active; to remove it: skep down {key}")
+        elif not project.settings.ignore_orphans:
+            output.note(
+                f"kept {key}, which is not in the files; to remove it, add --remove-orphans"
+            )
+    return None if selected == known else tuple(sorted(selected))
 
 
 def _warn_of_dependents(view: StackView, removed: Collection[str]) -> None:

@@ -38,6 +38,7 @@ class DownOptions(ClusterOptions, ProjectOptions):
 
     volumes: bool
     yes: bool
+    remove_orphans: bool
     timeout: float | None
 
 
@@ -61,7 +62,7 @@ def down(down: Parser) -> None:
     down.argument("services", "SERVICE", "only remove these services (default: all)", nargs="*")
     down.switch("-v --volumes", "also delete their volumes and all data in them; always asks")
     down.switch("-y --yes", "do not ask (by default, it asks unless the cluster is a local one)")
-    _accept(down, "--remove-orphans", "no effect: services that have left the file are removed too")
+    down.switch("--remove-orphans", "also remove the services that are not in the files")
     _add_wait_timeout(down, "the stop grace periods")
     for names, reason in _NOT_FOR_DOWN.items():
         down.reject(names, reason)

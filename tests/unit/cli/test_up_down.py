@@ -73,6 +73,17 @@ def test_services_of_inactive_profiles_are_not_orphans(project: Shell) -> None:
     assert names(project, Service) == []
 
 
+def test_down_leaves_the_services_and_volumes_of_other_files(project: Shell) -> None:
+    project.file(FILE.replace("  db:", "  #").replace("depends_on: [db], ", ""), "web.yaml")
+    assert project.skep("down -f web.yaml -v -y") == 0, project.err
+    assert "kept db, which is not in the files; to remove it, add --remove-orphans" in project.err
+    assert (names(project, Service), names(project, Volume)) == (["db"], ["data", "media"])
+    assert project.skep("down -y") == project.skep("down -f web.yaml -v -y") == 0
+    assert names(project, Volume) == ["data", "media"]
+    assert project.skep("up") == project.skep("down -f web.yaml -y --remove-orphans") == 0
+    assert names(project, Service) == []
+
+
 def test_up_without_a_cluster_says_how_to_get_one(
     project: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
