@@ -58,7 +58,7 @@ def test_every_command_and_option_is_documented(references: ModuleType) -> None:
     ]
     assert list(sections) != []
     assert sorted(sections) == sorted(f"skep {name}" for name in commands)
-    assert "\n    skep deploy -c shop.yaml" in sections["skep deploy"]
+    assert "\n    skep up -f shop.yaml" in sections["skep up"]
     for name in commands:
         for option, action in parser_of(name)._option_string_actions.items():
             is_hidden = action.help == "==SUPPRESS==" or option in ("-h", "--help")
