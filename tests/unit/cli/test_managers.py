@@ -21,6 +21,7 @@ from skep.domain.messages.managers import (
 from skep.errors import Rejected
 from skep.runtime.env import RandomIds
 from tests.support.inprocess.shell import Shell, columns
+from tests.unit.manager.build import storage_node
 
 METRICS = ManagerMetrics(
     term=7,
@@ -140,6 +141,15 @@ def test_dead_manager_is_unreachable_while_its_node_is_ready(shell: Shell) -> No
     assert shell.skep("node inspect --pretty m1 m2") == 0
     roles = [line.split(maxsplit=1)[1] for line in shell.out.splitlines() if "Role" in line]
     assert roles == ["manager, leader", "manager, unreachable"]
+
+
+def test_shared_storage_is_a_cluster_setting_with_a_status(shell: Shell) -> None:
+    assert shell.skep("cluster status") == 0
+    assert "shared volumes" not in shell.out
+    shell.cluster.put(storage_node("s1"))
+    assert shell.skep("cluster update --storage --storage-node s1") == 0, shell.err
+    assert shell.skep("cluster status") == 0
+    assert "shared volumes are stored on s1" in shell.out
 
 
 def test_transfer_leader(shell: Shell) -> None:

@@ -108,8 +108,7 @@ def _create(view: View, request: SetBackupDestinationRequest) -> BackupDestinati
     existing = list_destinations(view)
     if any(row.id == request.name for row in existing):
         raise already_exists(
-            f"backup destination {request.name} already exists; change it with "
-            "'skep backup destination set'"
+            f"backup destination {request.name} already exists; to change it, omit the URL"
         )
     for row in existing:
         if row.endpoint is not None:
