@@ -189,9 +189,9 @@ class Deployment:
 
     def describe(self) -> str:
         """Return the state of the services and their tasks, for debugging."""
-        commands = (("ps", "--no-trunc"), ("why",))
+        commands = (("service", "ps", "--no-trunc", "{}"), ("why", "service/{}"))
         return "\n".join(
-            self.project.run("service", *words, service).stdout
+            self.project.run(*(word.format(service) for word in words)).stdout
             for service in self.services
             for words in commands
         )

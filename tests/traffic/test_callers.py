@@ -283,10 +283,10 @@ def test_connection_that_stays_busy_is_reported_once(site: Site) -> None:
     api = node(site, "api", VERSION="v1") | {"ports": [f"{port}:{TARGET}"], "x-drain-timeout": "2s"}
     assert site.deploy(name, api=api).returncode == 0
     site.net.settle()
-    for command in (("restart", f"{name}_api"), ("scale", f"{name}_api=0")):
+    for command in (("restart", f"{name}_api"), ("service", "scale", f"{name}_api=0")):
         with socket.create_connection((site.routers[0], port), WAIT_S) as upload:
             upload.sendall(b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 9\r\n\r\n")
-            output = run(site, "service", *command)
+            output = run(site, *command)
         assert output.count(WARNING) == 1, output
         assert f"stopped {name}_api.1 while 1 connection was {WARNING}" in output
     assert WARNING not in run(site, "service", "scale", f"{name}_api=0")

@@ -93,9 +93,9 @@ class Shop:
         }
 
     def run(self, *arguments: str) -> None:
-        """Run a `skep service` command while the front end is calling the API."""
+        """Run a command while the front end is calling the API."""
         self.sample()
-        self._site.cluster.skep("service", *arguments, within_s=WAIT_S)
+        self._site.cluster.skep(*arguments, within_s=WAIT_S)
 
     def count(self) -> Counter[str]:
         """Return the outcomes of all calls so far. The first request starts the calls."""
@@ -121,15 +121,15 @@ def test_no_call_fails(site: Site, tmp_path: Path, scheme: str) -> None:
     """With TLS, only the recipe can close the connections."""
     shop = Shop(site, tmp_path, scheme, read_recipe())
     shop.deploy("old")
-    shop.run("scale", f"{shop.api}=2")
+    shop.run("service", "scale", f"{shop.api}=2")
     shop.run("restart", shop.api)
     shop.run("restart", shop.api)
     shop.deploy("new")
     assert shop.sample() == {"old"}
-    shop.run("promote", "--detach", shop.api)
+    shop.run("service", "promote", "--detach", shop.api)
     # The old tasks are on standby, so they have not received a stop signal.
     eventually(lambda: shop.sample() == {"new"}, WAIT_S, "all calls reach the new version")
-    shop.run("update", "--canary-keep-old", "1s", shop.api)
+    shop.run("service", "update", "--canary-keep-old", "1s", shop.api)
     assert shop.sample() == {"new"}
     counts = shop.count()
     print(counts)
