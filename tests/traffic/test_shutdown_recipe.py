@@ -126,7 +126,7 @@ def test_no_call_fails(site: Site, tmp_path: Path, scheme: str) -> None:
     shop.run("restart", shop.api)
     shop.deploy("new")
     assert shop.sample() == {"old"}
-    shop.run("service", "promote", "--detach", shop.api)
+    shop.run("service", "approve", "--detach", shop.api)
     # The old tasks are on standby, so they have not received a stop signal.
     eventually(lambda: shop.sample() == {"new"}, WAIT_S, "all calls reach the new version")
     shop.run("service", "update", "--canary-keep-old", "1s", shop.api)
