@@ -20,7 +20,7 @@ import msgspec
 from skep.domain.base import Struct, unwrap_type
 from skep.domain.identity import current_caller
 from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
-from skep.domain.messages.paths import PATHS_LIMIT
+from skep.domain.messages.paths import NAMES_LIMIT, PATHS_LIMIT
 from skep.domain.messages.preflight import CHECKS_LIMIT
 from skep.domain.messages.sleep import REPORTED_SERVICES_LIMIT, REPORTED_TASKS_LIMIT
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT
@@ -166,7 +166,10 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "statuses": Budget(items=PATHS_LIMIT),
         "volumes": Budget(items=2 * PATHS_LIMIT),
         "unavailable_engines": Budget(length=1 * KIB, items=2),
+        "comparisons": Budget(items=PATHS_LIMIT),
     },
+    "FileComparison": {"groups": Budget(items=8)},
+    "FileGroup": {"names": Budget(length=1 * KIB, items=NAMES_LIMIT)},
     "MetricsResponse": {"request_id": WORD, "tasks": Budget(items=5000)},
     "TaskCpu": {"task_id": WORD},
     "RouterCounters": {"epoch": WORD, "services": Budget(items=5000)},

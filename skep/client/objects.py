@@ -62,6 +62,7 @@ from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Network, Revision, Service, Task
 from skep.domain.rows.operations import Operation
+from skep.domain.rows.shipments import NO_CHOICES, FileChoices
 from skep.domain.rows.upgrades import Upgrade, UpgradeNodesRequest, UpgradePackage
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import (
@@ -625,7 +626,12 @@ class Services(ResourceClient):
         return await self.change(ref, restart_edit)
 
     async def rollback(
-        self, ref: str, *, revision: int | None = None, version: int | None = None
+        self,
+        ref: str,
+        *,
+        revision: int | None = None,
+        version: int | None = None,
+        choices: FileChoices = NO_CHOICES,
     ) -> Service:
         """Start rolling a service back to an earlier revision.
 
@@ -635,6 +641,7 @@ class Services(ResourceClient):
             ref: Name, ID, or unique ID prefix of the service.
             revision: Revision number. Defaults to the revision before the last update.
             version: If set, apply the change only if the service is still at this version.
+            choices: Which version wins where project files have also changed on the node.
 
         Returns:
             The updated service, which has a new revision number.
@@ -651,7 +658,11 @@ class Services(ResourceClient):
             await cluster.wait_converged({service.id: service.revision}, timeout_s=120)
         """
         request = RollbackServiceRequest(
-            request_id=self._caller.ids.new_id(), ref=ref, revision=revision, version=version
+            request_id=self._caller.ids.new_id(),
+            ref=ref,
+            revision=revision,
+            version=version,
+            choices=choices,
         )
         return await self._caller.call("RollbackService", request, Service)
 

@@ -14,7 +14,7 @@ from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.project import part_name
 from skep.domain.spec.service import StackSpec
-from skep.domain.spec.storage import SecretSpec
+from skep.domain.spec.storage import LocalPath, SecretSpec
 from skep.errors import CallError, Code
 
 
@@ -25,7 +25,7 @@ async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackRe
         ClientError: The error with which a deploy would fail. `others` has all further errors.
     """
     spec = request.deploy.spec
-    paths = tuple(replace(local, bundle=b"") for local in spec.local_paths)
+    paths = tuple(map(_without_bundles, spec.local_paths))
     deploy = replace(request.deploy, spec=replace(spec, local_paths=paths))
     request = replace(request, deploy=deploy, all_errors=True)
     response = await caller.call("PlanStack", request, PlanStackResponse)
@@ -61,19 +61,34 @@ async def upload_content(caller: Caller, request: PlanStackRequest) -> StackSpec
     """Upload the content that a deploy needs, and return the spec to deploy.
 
     A plan comes first, so that nothing is uploaded for a deploy that the managers would reject, or
-    for a path that is unchanged, already seeded, or used in place.
+    for a path that is unchanged, a developer's data, or used in place.
     """
     spec = request.deploy.spec
     if not spec.local_paths:
         return spec
     deploy = replace(request.deploy, resolve_image=ResolveImage.NEVER)
     plan = await request_plan(caller, replace(request, deploy=deploy))
-    needed = {outcome.path for outcome in plan.mounts if outcome.needs_upload}
+    outcomes = {outcome.path: outcome for outcome in plan.mounts}
     paths = []
     for local in spec.local_paths:
-        names = []
-        for number, data in enumerate(bundles.split(local.bundle) if local.path in needed else ()):
-            part = SecretSpec(name=part_name(spec.name, local.path, number), data=data)
-            names.append((await Secrets(caller).create(part, stack=spec.name, versioned=True)).name)
-        paths.append(replace(local, bundle=b"", parts=tuple(names) or local.parts))
+        outcome, tracked = outcomes.get(local.path), local.tracked
+        if outcome is not None and outcome.needs_upload:
+            local = replace(local, parts=await _upload(caller, spec.name, local.path, local.bundle))
+        if outcome is not None and outcome.needs_tracked_upload and tracked is not None:
+            parts = await _upload(caller, spec.name, local.path, tracked.bundle)
+            local = replace(local, tracked=replace(tracked, parts=parts))
+        paths.append(_without_bundles(local))
     return replace(spec, local_paths=tuple(paths))
+
+
+async def _upload(caller: Caller, stack: str, path: str, bundle: bytes) -> tuple[str, ...]:
+    names = []
+    for number, data in enumerate(bundles.split(bundle)):
+        part = SecretSpec(name=part_name(stack, path, number), data=data)
+        names.append((await Secrets(caller).create(part, stack=stack, versioned=True)).name)
+    return tuple(names)
+
+
+def _without_bundles(local: LocalPath) -> LocalPath:
+    tracked = None if local.tracked is None else replace(local.tracked, bundle=b"")
+    return replace(local, bundle=b"", tracked=tracked)

@@ -12,6 +12,7 @@ from skep.client.errors import (
 )
 from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
+from skep.domain.rows.shipments import NO_CHOICES, FileChoices
 from skep.domain.spec.preview import PreviewSpec
 from skep.errors import OperationError
 from skep.explain.stackerrors import locate
@@ -65,6 +66,7 @@ async def check_remainder(  # noqa: PLR0913 - the arguments of a plan
     keep_images: bool,
     preview: PreviewSpec | None,
     lifetime_s: float | None,
+    choices: FileChoices = NO_CHOICES,
 ) -> list[ProjectError]:
     """Return the managers' errors for the valid part of a stack that will not be deployed.
 
@@ -85,6 +87,7 @@ async def check_remainder(  # noqa: PLR0913 - the arguments of a plan
             keep_images=keep_images,
             lifetime_s=lifetime_s,
             preview=preview,
+            choices=choices,
         )
     except ClientError as error:
         return list_rejections(error, stack) if error.is_rejection else []

@@ -49,6 +49,7 @@ from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.partial_deploy import select_services
 from skep.domain.releases import with_release
 from skep.domain.rows.objects import Revision
+from skep.domain.rows.shipments import NO_CHOICES, FileChoices
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
@@ -143,6 +144,7 @@ class Stacks(StackLifecycle):
         promotion: Promotion | None = None,
         partial: bool = False,
         all_errors: bool = False,
+        choices: FileChoices = NO_CHOICES,
     ) -> DeployStackResponse:
         """Create or update a stack, without waiting for the rollout.
 
@@ -173,6 +175,8 @@ class Stacks(StackLifecycle):
                 not change. See `skep.domain.partial_deploy.select_services`.
             all_errors: If the deploy is rejected, find its other errors too, and add them to the
                 exception as `others`. `plan` always does.
+            choices: Which version wins where the files of a writable project mount differ from
+                those on its node. Paths are relative to the project directory.
 
         Returns:
             The stack, and which services were created, updated, removed or kept. `image_problems`
@@ -203,6 +207,7 @@ class Stacks(StackLifecycle):
             preview=preview,
             keep_images=keep_images,
             promotion=promotion,
+            choices=choices,
             message=message,
             git_commit=git_commit,
             is_dirty=is_dirty,
@@ -230,6 +235,7 @@ class Stacks(StackLifecycle):
         build: bool = True,
         message: str = "",
         keep_images: bool = False,
+        choices: FileChoices = NO_CHOICES,
     ) -> DeployStackResponse:
         """Deploy a stack from stack files, like `skep stack deploy --detach`.
 
@@ -253,6 +259,7 @@ class Stacks(StackLifecycle):
             message: Describes the release in the stack's history, which also records the Git commit
                 of the first file's directory.
             keep_images: Use the images that the services are running instead of those specified.
+            choices: Which version of a file in a writable mount wins; see `deploy`.
 
         Returns:
             The stack, and which services were created, updated, removed or kept.
@@ -291,6 +298,7 @@ class Stacks(StackLifecycle):
                 prune=prune,
                 keep_images=keep_images,
                 lifetime_s=lifetime_s if preview else None,
+                choices=choices,
                 preview=preview_spec,
                 message=message,
                 git_commit=checkout.commit,
@@ -500,6 +508,7 @@ class Stacks(StackLifecycle):
         promotion: Promotion | None = None,
         undo_from: int = 0,
         partial: bool = False,
+        choices: FileChoices = NO_CHOICES,
     ) -> PlanStackResponse:
         """Compute what `deploy` would do, without changing anything.
 
@@ -518,6 +527,8 @@ class Stacks(StackLifecycle):
             undo_from: With `rollback`, plan to undo the latest deploy of the stack, which must be
                 at this revision; see `rollback`.
             partial: Leave the stack's other services unchanged; see `deploy`.
+            choices: Which version wins where the files of a writable project mount differ from
+                those on its node. Paths are relative to the project directory.
 
         Returns:
             The planned changes.
@@ -541,6 +552,7 @@ class Stacks(StackLifecycle):
             preview=preview,
             keep_images=keep_images,
             promotion=promotion,
+            choices=choices,
         )
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
         return await request_plan(self._caller, request)
@@ -620,7 +632,7 @@ class Stacks(StackLifecycle):
         request = ListRevisionsRequest(stack=ref, allow_stale=allow_stale)
         return (await self._caller.call("ListRevisions", request, ListRevisionsResponse)).revisions
 
-    async def rollback(
+    async def rollback(  # noqa: PLR0913 - independent options
         self,
         ref: str,
         revision: int | None = None,
@@ -628,6 +640,7 @@ class Stacks(StackLifecycle):
         force: bool = False,
         message: str = "",
         undo_from: int | None = None,
+        choices: FileChoices = NO_CHOICES,
     ) -> DeployStackResponse:
         """Start rolling a stack back, which also removes the services that it no longer has.
 
@@ -640,6 +653,8 @@ class Stacks(StackLifecycle):
                 later version may have changed.
             message: The reason for the rollback, shown in the stack's history.
             undo_from: Without `revision`, fail unless this is still the stack's revision.
+            choices: Which version wins where the files of a writable project mount differ from
+                those on its node. Paths are relative to the project directory.
 
         Returns:
             The stack, which has a new revision number, and which services were changed.
@@ -674,6 +689,7 @@ class Stacks(StackLifecycle):
                     rollback=True,
                     reject_downgrade=not force,
                     rollback_to=revision,
+                    choices=choices,
                     undo_from=undo_from,
                     message=message,
                 )

@@ -55,6 +55,8 @@ class Entry(Struct, frozen=True, kw_only=True):
     """The content of a file, or the target of a link."""
     uid: int = 0
     gid: int = 0
+    is_tracked: bool = False
+    """Whether Git tracks the file, or a file below the directory."""
 
     @property
     def is_private(self) -> bool:
@@ -81,8 +83,8 @@ EMPTY_DIGEST = compute_digest([Entry(path=b"", mode=stat.S_IFDIR)])
 
 
 def compute_seed_digest(entries: Sequence[Entry]) -> bytes:
-    """Return the digest of the owners and permissions of entries, which only a seed preserves."""
-    attributes = [(entry.mode, entry.uid, entry.gid) for entry in entries]
+    """Return the digest of the attributes of entries that only a volume preserves."""
+    attributes = [(entry.mode, entry.uid, entry.gid, entry.is_tracked) for entry in entries]
     return hashlib.sha256(msgspec.msgpack.encode(attributes)).digest()
 
 
@@ -93,6 +95,12 @@ def compute_private_digest(entries: Sequence[Entry]) -> bytes:
     """
     private = [(e.path, e.mode, e.uid, e.gid) for e in entries if e.is_private]
     return hashlib.sha256(msgspec.msgpack.encode(private)).digest() if private else b""
+
+
+def compute_tracked_digest(entries: Sequence[Entry]) -> bytes:
+    """Return the digest of the entries that Git tracks."""
+    tracked = [entry for entry in entries if entry.is_tracked]
+    return compute_digest(tracked) if tracked else EMPTY_DIGEST
 
 
 def pack(entries: Sequence[Entry]) -> bytes:

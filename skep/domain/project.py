@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator
 
 from skep.domain.base import Pairs, lookup
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.storage import Mount, MountKind, content_of
 
 PATHS_LIMIT = 256
 """Maximum number of distinct project paths that a stack mounts."""
@@ -59,6 +59,11 @@ def display(path: str) -> str:
     return path if path == "." or f"{path}/".startswith("../") else f"./{path}"
 
 
+def display_below(path: str, name: str) -> str:
+    """Return the `display` of a file, given its project mount and its path relative to that."""
+    return display(posixpath.normpath(posixpath.join(path, name)))
+
+
 def volume_name(stack: str, path: str) -> str:
     """Return the name of the volume for a project path, such as "shop_data-3a6eb079"."""
     stem = re.sub("[^A-Za-z0-9]+", "-", path)[-32:].strip("-") or "project"
@@ -77,7 +82,7 @@ def part_prefix(stack: str) -> str:
 
 def needs_seeding(mount: Mount) -> bool:
     """Return whether the agent must write to the directory of a project mount's volume."""
-    has_content = mount.project is not None and bool(mount.project.content or mount.subpath)
+    has_content = mount.project is not None and bool(content_of((mount,)) or mount.subpath)
     return mount.kind is MountKind.VOLUME and has_content
 
 

@@ -14,6 +14,8 @@ from collections.abc import Collection, Iterable, Iterator
 from skep.domain.base import SECOND_NS, encode, lookup, pairs, replace
 from skep.domain.fencing import without_default_fencing
 from skep.domain.options.templates import map_strings
+from skep.domain.rows.objects import Task
+from skep.domain.shipping import is_shipped
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.order import Condition, Dependency
@@ -34,7 +36,8 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.domain.spec.stopping import stop_policy, with_stop_policy
-from skep.domain.spec.storage import FileReference
+from skep.domain.spec.storage import FileReference, content_of
+from skep.domain.storage import has_writable_storage
 
 # Longer than a leader election, which must not interrupt a migration.
 STOP_AFTER_DISCONNECT_NS = 30 * SECOND_NS
@@ -89,6 +92,27 @@ def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
     return release_identity(with_preserved_fields(old, new)) == release_identity(
         with_preserved_fields(new, old)
     )
+
+
+def is_file_edit(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task]) -> bool:
+    """Return whether only shipped files differ, and the service has no other writable storage.
+
+    Such a release may be rolled back like that of a service without storage, because a rollback
+    leaves the files alone that the application has changed.
+    """
+
+    def strip(spec: ServiceSpec, *, keeps_mounts: bool) -> ServiceSpec:
+        mounts = tuple(
+            replace(mount, project=None) if is_shipped(mount) else mount
+            for mount in spec.task.run.mounts
+            if keeps_mounts or not (is_shipped(mount) and content_of((mount,)))
+        )
+        return replace(spec, task=replace(spec.task, run=replace(spec.task.run, mounts=mounts)))
+
+    if not any(map(is_shipped, new.task.run.mounts)):
+        return False
+    is_same = is_same_version(strip(old, keeps_mounts=True), strip(new, keeps_mounts=True))
+    return is_same and not has_writable_storage(strip(new, keeps_mounts=False), tasks)
 
 
 def _sorted_files(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:

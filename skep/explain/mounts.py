@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from skep.domain.messages.control import MountOutcome
 from skep.domain.options.items import format_mount
 from skep.domain.project import display
+from skep.domain.shipping import compute_version
 from skep.domain.spec.storage import Mount, MountKind
 
 _GROUP_SIZE = 3
@@ -44,7 +45,9 @@ def describe_mount(mount: Mount) -> str:
     project = mount.project
     if project is None:
         return format_mount(mount)
-    version = f" ({project.content[0].id})" if project.content else ""
     if mount.kind is MountKind.TMPFS:
+        version = f" ({project.content[0].id})" if project.content else ""
         return f"read-only copy of {display(project.path)}{version or ' (new content)'}"
+    has_files = project.content or project.tracked_content or project.rewrites
+    version = f" (files {compute_version(project)})" if has_files else ""
     return f"{format_mount(mount)} for {display(project.path)}{version}"

@@ -6,7 +6,7 @@ import posixpath
 import stat
 from collections.abc import Mapping
 
-from skep.domain import bundles
+from skep.domain import bundles, shipping
 from skep.domain.checks.project import is_project_path
 from skep.domain.project import below, contains, lineage
 from skep.domain.spec.storage import LocalPath
@@ -30,7 +30,7 @@ def scan_uploads(files: Mapping[str, bytes], request: ScanRequest) -> LocalPath:
     }
     if "" in inside or (not inside and posixpath.basename(path) in files):
         data = inside[""] if inside else files[posixpath.basename(path)]
-        return bundles.describe(path, [_build_file("", data)])
+        return shipping.describe(path, [_build_file("", data)])
     if not inside:
         return scan_nothing(request)
     entries = {name: _build_file(name, data) for name, data in inside.items()}
@@ -38,7 +38,7 @@ def scan_uploads(files: Mapping[str, bytes], request: ScanRequest) -> LocalPath:
         name = "" if parent == "." else parent
         entries[name] = bundles.Entry(path=name.encode(), mode=_DIRECTORY)
     names = sorted(entries, key=lambda name: name.encode().split(b"/"))
-    return bundles.describe(path, [entries[name] for name in names])
+    return shipping.describe(path, [entries[name] for name in names])
 
 
 def _build_file(name: str, data: bytes) -> bundles.Entry:

@@ -6,10 +6,9 @@ import json
 import shutil
 from typing import Any
 
-from tests.backups.remedies import WITHIN_S, find_command
+from tests.backups.remedies import find_command
 from tests.compose.cluster import Cluster, Project
 from tests.support.dockerd import BUSYBOX
-from tests.support.local_cluster import eventually
 
 FAILED = range(1, 10)
 
@@ -30,32 +29,19 @@ def shell(project: Project, script: str) -> str:
     return project.skep("exec", f"{project.path.name}_app.1", "--", "sh", "-ec", script).strip()
 
 
-def test_local_content_is_copied_or_seeded_again(machines: Cluster) -> None:
+def test_local_content_is_chosen_and_a_mounted_file_is_seeded_again(machines: Cluster) -> None:
     project = machines.project("seed", {"data/file": "first"})
     declare(project, "./data:/data", "./data/file:/file")
     project.skep("deploy")
     shell(project, "echo written > /data/other")
     project.write({"data/file": "second"})
-    warning = project.skep("deploy")
-    project.skep(*find_command(warning, r"^cp \./data/\. "))
-    assert shell(project, "cat /data/file /data/other") == "secondwritten"
-
-    shell(project, "rm /data/file")
-    project.skep("stop")
-    project.skep("start", "--detach")
-    why = ("why", "seed_app")
-    eventually(lambda: "deploy without this mount" in project.run(*why).stdout, WITHIN_S)
-    declare(project, "./data:/data")
-    project.skep("deploy")
-    project.skep("cp", "data/file", "seed_app:/data")
-    declare(project, "./data:/data", "./data/file:/file")
-    project.skep("deploy")
+    assert "add '--use-local ./data/file'" in project.run("deploy").stdout
+    project.skep("deploy", "--use-local", "./data/file")
     assert shell(project, "cat /file /data/other") == "secondwritten"
 
-    project.skep("service", "rm", "seed_app")
-    project.skep(*find_command(warning, "volume rm"), "--force")
-    project.skep("deploy")
-    assert shell(project, "cat /data/*") == "second"
+    shell(project, "rm /data/file")
+    project.skep("restart")
+    assert shell(project, "cat /data/file /data/other") == "secondwritten"
 
 
 def test_an_anonymous_volume_is_mounted_again_or_deleted(machines: Cluster) -> None:

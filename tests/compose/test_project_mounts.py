@@ -66,7 +66,7 @@ services:
 
     (project.path / "data/seed").write_text("local\n")
     result = project.run("deploy", "seed", "--context", "seeder")
-    assert "./data has local content that is not deployed" in result.stdout
+    assert "./data/seed changed both in the project and on the node" in result.stdout
     project.skep("stack", "rm", "seed")
     shutil.rmtree(project.path / "data")
 

@@ -55,6 +55,7 @@ SCENARIOS = {
     "disk-pressure": "tests.sim.scenarios.disk_pressure:disk_pressure",
     "files": "tests.sim.scenarios.files:files",
     "teardown": "tests.sim.scenarios.teardown:teardown",
+    "shipped-files": "tests.sim.scenarios.shipped_files:shipped_files",
     "project-mounts": "tests.sim.scenarios.project_mounts:project_mounts",
     "lost-volumes": "tests.sim.scenarios.files:lost_volumes",
     "removed-volumes": "tests.sim.scenarios.files:removed_volumes",

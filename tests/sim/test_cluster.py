@@ -243,6 +243,7 @@ STEPS = (
     "outages",
     "previews",
     "project-mounts",
+    "shipped-files",
     "teardown",
     "rare-tests",
     "repaired-jobs",

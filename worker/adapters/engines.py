@@ -15,6 +15,7 @@ from skep.runtime.env import Env
 from skep.worker.adapters.copies import DiskCopies
 from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import AgentRuntime
+from skep.worker.copies.shipper import ShippedFiles
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.hostpaths import HostPaths
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
@@ -92,6 +93,7 @@ class Engines:
             check_mounts=None if self.docker is None else self.docker.check_task_volumes,
             probe_paths=_create_host_paths(env, settings).probe,
             copies=self._create_copy_stores(env),
+            shipped_files=_create_shipments(env, self.docker, dependencies),
             pings={} if self.docker is None else {self.docker.name: self.docker.ping},
             list_running=None if self.docker is None else self.docker.list_running,
             list_unlisted=frozenset if self.docker is None else self.docker.list_unlisted,
@@ -137,6 +139,16 @@ class Engines:
 
 def _containers_directory(settings: EngineSettings) -> Path:
     return Path(settings.containers or Path(settings.tasks).parent / "containers")
+
+
+def _create_shipments(
+    env: Env, docker: DockerEngine | None, dependencies: Dependencies
+) -> ShippedFiles | None:
+    if docker is None or not can_mount():
+        return None
+    from skep.worker.adapters.shipments import DockerShipments
+
+    return DockerShipments(env, docker, dependencies)
 
 
 def _create_host_paths(env: Env, settings: EngineSettings) -> HostPaths:

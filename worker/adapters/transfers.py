@@ -38,6 +38,7 @@ from skep.worker.backups.adapters.retained import has_files
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import quote_error
+from skep.worker.engine.docker.adapters import shipped_record
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
 from skep.worker.engine.process.adapters.streams import Streams
@@ -209,6 +210,8 @@ class VolumeTransfers:
         assert transfer.link is not None
         script = _RECEIVE.format(checksum="--checksum" if transfer.is_final else "")
         directory = await self._locate(job, create=True)
+        # An earlier copy of the volume may have left its record here.
+        await self._work.in_thread(shipped_record.forget, Path(directory))
         async with contextlib.AsyncExitStack() as stack:
             stream = await self._peers.connect(transfer.link)
             stack.push_async_callback(stream.close)

@@ -23,6 +23,7 @@ from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.outages import OutageMonitor, Ping
 from skep.worker.agent.state_store import StateStore
 from skep.worker.copies.jobs import CheckJobVolume, CheckMounts
+from skep.worker.copies.shipper import ShippedFiles, Shipper
 from skep.worker.copies.strays import ListRunning
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
@@ -38,6 +39,7 @@ from skep.worker.core.events import (
     LeaderChecked,
     LeaveSession,
     LogTransition,
+    MessageReceived,
     RaiseTerm,
     SaveChange,
     SaveDue,
@@ -144,6 +146,8 @@ class AgentRuntime:
     """Inspects host paths for the leader."""
     copies: Mapping[str, CopyStore] = field(default_factory=dict)
     """Finds the copies of volumes, for each engine that can have any."""
+    shipped_files: ShippedFiles | None = None
+    """Compares and writes the project files in volumes."""
     pings: Mapping[str, Ping] = field(default_factory=dict)
     """Tests whether an engine responds, for each engine that has a daemon."""
     list_running: ListRunning | None = None
@@ -179,6 +183,7 @@ class AgentParts:
     lineage: Lineage
     copies: CopyTracker
     outages: OutageMonitor
+    shipper: Shipper
 
 
 class AgentActor(Actor[AgentMessage]):
@@ -265,6 +270,9 @@ class AgentActor(Actor[AgentMessage]):
                 # The restarted actor repeats any operations that were in progress.
                 if incarnation is self:
                     self._step(event)
+            case MessageReceived():
+                self._step(message)
+                self._parts.shipper.check_running()
             case _:
                 self._step(message)
 
@@ -329,6 +337,7 @@ class AgentActor(Actor[AgentMessage]):
                 self._time,
                 runtime.check_volumes,
                 self._parts.outages,
+                self._parts.shipper,
             )
         return self._calls[task_id]
 

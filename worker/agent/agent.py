@@ -28,6 +28,7 @@ from skep.worker.agent.actor import (
 from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.outages import PERIOD_S, OutageMonitor
 from skep.worker.copies.jobs import CheckedJobs
+from skep.worker.copies.shipper import Shipper
 from skep.worker.copies.strays import StrayTasks
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
@@ -100,6 +101,7 @@ class Agent:
             self.copies.inventories, runtime.check_job_volume, runtime.check_mounts, strays
         )
         self.outages = OutageMonitor(env, runtime.pings, self._report_outages)
+        self._shipper = Shipper(env, runtime.shipped_files, lambda: self.view.core)
         self._stalls = StallDetector()
         parts = AgentParts(
             config,
@@ -110,6 +112,7 @@ class Agent:
             self._lineage,
             self.copies,
             self.outages,
+            self._shipper,
         )
         self._request = RegisterRequest(
             format=SESSION_FORMAT,
@@ -172,6 +175,7 @@ class Agent:
         """Expire old check results, and find the changes that the agent is failing to report."""
         if (core := self.view.core) is None:
             return
+        self._shipper.check_running()
         tasks, now = core.tasks, self._env.now()
         if any(machine.has_expired_checks(now) for machine in tasks):
             with contextlib.suppress(InboxFull):
@@ -200,16 +204,20 @@ class Agent:
         probe_paths = self._runtime.probe_paths
         # Each has a deadline just short of the leader's.
         probing = self._env.spawn("paths/volumes", self.copies.probe(request.volumes))
+        comparing = self._env.spawn("paths/files", self._shipper.compare(request.comparisons))
         try:
             statuses = () if probe_paths is None else await probe_paths(request.paths)
             volumes, unavailable = await probing
+            comparisons = await comparing
         finally:
+            comparing.cancel()
             probing.cancel()
         return PathResponse(
             request_id=request.request_id,
             statuses=statuses,
             volumes=volumes,
             unavailable_engines=unavailable,
+            comparisons=comparisons,
         )
 
     def start(self) -> None:
@@ -260,5 +268,6 @@ class Agent:
     async def stop(self) -> None:
         """Stop the actors. Running tasks are not affected."""
         self.copies.stop()
+        self._shipper.stop()
         self.outages.stop()
         await self.supervisor.stop()

@@ -23,6 +23,7 @@ from skep.errors import Rejected, Retryable
 from skep.explain.outages import describe_outage
 from skep.runtime.env import Env
 from skep.worker.agent.outages import OutageMonitor
+from skep.worker.copies.shipper import FileConflict, Shipper
 from skep.worker.copies.tracker import CopyBlocked, CopyTracker
 from skep.worker.core.calls import CHECK_CALLS, TERMINATING_CALLS
 from skep.worker.core.checks import CHECK_NAMES
@@ -84,6 +85,7 @@ class EngineCalls:
     time: AgentTime
     check_volumes: CheckVolumes | None = None
     outages: OutageMonitor | None = None
+    shipper: Shipper | None = None
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
     _probing: dict[Call, asyncio.Task[None]] = field(default_factory=dict)
@@ -132,6 +134,8 @@ class EngineCalls:
             event = self._find_outage(effect) or _as_event(effect, await self._call(effect))
         except CopyBlocked as error:
             event = CallBlocked(task_id, call, str(error)[:ERROR_LIMIT])
+        except FileConflict as error:
+            event = CallFailed(task_id, call, str(error)[:ERROR_LIMIT], False, is_unattempted=True)
         except (Rejected, Retryable, OSError) as error:
             is_retryable = not isinstance(error, Rejected)
             reason = quote_error(error, _SUMMARIES.get(call, f"{call.value} failed"))
@@ -169,6 +173,7 @@ class EngineCalls:
                 await self.copies.before_start(assignment)
                 if self.network is not None:
                     await self.network.check_ports(assignment.spec)
+                await self._write_shipments(assignment)
                 return await engine.start(task_id)
             case Call.WAIT:
                 return await self._wait(engine, task_id)
@@ -189,6 +194,10 @@ class EngineCalls:
             case Call.REMOVE:
                 await engine.remove(task_id, *effect.retained_volumes)
         return None
+
+    async def _write_shipments(self, assignment: Assignment) -> None:
+        if self.shipper is not None:
+            await self.shipper.before_start(assignment)
 
     async def _wait(self, engine: Engine, task_id: TaskId) -> Exit:
         exit_ = await engine.wait(task_id)
@@ -235,6 +244,7 @@ class EngineCalls:
         """
         if call is Call.PRE_START:
             await self.copies.before_start(assignment)
+            await self._write_shipments(assignment)
         if call is Call.PRE_STOP and self.check_volumes and has_deployer_hooks(assignment):
             await self.check_volumes(assignment.task.id)
         limit = limit_s(call, assignment)

@@ -82,6 +82,8 @@ class CallFailed:
     cause: Cause | None = None
     is_not_executable: bool = False
     """Whether the executable of a check is missing or unusable."""
+    is_unattempted: bool = False
+    """Whether a start failed before the engine was called, so that nothing has run."""
 
 
 @dataclass(frozen=True, slots=True)

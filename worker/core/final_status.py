@@ -36,6 +36,7 @@ class StopCause(enum.Enum):
     HOOK = "a hook failed"
     BROKEN = "broken"  # The engine failed to start the task, but part of it may still be running.
     UNPREPARED = "can't be prepared here"
+    UNATTEMPTED = "can't be started"  # The agent has not even asked the engine.
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,9 @@ def _after_failure(stop: Stop, code: int | None) -> FinalStatus:
     why, cause = stop.cause.value, stop.error_cause
     if stop.cause is StopCause.UNPREPARED:
         return FinalStatus(TaskState.REJECTED, why, error=stop.error, cause=cause or NOT_STARTED)
+    if stop.cause is StopCause.UNATTEMPTED:
+        reason = TaskReason.NEVER_STARTED
+        return FinalStatus(TaskState.FAILED, why, reason, stop.error, cause=cause or NOT_STARTED)
     if stop.cause is StopCause.HOOK:
         # The error has the hook's exit code, and a remedy for the task would not apply to a hook.
         return FinalStatus(TaskState.FAILED, why, error=stop.error, exit_code=code)

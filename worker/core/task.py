@@ -467,7 +467,9 @@ class TaskMachine:
         else:
             # The call may have partly succeeded, and the task's addresses are reused as soon as the
             # task is finished.
-            self._stop = Stop(_STOP_CAUSE_BY_CALL.get(call, StopCause.BROKEN), error, failure.cause)
+            why = _STOP_CAUSE_BY_CALL.get(call, StopCause.BROKEN)
+            why = StopCause.UNATTEMPTED if failure.is_unattempted else why
+            self._stop = Stop(why, error, failure.cause)
             self._stop_process(at)
 
     def _started(self, at: EventTime, started: Started) -> None:

@@ -5,27 +5,36 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from typing import TypeVar
 
 from skep.domain.base import NodeId, Struct
 from skep.domain.hostpaths import find_path_uses
 from skep.domain.identity import Caller
-from skep.domain.messages.control import DeployStackRequest
+from skep.domain.messages.control import DeployStackRequest, RollbackServiceRequest
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest
-from skep.domain.messages.paths import PathRequest, PathResponse
+from skep.domain.messages.paths import (
+    PATHS_LIMIT,
+    FileComparison,
+    FileQuery,
+    MountState,
+    PathRequest,
+    PathResponse,
+)
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster
 from skep.domain.spec.service import StackSpec
-from skep.errors import Retryable
+from skep.errors import Rejected, Retryable
 from skep.explain.recovery import describe_unknown
+from skep.manager.api.control.core.comparisons import list_queries
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import caller_principal, is_limited
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.workloads.images.core.digests import specs_of
-from skep.manager.workloads.stacks.core import stored_content
+from skep.manager.workloads.stacks.core import file_queries, stored_content
 from skep.manager.workloads.stacks.core.adoption import volumes_to_probe
 from skep.manager.workloads.stacks.core.path_survey import (
     PathSurvey,
@@ -48,7 +57,7 @@ VERIFIED_LIMIT = 4096
 
 
 class PathProber:
-    """Queries all nodes for the host paths and volumes in a request, and verifies its bundles."""
+    """Queries nodes for a request's host paths, volumes and files, and verifies its bundles."""
 
     def __init__(self, env: Env, store: Store, leader: LeaderClient, meter: UserMeter) -> None:
         self._env = env
@@ -102,7 +111,12 @@ class PathProber:
             paths=paths,
             volumes=names,
         )
-        responses = await self._query(nodes, message)
+        comparing = self._env.spawn("paths/files", self._compare(request, caller))
+        try:
+            responses = await self._query({node.id: message for node in nodes})
+            comparisons = await comparing
+        finally:
+            comparing.cancel()
         volumes, statuses = {}, {}
         for node in (node for node in nodes if node.id in responses):
             response = responses[node.id]
@@ -119,7 +133,51 @@ class PathProber:
             if isinstance(request, DeployStackRequest)
             else {}
         )
-        return PathSurvey(statuses, is_allowed, names, volumes, bundles)
+        return PathSurvey(statuses, is_allowed, names, volumes, bundles, comparisons)
+
+    async def _compare(
+        self, request: Struct, caller: Caller | None
+    ) -> dict[tuple[NodeId, str, str], FileComparison]:
+        """Have the nodes compare the project files that a deploy or a rollback would change."""
+        view = self._store.tables
+        scratch = Transaction(view, self._store.wall_ns)
+        scratch.caller = caller
+        with self._meter.time(caller):
+            items = self._meter.run_limited_for(caller, lambda: list_queries(scratch, request))
+        # The names of files are data too.
+        items = [item for item in items if not (item.volume.restriction and is_limited(caller))]
+        tasks = {
+            (node_id, item.volume.name, item.path): self._env.spawn(
+                f"paths/{node_id}/files", self._compare_path(node_id, item, caller)
+            )
+            for item in items[:PATHS_LIMIT]
+            for node_id in file_queries.list_holders(view, item.volume)
+        }
+        try:
+            return {key: await task for key, task in tasks.items()}
+        finally:
+            for task in tasks.values():
+                task.cancel()
+
+    async def _compare_path(
+        self, node_id: NodeId, item: file_queries.PathQuery, caller: Caller | None
+    ) -> FileComparison:
+        async def send(query: FileQuery) -> FileComparison:
+            request_id, principal = self._env.ids.new_id(), caller_principal(caller)
+            message = PathRequest(request_id=request_id, principal=principal, comparisons=(query,))
+            response = (await self._query({node_id: message})).get(node_id)
+            return next(iter(response.comparisons if response else ()), FileComparison())
+
+        try:
+            with self._meter.time(caller):
+                query = file_queries.with_manifest(self._store.tables, item)
+            if (comparison := await send(query)).state is not MountState.UNRECORDED:
+                return comparison
+            with self._meter.time(caller):
+                query = file_queries.with_record(self._store.tables, item, query)
+        except Rejected:
+            return FileComparison()
+        return await send(query)
 
     async def _verify(
         self, spec: StackSpec, caller: Caller | None
@@ -138,7 +196,7 @@ class PathProber:
             results[key] = self._verified[key]
         return results
 
-    async def _query(self, nodes: list[Node], message: PathRequest) -> dict[NodeId, PathResponse]:
+    async def _query(self, messages: Mapping[NodeId, PathRequest]) -> dict[NodeId, PathResponse]:
         """Return the responses of the nodes that respond in time."""
         responses: dict[NodeId, PathResponse] = {}
 
@@ -146,14 +204,14 @@ class PathProber:
             while True:
                 with contextlib.suppress(Retryable):
                     if (sessions := self._leader.dispatcher) is not None:
-                        responses[node_id] = await sessions.query_paths(node_id, message)
+                        responses[node_id] = await sessions.query_paths(node_id, messages[node_id])
                         return
                 await self._env.clock.sleep(RETRY_INTERVAL_S)
 
         queries = [
-            self._env.spawn(f"paths/{node.id}", query(node.id))
-            for node in nodes
-            if node.state is not NodeState.DOWN
+            self._env.spawn(f"paths/{node_id}", query(node_id))
+            for node_id in messages
+            if (node := self._store.tables.get(Node, node_id)) and node.state is not NodeState.DOWN
         ]
         try:
             if queries:
@@ -170,4 +228,6 @@ def _has_storage(request: Struct) -> bool:
     """Return whether a request may need a probe, regardless of the cluster's state."""
     specs = specs_of(request)
     has_mounts = any(spec.task.run.mounts or find_path_uses(spec) for spec in specs)
-    return has_mounts or isinstance(request, CreateVolumeRequest | RenewVolumeRequest)
+    return has_mounts or isinstance(
+        request, CreateVolumeRequest | RenewVolumeRequest | RollbackServiceRequest
+    )

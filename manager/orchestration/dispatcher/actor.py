@@ -485,7 +485,10 @@ class Dispatcher(Actor[Tick]):
     def _volume_changed(self, volume: Volume, old: Object | None) -> None:
         before = old.copies if isinstance(old, Volume) else ()
         changed = set(volume.copies).symmetric_difference(before)
-        for node_id in sorted({copy.node_id for copy in changed} & self._sessions.keys()):
+        nodes = {copy.node_id for copy in changed}
+        if isinstance(old, Volume) and old.shipments != volume.shipments:
+            nodes |= {place.node_id for place in volume.locations}
+        for node_id in sorted(nodes & self._sessions.keys()):
             self._sessions[node_id].copies_changed()
 
     def _node_changed(self, node: Node, old: Object | None) -> None:

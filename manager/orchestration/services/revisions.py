@@ -33,7 +33,7 @@ from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import canary_status, failed_images, released
+from skep.manager.orchestration.services import canary_status, failed_images, released, shipments
 from skep.manager.orchestration.services.numbering import evaluate_ending, next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
@@ -582,6 +582,10 @@ def _add_revision(  # noqa: PLR0913 - the fields of the row
     *,
     is_rollback: bool = False,
 ) -> None:
+    is_restored = is_rollback or restored is not None
+    shipments.ship_changes(
+        tx, None if old is None else old.spec, service.spec, is_rollback=is_restored
+    )
     principal = derive_principal(tx, service, service.spec)
     spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
     tx.create(

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from skep import stackfile
 from skep.cli.cluster import deletion, session
+from skep.cli.cluster.file_choices import read_choices
 from skep.cli.cluster.project import Scope
 from skep.cli.commands.service import roll_back
 from skep.cli.commands.stack import print_urls, report_and_wait
@@ -19,6 +20,7 @@ from skep.domain.rows.stacks import StackRevision
 from skep.domain.undo import default_rollback_target
 from skep.explain import releases, text
 from skep.explain.changelog import Release, list_releases
+from skep.explain.mounts import mount_notes
 from skep.explain.stacks import describe_kept, downgrade_warning, missing_revision
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
@@ -104,7 +106,7 @@ def rollback(options: RollbackOptions) -> None:
         targets = await scope.resolve(cluster, accepts_tasks=False)
         # A second rollback of the same service would undo the first.
         for service_id in dict.fromkeys(target.service.id for target in targets):
-            await roll_back(cluster, service_id, options.to, options)
+            await roll_back(cluster, service_id, options.to, options, read_choices(options))
 
     session.run(options, script)
 
@@ -112,7 +114,11 @@ def rollback(options: RollbackOptions) -> None:
 async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions) -> None:
     try:
         response = await cluster.stacks.rollback(
-            name, options.to, force=options.force, message=options.message
+            name,
+            options.to,
+            force=options.force,
+            message=options.message,
+            choices=read_choices(options),
         )
     except FailedPrecondition as error:
         if "downgrades" not in error.details:
@@ -130,10 +136,13 @@ async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions
             force=True,
             message=options.message,
             undo_from=revisions[0].number,
+            choices=read_choices(options),
         )
     stack = response.stack
     kept = describe_kept(() if stack.update is None else stack.update.kept)
     output.note(f"rolling back {stack.name} as revision {stack.revision}{kept}")
+    for note in mount_notes(response.mounts):
+        output.note(note)
     print_urls(await report_and_wait(cluster, response, options))
 
 

@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
 from skep.cli.cluster import session, short_names
+from skep.cli.cluster.file_choices import read_choices
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.options import RolloutOptions
 from skep.cli.parser.everyday import ScaleOptions
@@ -40,6 +41,7 @@ from skep.client.convergence import is_paused
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.messages.control import OverrideScope, ResolveImage, ServiceView
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.shipments import NO_CHOICES, FileChoices
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import PROCESS, ServiceSpec, UpdatePolicy
 from skep.explain.autoscale import MANUAL_SCALE_NOTE
@@ -434,18 +436,22 @@ async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId])
 @session.on_cluster
 async def rollback(cluster: Cluster, options: ServiceRollbackOptions) -> None:
     """Roll a service back to an earlier spec, and wait for it to converge."""
-    await roll_back(cluster, options.ref, options.to, options)
+    await roll_back(cluster, options.ref, options.to, options, read_choices(options))
 
 
 async def roll_back(
-    cluster: Cluster, ref: str, revision: int | None, options: RolloutOptions
+    cluster: Cluster,
+    ref: str,
+    revision: int | None,
+    options: RolloutOptions,
+    choices: FileChoices = NO_CHOICES,
 ) -> None:
     """Roll a service back to `revision` or its previous spec, and wait for it to converge."""
     from skep.cli.commands import canary
 
     before = (await cluster.services.get(ref)).service
     stack = await canary.find_deploying_stack(cluster, before.id) if before.canary else None
-    service = await cluster.services.rollback(before.id, revision=revision)
+    service = await cluster.services.rollback(before.id, revision=revision, choices=choices)
     await _override_budget(cluster, service, options)
     print(service.name, flush=True)
     message = service.update.message if service.update else ""

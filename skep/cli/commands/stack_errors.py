@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
+from skep.cli.cluster.file_choices import read_choices
 from skep.cli.commands import preview
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.files.stack_loading import InvalidStack
@@ -56,6 +57,7 @@ async def read_stack(
             stack,
             prune=options.prune,
             keep_images=options.keep_images,
+            choices=read_choices(options),
             preview=preview.identify(stack.spec.name, options),
             lifetime_s=preview.lifetime_s(options),
         )

@@ -5,6 +5,8 @@ Compose's flags are either honored or rejected by name.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from skep.cli.options import (
     FilterOptions,
     ListOptions,
@@ -14,6 +16,7 @@ from skep.cli.options import (
     StaleOptions,
     TimedWaitOptions,
 )
+from skep.cli.parser.file_choices import add_file_choices
 from skep.cli.parser.options import (
     Parser,
     budget_override,
@@ -222,6 +225,8 @@ class RollbackOptions(ProjectCommandOptions, RolloutOptions):
     force: bool
     to: int | None
     message: str = ""
+    use_local: Sequence[str] = ()
+    use_node: Sequence[str] = ()
 
 
 def rollback(command: Parser) -> None:
@@ -233,6 +238,7 @@ def rollback(command: Parser) -> None:
     command.value("-m --message", "TEXT", "reason to show in the history", default="")
     text = "do not prompt before starting an earlier version of a service on newer data"
     command.switch("--force", text)
+    add_file_choices(command)
     budget_override(command, has_force=True)
     waiting(command, for_updates=True).switch("-q --quiet", QUIET)
     project_flags(command)

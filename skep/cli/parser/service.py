@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from skep.cli.options import (
     ClusterOptions,
     FilterOptions,
@@ -16,6 +18,7 @@ from skep.cli.options import (
     TimedWaitOptions,
 )
 from skep.cli.parser.canary import add_approve_command
+from skep.cli.parser.file_choices import add_file_choices
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
@@ -186,6 +189,8 @@ class ServiceRollbackOptions(ServiceRefOptions, RolloutOptions):
 
     ref: str
     to: int | None
+    use_local: Sequence[str] = ()
+    use_node: Sequence[str] = ()
 
 
 class ServiceStatsOptions(ServiceRefOptions, ListOptions, StaleOptions):
@@ -208,6 +213,7 @@ def _add_history_commands(service: Subparsers) -> None:
     )
     waiting(rollback, for_updates=True)
     rollback.switch("-q --quiet", QUIET)
+    add_file_choices(rollback)
     budget_override(rollback)
     rollback.argument("ref", "SERVICE")
     text = "revision to roll back to (default: the last released one before the last update)"

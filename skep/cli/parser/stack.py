@@ -15,6 +15,7 @@ from skep.cli.options import (
     StaleOptions,
     TimedWaitOptions,
 )
+from skep.cli.parser.file_choices import add_file_choices
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
@@ -43,6 +44,8 @@ class StackChangeOptions(ClusterOptions, ProjectOptions):
     no_deps: bool = False
     no_build: bool = False
     keep_images: bool = False
+    use_local: Sequence[str] = ()
+    use_node: Sequence[str] = ()
 
 
 class StackPlanOptions(ListOptions, StackChangeOptions):
@@ -240,6 +243,7 @@ def _add_image_flags(command: Parser) -> None:
 
 
 def _add_apply_flags(command: Parser) -> None:
+    add_file_choices(command)
     text = "remove services that are no longer in the stack file"
     command.switch("--prune --remove-orphans", text)
     text = "when to query the registry to resolve image digests (default: always)"

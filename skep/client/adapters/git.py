@@ -1,4 +1,4 @@
-"""Reads the Git commit of a project directory, for the stack's history.
+"""Reads the Git commit of a project directory, and the files that Git tracks in it.
 
 A checkout may be untrusted, and its configuration can make `git status` run commands. Every such
 setting is overridden: the file system monitor, hooks, content filters and lazy fetches. Submodules
@@ -63,6 +63,29 @@ def read_checkout(stack_file: str) -> Checkout:
         return NO_CHECKOUT
     is_dirty = any(not line.startswith(b"#") for line in status.splitlines())
     return Checkout(match[1].decode(), is_dirty)
+
+
+def list_tracked(source: Path, project_directory: str) -> list[bytes] | None:
+    """Return the files that Git tracks at or below a path, relative to it.
+
+    Args:
+        source: An absolute path without links, which need not exist.
+        project_directory: A checkout that tracks nothing here does not count, because the project
+            merely happens to be in it.
+
+    Returns:
+        The files, or None if the path is not in a checkout or Git cannot report them.
+    """
+    directory = next(path for path in (source, *source.parents) if os.path.isdir(path))
+    if not find_checkout(str(directory)):
+        return None
+    prefix = os.fsencode(source.relative_to(directory))
+    options = ("ls-files", "-z", "--recurse-submodules", "--")
+    listing = _run_git(directory, (), "--literal-pathspecs", *options, os.fsdecode(prefix))
+    if listing is None or not (listing or _run_git(Path(project_directory), (), "ls-files", "-z")):
+        return None
+    start = 0 if directory == source else len(prefix) + 1
+    return [name[start:] for name in listing.split(b"\0") if name]
 
 
 def _run_git(directory: Path, settings: tuple[str, ...], *arguments: str) -> bytes | None:

@@ -7,16 +7,18 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from skep.client.adapters.git import list_tracked
 from skep.client.adapters.project import GIT, Project
-from skep.domain import bundles
+from skep.domain import bundles, shipping
 from skep.domain.base import replace
 from skep.domain.bundles import Entry
-from skep.domain.spec.storage import LocalPath, LocalPathState
+from skep.domain.spec.storage import LocalPath, LocalPathState, TrackedFiles
 from skep.errors import Rejected
 from skep.runtime.fileidentity import read_identity
 from skep.stackfile.project import ScanRequest
 
 _ID_LIMIT = 2**31
+_NO_TRACKED_FILES = Entry(path=b"", mode=stat.S_IFDIR | 0o755, is_tracked=True)
 
 
 def scan(request: ScanRequest, confinement: Project | None = None) -> LocalPath:
@@ -44,21 +46,37 @@ def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
         return replace(local, state=LocalPathState.OUTSIDE)
     excluded = {os.fsencode(path) for path in request.excluded}
     excluded |= {GIT.encode()} if str(source) == directory or request.path == "." else set()
-    try:
-        try:
-            local = replace(local, is_file=not stat.S_ISDIR(source.lstat().st_mode))
-        except FileNotFoundError:
-            return replace(local, state=LocalPathState.MISSING)
-        walker = _Walker(os.fsencode(source), excluded, hides_git=confinement is not None)
-        # Check the limits first, so that a large data directory is never read.
-        listing = list(walker.walk(b"", 0))
-        return bundles.describe(request.path, [walker.read(*item) for item in listing])
-    except OSError as error:
-        name = os.path.relpath(os.fsdecode(error.filename or source), directory)
-        problem = f"cannot be shipped: {name[:200]!r}: {error.strerror}; make it readable"
-        return replace(local, problem=problem)
-    except Rejected as error:
-        return replace(local, problem=str(error))
+    names = list_tracked(source, _find_project_directory(request))
+    tracked = {at for name in names or () for at in (name, *shipping.list_parents(name))}
+    walker = _Walker(source, directory, excluded, tracked, hides_git=confinement is not None)
+    local, entries = walker.pack(local)
+    if names is None:
+        return local
+    selected = [entry for entry in entries if entry.is_tracked]
+    if local.problem and tracked:
+        # A developer's data does not keep the other files from being deployed.
+        part, _ = walker.pack(replace(local, problem=""), is_tracked_only=True)
+        local = replace(local, manifest=part.manifest)
+    elif selected and len(selected) == len(entries):
+        part = local
+    else:
+        part = bundles.describe(local.path, selected or [_NO_TRACKED_FILES])
+    return replace(local, tracked=_as_tracked(part))
+
+
+def _find_project_directory(request: ScanRequest) -> str:
+    """Return the project directory or, for a path outside it, their nearest common ancestor."""
+    depth = sum(name not in (".", "..") for name in request.path.split("/"))
+    return os.path.normpath(os.path.join(request.source, *[os.pardir] * depth))
+
+
+def _as_tracked(part: LocalPath) -> TrackedFiles:
+    return TrackedFiles(
+        digest=part.digest,
+        expanded_bytes=part.expanded_bytes,
+        problem=part.problem,
+        bundle=part.bundle,
+    )
 
 
 def _is_allowed(source: Path, confinement: Project | None) -> bool:
@@ -69,13 +87,44 @@ def _is_allowed(source: Path, confinement: Project | None) -> bool:
 
 
 class _Walker:
-    """Lists and reads one tree. Methods raise OSError, or Rejected if it cannot be shipped."""
+    """Lists and reads one tree. `tracked` has the files that Git tracks, and their ancestors."""
 
-    def __init__(self, root: bytes, excluded: set[bytes], *, hides_git: bool) -> None:
-        self._root = root
+    def __init__(
+        self,
+        root: Path,
+        directory: str,
+        excluded: set[bytes],
+        tracked: set[bytes],
+        *,
+        hides_git: bool,
+    ) -> None:
+        self._root = os.fsencode(root)
+        self._directory = directory
         self._excluded = excluded
+        self._tracked = tracked
         self._hides_git = hides_git
+        self._is_tracked_only = False
         self._count = self._size = 0
+
+    def pack(
+        self, local: LocalPath, *, is_tracked_only: bool = False
+    ) -> tuple[LocalPath, list[Entry]]:
+        """Return the description of the tree and, unless that has a problem, its entries."""
+        self._is_tracked_only, self._count, self._size = is_tracked_only, 0, 0
+        try:
+            try:
+                local = replace(local, is_file=not stat.S_ISDIR(os.lstat(self._root).st_mode))
+            except FileNotFoundError:
+                return replace(local, state=LocalPathState.MISSING), []
+            # Check the limits first, so that a large data directory is never read.
+            entries = [self.read(*item) for item in list(self.walk(b"", 0))]
+            return shipping.describe(local.path, entries), entries
+        except OSError as error:
+            name = os.path.relpath(os.fsdecode(error.filename or self._root), self._directory)
+            problem = f"cannot be shipped: {name[:200]!r}: {error.strerror}; make it readable"
+            return replace(local, problem=problem), []
+        except Rejected as error:
+            return replace(local, problem=str(error)), []
 
     def _locate(self, path: bytes) -> bytes:
         return os.path.join(self._root, path) if path else self._root
@@ -98,7 +147,8 @@ class _Walker:
         for name in sorted(os.listdir(self._locate(path))) if kind == stat.S_IFDIR else ():
             child = os.path.join(path, name)
             is_git = self._hides_git and name.lower() == GIT.encode()
-            if child not in self._excluded and not is_git:
+            is_wanted = child in self._tracked or not self._is_tracked_only
+            if is_wanted and child not in self._excluded and not is_git:
                 yield from self.walk(child, depth + 1)
 
     def read(self, path: bytes, status: os.stat_result) -> Entry:
@@ -110,4 +160,5 @@ class _Walker:
             with open(fd, "rb") as file:
                 data = file.read(status.st_size)
         uid, gid = (number if number < _ID_LIMIT else 0 for number in status[4:6])
-        return Entry(path=path, mode=status.st_mode, data=data, uid=uid, gid=gid)
+        entry = Entry(path=path, mode=status.st_mode, data=data, uid=uid, gid=gid)
+        return replace(entry, is_tracked=True) if path in self._tracked else entry

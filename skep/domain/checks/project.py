@@ -6,7 +6,16 @@ import posixpath
 from collections.abc import Sequence
 
 from skep.domain.bundles import DEPTH_LIMIT, PARTS_LIMIT
-from skep.domain.project import PATHS_LIMIT, contains
+from skep.domain.project import PATHS_LIMIT, contains, display
+from skep.domain.rows.shipments import FileChoices
+from skep.domain.shipping import (
+    CHOICE_LENGTH_LIMIT,
+    CHOICES_LIMIT,
+    LAYERED_PARTS_LIMIT,
+    MANIFEST_LIMIT_BYTES,
+    is_relative,
+    list_layers,
+)
 from skep.domain.spec.storage import LOCAL, LocalPath, Mount, MountKind, ProjectMount
 from skep.errors import invalid_field
 
@@ -30,10 +39,25 @@ def check_local_paths(paths: Sequence[LocalPath], field: str) -> None:
     for index, local in enumerate(paths):
         if not is_project_path(local.path):
             raise invalid_field(f"{field}[{index}].path", "must be a normalized relative path")
-        if len(local.parts) > PARTS_LIMIT:
-            raise invalid_field(f"{field}[{index}].parts", f"the limit is {PARTS_LIMIT} parts")
-        if len(local.problem) > _PROBLEM_LIMIT or not local.problem.isprintable():
-            raise invalid_field(f"{field}[{index}].problem", "must be one short line of text")
+        if len(local.manifest) > MANIFEST_LIMIT_BYTES:
+            raise invalid_field(f"{field}[{index}].manifest", "lists too many files")
+        for files in (local,) if local.tracked is None else (local, local.tracked):
+            if len(files.parts) > PARTS_LIMIT:
+                raise invalid_field(f"{field}[{index}].parts", f"the limit is {PARTS_LIMIT} parts")
+            if len(files.problem) > _PROBLEM_LIMIT or not files.problem.isprintable():
+                raise invalid_field(f"{field}[{index}].problem", "must be one short line of text")
+
+
+def check_choices(choices: FileChoices) -> None:
+    """Validate the `choices` of a request. Raise Rejected if they are invalid."""
+    paths = (*choices.use_local, *choices.use_node)
+    if len(paths) > CHOICES_LIMIT:
+        raise invalid_field("choices", f"the limit is {CHOICES_LIMIT} paths; name their directory")
+    for path in paths:
+        if not is_project_path(path) or len(path) > CHOICE_LENGTH_LIMIT:
+            raise invalid_field("choices", "paths must be relative to the project directory")
+        if path in choices.use_local and path in choices.use_node:
+            raise invalid_field("choices", f"both sides are chosen for {display(path)}")
 
 
 def check_project_mounts(mounts: Sequence[Mount], field: str) -> None:
@@ -46,10 +70,16 @@ def check_project_mounts(mounts: Sequence[Mount], field: str) -> None:
 def _find_problem(mount: Mount, project: ProjectMount) -> str:
     if not is_project_path(project.path):
         return "the path must be normalized and relative"
-    if max(len(project.content), len(project.subpath_content)) > PARTS_LIMIT:
-        return f"the content is limited to {PARTS_LIMIT} parts"
-    if project.subpath_content and not (mount.kind is MountKind.VOLUME and mount.subpath):
-        return "only a subpath of a volume can have separate content"
+    limit = LAYERED_PARTS_LIMIT if mount.kind is MountKind.VOLUME else PARTS_LIMIT
+    if len(project.content) > limit or len(project.tracked_content) > PARTS_LIMIT:
+        return f"the content is limited to {limit} parts"
+    scopes = {part.target for part in project.content} - {""}
+    if mount.kind is not MountKind.VOLUME and (project.tracked_content or scopes):
+        return "only a volume can have several bundles"
+    if not all(is_relative(scope.encode()) and is_project_path(scope) for scope in scopes):
+        return "the scope of a bundle must be normalized and relative"
+    if any(len(parts) > PARTS_LIMIT for _, parts in list_layers(project.content)):
+        return f"a bundle is limited to {PARTS_LIMIT} parts"
     match mount.kind:
         case MountKind.BIND if not project.content:
             return ""

@@ -28,6 +28,7 @@ from skep.domain.rows.objects import (
     Task,
 )
 from skep.domain.rows.problems import Phase, Problem
+from skep.domain.rows.shipments import FileChoices
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.preview import PreviewSpec
@@ -284,6 +285,8 @@ class RollbackServiceRequest(Struct, frozen=True, kw_only=True):
     revision: int | None = None
     """Revision number. Defaults to the revision before the last update."""
     version: int | None = None
+    choices: FileChoices = FileChoices()
+    """Resolves differences between the files to deploy and the files in writable project mounts."""
 
 
 class ListRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -622,6 +625,8 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """If set and `spec` has no services, the stack keeps its current configuration."""
     partial: bool = False
     """`spec` contains only the services to deploy. The stack's other services are not changed."""
+    choices: FileChoices = FileChoices()
+    """Resolves differences between the files to deploy and the files in writable project mounts."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -675,6 +680,8 @@ class MountOutcome(Struct, frozen=True, kw_only=True):
     """Set if local content is not deployed. Includes the remedy."""
     needs_upload: bool = False
     """In a plan, whether the client must upload the content before it deploys."""
+    needs_tracked_upload: bool = False
+    """In a plan, whether the client must upload `LocalPath.tracked`."""
 
 
 class DeployStackResponse(Struct, frozen=True, kw_only=True):

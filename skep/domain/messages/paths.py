@@ -1,18 +1,23 @@
-"""Messages with which the leader probes a node for host paths before a deploy."""
+"""Messages with which the leader probes a node for host paths and project files before a deploy."""
 
 from __future__ import annotations
 
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.confidential import Confidential
 from skep.domain.principal import Principal
 from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.shipments import FileChoices
 
 PROBE_ATTRIBUTE = "paths.probe"
 """A node attribute that is present if the agent responds to a `PathRequest`."""
 
 PATHS_LIMIT = 512
 """Maximum number of paths in a request. The node uses a thread for each."""
+
+NAMES_LIMIT = 16
+"""Maximum number of names in a `FileGroup`."""
 
 
 class HostPathState(enum.Enum):
@@ -29,6 +34,85 @@ class HostPathState(enum.Enum):
     """A directory with entries, or any other kind of file."""
 
 
+class FileQuery(Struct, frozen=True, kw_only=True):
+    """Requests a comparison of a project path in a volume; see `skep.domain.three_way`."""
+
+    volume: str
+    subpath: str = ""
+    manifest: Confidential[bytes] = b""
+    """The files to deploy; see `skep.domain.shipping`."""
+    scopes: tuple[str, ...] = ()
+    """See `Shipment.scopes`."""
+    choices: FileChoices = FileChoices()
+    is_tracked_only: bool = False
+    """Whether `manifest` omits the files outside `scopes` that Git does not track."""
+    is_outside_git: bool = False
+    """Whether nothing tells configuration from data, so that most changes need a choice."""
+    record: Confidential[bytes] | None = None
+    """The files that were last shipped, for a node that has lost its record. It stores them."""
+    recorded_at_ns: int = 0
+    """The `Shipment.at_ns` of `record`."""
+
+
+class MountState(enum.Enum):
+    """What a node knows about a project path in a volume."""
+
+    UNKNOWN = "unknown"
+    """The node cannot read the volume, or did not finish in time."""
+    MISSING = "missing"
+    """The node does not have the volume."""
+    NEW = "new"
+    """The path has no files yet, so its next task seeds it."""
+    UNRECORDED = "unrecorded"
+    """The files came from a move or a restore, and no task has used them since."""
+    RECORDED = "recorded"
+
+
+class FileVerdict(enum.Enum):
+    """What becomes of a file that is not the same in all three versions."""
+
+    DEPLOYED = "deployed"
+    OVERWRITTEN = "overwritten"
+    """It is deployed by choice, although it has changed on the node."""
+    KEPT = "kept"
+    """It has changed only on the node."""
+    DECLINED = "declined"
+    """It has changed locally, and stays as it is by choice."""
+    UNTRACKED = "untracked"
+    """It has changed locally, and stays as it is because Git does not track it."""
+    CONFLICT = "conflict"
+    """It has changed on both sides."""
+    UNDECIDED = "undecided"
+    """It has changed locally, and may be a developer's data."""
+
+
+class FileGroup(Struct, frozen=True, kw_only=True):
+    """The files of a mount that have the same verdict."""
+
+    verdict: FileVerdict
+    count: int = 0
+    names: tuple[str, ...] = ()
+    """The first of the files, relative to the mount. All were shipped before, or are local."""
+
+
+class FileComparison(Struct, frozen=True, kw_only=True):
+    """The response to a `FileQuery`."""
+
+    state: MountState = MountState.UNKNOWN
+    is_pristine: bool = False
+    """Whether the path has exactly the files that were shipped."""
+    written_at_ns: int = 0
+    """The `Shipment.at_ns` that the node has last written."""
+    groups: tuple[FileGroup, ...] = ()
+    writes_untracked: bool = False
+    """Whether a deploy would write, delete or record a file that Git does not track."""
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the node has read the files."""
+        return self.state not in (MountState.UNKNOWN, MountState.MISSING)
+
+
 class PathRequest(Struct, frozen=True, kw_only=True):
     """Requests the state of absolute paths on a node."""
 
@@ -37,6 +121,7 @@ class PathRequest(Struct, frozen=True, kw_only=True):
     paths: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
     """Names of volumes to look for in the node's engines."""
+    comparisons: tuple[FileQuery, ...] = ()
 
 
 class PathStatus(Struct, frozen=True, kw_only=True):
@@ -56,3 +141,5 @@ class PathResponse(Struct, frozen=True, kw_only=True):
     """The requested volumes that exist, in any engine."""
     unavailable_engines: tuple[str, ...] = ()
     """The engines that could not be queried for volumes."""
+    comparisons: tuple[FileComparison, ...] = ()
+    """A result for each `FileQuery`, in the same order."""

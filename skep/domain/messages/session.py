@@ -32,6 +32,7 @@ from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.outages import NodeOutage, OutageReport
 from skep.domain.rows.pool import StorageDirective
 from skep.domain.rows.positions import HeldTask, StatePosition
+from skep.domain.rows.shipments import Shipment
 from skep.domain.rows.stacks import HostPath
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text
@@ -213,6 +214,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """How to wait for the task to listen, unless its image has a health check."""
     is_routed: bool = False
     """Whether the service has routes, which it may have gained after this revision."""
+    shipments: tuple[Shipment, ...] = ()
+    """The project files that the task's mounts have, and that their volumes should have too."""
 
 
 class FileKind(enum.Enum):

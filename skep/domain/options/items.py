@@ -20,7 +20,16 @@ from skep.domain.options.option import (
     iter_non_default,
     to_docker,
 )
-from skep.domain.options.types import BOOLEAN, PAIRS, TEXT, choice, size, texts, unless_empty
+from skep.domain.options.types import (
+    BOOLEAN,
+    PAIRS,
+    TEXT,
+    choice,
+    number,
+    size,
+    texts,
+    unless_empty,
+)
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import NetworkUse
 from skep.domain.spec.storage import SHARED, FileReference, Mount, MountKind
@@ -216,7 +225,7 @@ def _kind(text: str) -> MountKind:
 
 _KIND = replace(choice(*MountKind), shape=Shape.TEXT, parse=_kind, from_docker=unless_empty(_kind))
 _CONTENT = items(
-    FileReference, tuple(Option(name, TEXT).allow_deployers() for name in ("name", "id"))
+    FileReference, tuple(Option(name, TEXT).allow_deployers() for name in ("name", "id", "target"))
 )
 # Keys under "bind", "volume", "tmpfs" and "image" are only valid for mounts of that type.
 MOUNTS: Type = items(
@@ -274,7 +283,8 @@ MOUNTS: Type = items(
         Option("project.is_file", BOOLEAN).allow_deployers(),
         Option("project.content", _CONTENT).allow_deployers(),
         Option("project.is_implied", BOOLEAN).allow_deployers(),
-        Option("project.subpath_content", _CONTENT).allow_deployers(),
+        Option("project.tracked_content", _CONTENT).allow_deployers(),
+        Option("project.rewrites", number(0)).allow_deployers(),
     ),
     usual={"kind": MountKind.VOLUME},
     problem=_mount_problem,

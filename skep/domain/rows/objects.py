@@ -47,6 +47,7 @@ from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
 from skep.domain.rows.problems import Cause, TaskReason
 from skep.domain.rows.routes import FailingRoute
+from skep.domain.rows.shipments import Shipment
 from skep.domain.rows.sleep import SleepStatus
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
 from skep.domain.rows.stop_checks import StopCheckRequest, StopCheckResult
@@ -873,6 +874,8 @@ class Volume(Object, frozen=True, kw_only=True):
     """
     is_file: bool = False
     """Whether `project_path` is a file. The volume then holds it under its base name."""
+    shipments: tuple[Shipment, ...] = ()
+    """The files that the volume should have, for each project path that was mounted from it."""
     last_writer: VolumeWriter | None = None
     """The last removed service that wrote to the volume, if it had a hostname or members."""
     writers: tuple[WriterRecord, ...] = ()

@@ -102,7 +102,7 @@ class ProjectMount(Struct, frozen=True, kw_only=True):
     `StackSpec.local_paths`. The manager stores it as one of these kinds:
 
     - TMPFS: a read-only copy of `content`, which is held in the node's memory.
-    - VOLUME: a volume that Skep manages, seeded once with `content`.
+    - VOLUME: a volume that Skep manages, to which releases ship files; see `skep.domain.shipping`.
     - BIND: the path itself, used in place on a node.
     """
 
@@ -112,15 +112,17 @@ class ProjectMount(Struct, frozen=True, kw_only=True):
     """For a volume, the path that it was created for: `path` or one of its ancestors."""
     is_file: bool = False
     content: tuple[FileReference, ...] = ()
-    """The secrets that hold the consecutive parts of a bundle (see `skep.domain.bundles`)."""
+    """The secrets that hold the consecutive parts of a bundle (see `skep.domain.bundles`). A volume
+    may have several bundles, with their scopes as targets.
+    """
     is_implied: bool = False
     """Whether Skep added this mount, because `path` is stored separately from an ancestor
     that the service mounts.
     """
-    subpath_content: tuple[FileReference, ...] = ()
-    """The bundle of `path`, if `content` may not include it. It is seeded once, and only if the
-    volume does not have the path.
-    """
+    tracked_content: tuple[FileReference, ...] = ()
+    """For a volume, the bundle of the files that Git tracks, if those in `content` are outdated."""
+    rewrites: int = 0
+    """Incremented to replace the tasks when a deploy writes files that the spec already has."""
 
 
 class LocalPathState(enum.Enum):
@@ -135,6 +137,20 @@ class LocalPathState(enum.Enum):
     """A symbolic link that leads out of the project directory and checkout. Nothing was read."""
     UNKNOWN = "unknown"
     """The client has no project directory, and the path was not uploaded."""
+
+
+class TrackedFiles(Struct, frozen=True, kw_only=True):
+    """The part of a `LocalPath` that Git tracks. The fields have the same meaning."""
+
+    digest: Confidential[bytes] = b""
+    expanded_bytes: int = 0
+    problem: str = ""
+    parts: tuple[str, ...] = ()
+    bundle: Confidential[bytes] = b""
+
+    def __repr__(self) -> str:
+        """Return the representation with the content redacted, so that it is safe to log."""
+        return redacted_repr(replace(self, digest=b""), "bundle")
 
 
 class LocalPath(Struct, frozen=True, kw_only=True):
@@ -160,20 +176,24 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     """Set for a path with content, so that a node that has the same file can use it in place. See
     `skep.runtime.fileidentity`.
     """
+    tracked: TrackedFiles | None = None
+    """Set if the project is in Git."""
+    manifest: Confidential[bytes] = b""
+    """Lists the files (see `skep.domain.shipping`). With a `problem`, only the tracked files."""
     private_digest: Confidential[bytes] = b""
     """The part of `seed_digest` that also applies to a read-only copy."""
 
     def __repr__(self) -> str:
         """Return the representation with the content redacted, so that it is safe to log."""
         return redacted_repr(
-            replace(self, digest=b"", seed_digest=b"", private_digest=b""), "bundle"
+            replace(self, digest=b"", seed_digest=b"", manifest=b"", private_digest=b""), "bundle"
         )
 
 
 def content_of(mounts: Iterable[Mount]) -> tuple[FileReference, ...]:
     """Return the distinct secrets that hold the content of these mounts."""
     projects = (mount.project for mount in mounts if mount.project)
-    uses = (use for project in projects for use in (*project.content, *project.subpath_content))
+    uses = (use for project in projects for use in (*project.content, *project.tracked_content))
     return tuple(dict.fromkeys(uses))
 
 

@@ -60,6 +60,7 @@ from tests.sim.cluster.engine import EngineHost, FakeEngine
 from tests.sim.cluster.holder import FakeSockets
 from tests.sim.cluster.overlay import FakeProber, Overlay
 from tests.sim.cluster.plane import FakeNameServer, FakePlane, Kernel, PlaneBehavior
+from tests.sim.cluster.project_files import SimProjectFiles, SimShippedFiles
 from tests.sim.cluster.requests import Requests
 from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.world import SimNode, World
@@ -256,6 +257,7 @@ class Worker:
                     )
                     for name, engine in engines.items()
                 },
+                shipped_files=SimShippedFiles(self._find_project_files, dependencies),
                 pings={DOCKER: engines[DOCKER].reach} if DOCKER in engines else {},
                 list_running=self.host.list_running,
                 list_unlisted=self.host.list_unlisted,
@@ -274,6 +276,10 @@ class Worker:
             await agent.stop()
             await asyncio.Event().wait()
         raise error
+
+    def _find_project_files(self, volume: str) -> SimProjectFiles | None:
+        directory = self.volumes.local.get(volume)
+        return None if directory is None else directory.project
 
     async def _cpu(self, machines: Sequence[TaskMachine]) -> list[TaskUsage | None]:
         return [TaskUsage(cpu_ns=self.read_cpu_ns(machine)) for machine in machines]

@@ -19,6 +19,7 @@ from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.domain.volumes import STORAGE_ATTRIBUTE
 from skep.worker.engine.docker.core.anonymous import anonymous_targets, name_volumes, with_volumes
 from skep.worker.storage.core.copies import Marker
+from tests.sim.cluster.project_files import SimProjectFiles
 
 NETWORK_MOUNT = "/mnt/nfs"
 IMAGE_WITH_VOLUME = "postgres:17"
@@ -43,6 +44,7 @@ class Directory:
     marker: Marker | None = None
     """What the agent has stored next to the directory."""
     birth: int = 0
+    project: SimProjectFiles = field(default_factory=SimProjectFiles)
 
     def __str__(self) -> str:
         return f"{self.name} on {self.machine or 'shared storage'}"

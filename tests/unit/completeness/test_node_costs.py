@@ -102,17 +102,18 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     },
     "ProjectMount": {
         B.MEMORY: "content",
-        B.DISK: "subpath_content",
-        B.SPEC: "path root is_file is_implied",
+        B.DISK: "tracked_content",
+        B.SPEC: "path root is_file is_implied rewrites",
     },
     "FileReference": {B.SPEC: "name id target uid gid mode"},
     "ConfigSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},
     "SecretSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},
     "LocalPath": {
         B.SPEC: """path state is_file digest seed_digest expanded_bytes problem parts bundle
-        private_digest
-            identity""",
+            private_digest identity manifest""",
+        B.PARTS: "tracked",
     },
+    "TrackedFiles": {B.SPEC: "digest expanded_bytes problem parts bundle"},
     "ContainerSpec": {
         B.PARTS: "ulimits devices device_requests block_limits",
         B.DISK: "log_options",
@@ -298,7 +299,7 @@ SAMPLES: dict[str, tuple[str, Any, Any]] = {
             mount(kind, project=PROJECT),
             mount(kind, project=with_value(PROJECT, name, PARTS)),
         )
-        for name, kind in (("content", MountKind.TMPFS), ("subpath_content", MountKind.VOLUME))
+        for name, kind in (("content", MountKind.TMPFS), ("tracked_content", MountKind.VOLUME))
     },
 }
 

@@ -22,7 +22,6 @@ import msgspec
 from skep.domain.base import replace
 from skep.errors import Retryable
 from skep.runtime.diskwork import sync_directory
-from skep.worker.storage.adapters.directories import MARKER
 from skep.worker.storage.core.copies import FoundCopy, Marker
 
 _SLOT_BYTES = 8192
@@ -116,15 +115,6 @@ def write_marker(path: Path, previous: Marker | None, marker: Marker) -> None:
         os.fsync(file.fileno())
     if is_new:
         sync_directory(path.parent)
-
-
-def announce_successor(directory: Path, successor: Path) -> None:
-    """Let an engine volume keep its identity when `successor` is renamed over its directory."""
-    path = directory.with_name(MARKER)
-    marker = _decode(path.read_bytes())[1] if path.exists() else None
-    if marker is not None and marker.fingerprint == read_fingerprint(str(directory)):
-        fingerprint = read_fingerprint(str(successor)) or ""
-        write_marker(path, marker, replace(marker, successor=fingerprint))
 
 
 def _decode(data: bytes) -> tuple[int, Marker | None]:

@@ -35,8 +35,6 @@ class Marker(Struct, frozen=True, kw_only=True):
 
     id: str
     fingerprint: str = ""
-    successor: str = ""
-    """The fingerprint of a directory that Skep is about to rename over the volume's."""
     parent: str = ""
     generation: int = 0
     """Increases whenever a task or a job has finished writing."""
@@ -178,7 +176,7 @@ def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
         return None
     # If the parent differs too, the directory was copied along with its marker.
     is_copied = found.can_mark and marker.parent != found.parent
-    is_same = found.fingerprint in (marker.fingerprint, marker.successor or None)
+    is_same = found.fingerprint == marker.fingerprint
     return marker if is_copied or is_same else None
 
 

@@ -133,6 +133,9 @@ def _check_uploads(tx: Transaction, spec: StackSpec, mounts: Sequence[MountOutco
     """Raise CallError if the deploy would exceed a limit once its content has been uploaded."""
     needed = {outcome.path for outcome in mounts if outcome.needs_upload}
     sizes = {item.path: item.expanded_bytes for item in spec.local_paths if item.path in needed}
+    for item in spec.local_paths:
+        if item.tracked and any(m.needs_tracked_upload and m.path == item.path for m in mounts):
+            sizes[item.path] = sizes.get(item.path, 0) + item.tracked.expanded_bytes
     if sizes:
         node_costs.check_costs(tx, limited_user(tx, tx.caller), sizes)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 
@@ -64,7 +65,7 @@ from skep.manager.workloads.resources.core.stack_revisions import (
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
-from skep.manager.workloads.stacks.core import adoption
+from skep.manager.workloads.stacks.core import adoption, file_reports
 from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.stacks.core.stack_updates import restart_dependents
@@ -329,12 +330,15 @@ def change_service(  # noqa: PLR0913 - independent options
     return changed
 
 
-def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Service:
+def rollback_service(
+    tx: Transaction, request: RollbackServiceRequest, survey: PathSurvey = NO_SURVEY
+) -> Service:
     """Roll a service back to the spec of an earlier revision.
 
     Raises:
         CallError: The revision does not exist or matches the current spec, another service
-            publishes one of its ports, or an object that it uses has been removed.
+            publishes one of its ports, an object that it uses has been removed, or its project
+            files need a choice.
     """
     service = find(tx, Service, request.ref)
     check_version(service, request.version)
@@ -372,6 +376,10 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     restored = with_count_of(tx, row.spec, service.spec)
     check_writers(tx, service, restored, "revision")
     check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)
+    file_reports.check_chosen_paths(request.choices, (restored,))
+    deliveries = file_reports.check_rollback(tx, (restored,), request.choices, survey)
+    copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
+    file_reports.deliver(tx, (restored,), deliveries, lambda: copy_id)
     rolled_back = revisions.roll_back(
         tx, service, row, "manually requested rollback", automatic=False
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from skep.domain.base import StackId, replace
 from skep.domain.checks.service import check_stack
@@ -10,6 +10,7 @@ from skep.domain.fencing import with_default_fencing
 from skep.domain.messages.control import (
     DeployStackRequest,
     DeployStackResponse,
+    MountOutcome,
     RemoveRequest,
     RemoveResponse,
     ScaledDown,
@@ -61,6 +62,7 @@ from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.stacks.core import (
     adoption,
     docker_stacks,
+    file_reports,
     partial_rollback,
     previews,
     project_mounts,
@@ -104,10 +106,10 @@ def deploy_stack(
     external = frozenset(() if request.rollback else request.spec.external_volumes)
     request = replace(request, spec=replace(request.spec, created_paths=()))
     check_git_commit(request.git_commit)
-    resolved, mounts = project_mounts.resolve_mounts(
-        tx, request.spec, survey, in_place=host_paths.in_place, is_plan=is_plan
+    files = project_mounts.resolve_mounts(
+        tx, request, survey, in_place=host_paths.in_place, is_plan=is_plan
     )
-    request, preview_notes = previews.isolate(tx, replace(request, spec=resolved))
+    request, preview_notes = previews.isolate(tx, replace(request, spec=files.spec))
     old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
     if request.reject_downgrade:
@@ -137,13 +139,15 @@ def deploy_stack(
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs, {network.name for network in request.spec.networks})
     data_notes = list_abandoned_data(tx, written.values(), removed)
+    mounts = _ship_files(tx, request, files, written.values(), survey, new_id, is_plan=is_plan)
     writer = _ServiceWriter(tx, stack, request, new_id)
     # Later checks rely on the rows, for example to authorize the caller.
     written = {field: spec for field, spec in written.items() if writer.try_write(spec, field)}
     project_mounts.check_read_only_paths(tx, stack, written.values(), paths)
     evidence_notes = warn_of_missing_evidence(tx, writer.updated)
-    is_written = len(written) == len(applied)
-    if is_written and (is_changed or writer.before or removed or _is_unfinished(stack)):
+    if len(written) == len(applied) and (
+        is_changed or writer.before or removed or _is_unfinished(stack)
+    ):
         update = stack_updates.start_update(
             tx, stack, writer.before, removed, request, pending=pending, written=applied
         )
@@ -175,6 +179,25 @@ def deploy_stack(
         mounts=mounts,
         handovers=handovers,
     )
+
+
+def _ship_files(  # noqa: PLR0913 - independent inputs
+    tx: Transaction,
+    request: DeployStackRequest,
+    files: project_mounts.Resolution,
+    specs: Collection[ServiceSpec],
+    survey: PathSurvey,
+    new_id: NewId,
+    *,
+    is_plan: bool,
+) -> tuple[MountOutcome, ...]:
+    """Record the files that the volumes should have, and return the outcome for each path."""
+    outcomes, deliveries = files.outcomes, files.deliveries
+    if request.rollback and not deliveries:
+        deliveries = file_reports.check_rollback(tx, specs, request.choices, survey)
+        outcomes += file_reports.describe_rollback(specs, deliveries)
+    retained_ids = file_reports.deliver(tx, specs, deliveries, new_id)
+    return file_reports.with_retained_notes(outcomes, retained_ids, is_plan=is_plan)
 
 
 def _plan_handovers(

@@ -130,7 +130,7 @@ def _redirect(view: View, mount: Mount, part: RestorePart, *, is_real: bool) -> 
         driver = find(view, Volume, part.volume).driver
         subpath = "" if part.is_dump_only and mount.project is None else mount.subpath
         mount = replace(mount, driver=driver, driver_options=(), subpath=subpath)
-    project = mount.project and replace(mount.project, content=(), subpath_content=())
+    project = mount.project and replace(mount.project, content=(), tracked_content=())
     return replace(mount, source=part.volume, project=project)
 
 

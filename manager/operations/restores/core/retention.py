@@ -17,6 +17,8 @@ from skep.manager.workloads.resources.core.retained import choose_holder
 
 # How often the remaining time is stored. A new leader does not count what was not stored.
 COUNT_PERIOD_NS = 3600 * SECOND_NS
+# A node makes the copy when the new task starts, which may first have to pull an image.
+AWAITED_NS = 600 * SECOND_NS
 
 
 class Store(NamedTuple):
@@ -112,6 +114,8 @@ def apply_listing(
         elif copy.id in sizes and not (copy.id or copy.size_bytes):
             # The volume had no files when it left this node.
             copies.append(replace(copy, size_bytes=0, missing_since_ns=None))
+        elif _is_awaited(copy, now_ns):
+            copies.append(copy)
         elif not copy.is_deleting:
             since_ns = copy.missing_since_ns or now_ns
             if now_ns - since_ns < RETENTION_NS:
@@ -122,3 +126,9 @@ def apply_listing(
             found = RetainedCopy(node_id=store.node_id, engine=store.engine, retained_at_ns=now_ns)
             copies.append(replace(found, id=copy_id, size_bytes=size_bytes, restriction=ADMIN_ONLY))
     return replace(volume, retained_copies=tuple(copies))
+
+
+def _is_awaited(copy: RetainedCopy, now_ns: int) -> bool:
+    """Return whether a deploy has recorded a copy that its node may not have made yet."""
+    is_unseen = copy.size_bytes is None and copy.remaining_ns is not None and bool(copy.id)
+    return is_unseen and copy.is_available and now_ns - copy.retained_at_ns < AWAITED_NS

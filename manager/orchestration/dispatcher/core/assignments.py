@@ -21,6 +21,7 @@ from skep.domain.messages.session import (
 )
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.objects import AddressLease, Attachment, Object, Task
+from skep.domain.rows.shipments import Shipment
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.stop_checks import StopCheckRequest
 from skep.domain.spec.hooks import per_replica
@@ -91,8 +92,8 @@ def affects_worker(task: Task, old: Object | None) -> bool:
 class SentAssignments:
     """The assignments and files that have been sent in one session.
 
-    Only a task's desired state, retained volumes, expected copies, addresses, kill delay,
-    safe-to-stop request and `LiveSettings` can change. Files are immutable.
+    Only a task's desired state, retained volumes, expected copies, shipments, addresses, kill
+    delay, safe-to-stop request and `LiveSettings` can change. Files are immutable.
     """
 
     sequence: int = 0
@@ -100,8 +101,9 @@ class SentAssignments:
     files: set[str] = field(default_factory=set)
     logins: tuple[RegistryCredentials, ...] = ()
     has_new_copies: bool = False
-    """Set when the node's recorded or reported copies have changed since the last update."""
+    """Set when the node's copies, or the shipments to them, have changed since the last update."""
     _copies: dict[TaskId, tuple[ExpectedCopy, ...]] = field(default_factory=dict)
+    _shipments: dict[TaskId, tuple[Shipment, ...]] = field(default_factory=dict)
     _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
     _attachments: dict[TaskId, tuple[Attachment, ...]] = field(default_factory=dict)
     _provisional: set[TaskId] = field(default_factory=set)
@@ -180,6 +182,7 @@ class SentAssignments:
             self._task_dependencies.pop(task_id, None)
             self._volumes.pop(task_id, None)
             self._copies.pop(task_id, None)
+            self._shipments.pop(task_id, None)
             self._attachments.pop(task_id, None)
             self._stop_checks.pop(task_id, None)
         self._provisional.difference_update(removed, (task.id for task in changed))
@@ -196,13 +199,18 @@ class SentAssignments:
                 self._stop_checks[task.id] = task.stop_check
 
     def _has_new_copies(self, task: Task, source: Dependencies) -> bool:
-        return not task.is_terminal and source.copies(task) != self._copies.get(task.id, ())
+        return not task.is_terminal and (
+            source.copies(task) != self._copies.get(task.id, ())
+            or source.shipments(task) != self._shipments.get(task.id, ())
+        )
 
     def _record_dependencies(self, assignments: Iterable[Assignment]) -> None:
         by_spec: dict[SpecKey, TaskDependencies] = {}
         for assignment in assignments:
             if assignment.copies or assignment.task.id in self._copies:
                 self._copies[assignment.task.id] = assignment.copies
+            if assignment.shipments or assignment.task.id in self._shipments:
+                self._shipments[assignment.task.id] = assignment.shipments
             key = _spec_key(assignment.task)
             if key not in by_spec:
                 by_spec[key] = task_dependencies(assignment.spec.task, assignment.stack)

@@ -26,6 +26,7 @@ from skep.domain.rows.objects import (
     Volume,
     revision_id,
 )
+from skep.domain.rows.shipments import Shipment
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.routing import routing_of
@@ -34,7 +35,7 @@ from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.storage import list_copies
 from skep.domain.tmpfs import with_default_sizes
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.services import listening
+from skep.manager.orchestration.services import listening, shipments
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
 from skep.manager.orchestration.volumes.copies import expect_copy, list_read_paths
@@ -108,6 +109,11 @@ class Dependencies:
                 copies.append(expected)
         return tuple(copies)
 
+    def shipments(self, task: Task) -> tuple[Shipment, ...]:
+        """Return the project files that a task writes to its volumes."""
+        assignment = None if task.is_reported else self._cached_assignment(task)
+        return () if assignment is None else assignment.shipments
+
     def _cached_assignment(self, task: Task) -> Assignment | None:
         key = task.service_id, task.revision
         if key not in self._by_revision:
@@ -148,6 +154,7 @@ class Dependencies:
         )
         return Assignment(
             host_paths=host_paths,
+            shipments=shipments.list_current(self.view, spec),
             task=task,
             spec=spec,
             stack=name,

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from skep.domain.base import replace
-from skep.domain.releases import is_same_version
+from skep.domain.releases import is_file_edit, is_same_version
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
@@ -31,7 +31,7 @@ def may_have_started(task: Task) -> bool:
     if task.node_id is None or task.desired_state is DesiredState.READY or task.is_canceled:
         return False
     status = task.status
-    if status.state is TaskState.SHUTDOWN:
+    if status.state in (TaskState.SHUTDOWN, TaskState.FAILED):
         return status.reason is not TaskReason.NEVER_STARTED
     return status.state is not TaskState.REJECTED
 
@@ -69,6 +69,7 @@ def protected_revision(view: View, service: Service, target: Revision | None) ->
     if started is None or target is None:
         return started
     is_safe = started.number <= target.number or is_same_version(started.spec, target.spec)
+    is_safe = is_safe or is_file_edit(target.spec, started.spec, view.tasks_of_service(service.id))
     return None if is_safe else started
 
 

@@ -20,6 +20,7 @@ from skep.domain.options.template_budget import FILES_LIMIT
 from skep.domain.rows.objects import Config, Revision, Secret, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
+from skep.domain.shipping import list_layers
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.domain.tmpfs import measure_tmpfs_volume, with_default_size
@@ -121,9 +122,9 @@ class Meter:
         total = 0
         is_planned = service.id in self._planned and self._view.get(Service, service.id) is service
         for project in (mount.project for mount in mounts if mount.project is not None):
-            paths = {project.root or project.path, project.path}
-            stored = sum(map(self._measure_bundle, (project.content, project.subpath_content)))
-            total += stored + sum(self._pending.get(path, 0) for path in paths if is_planned)
+            layers = (parts for _, parts in list_layers(project.content))
+            total += sum(map(self._measure_bundle, (*layers, project.tracked_content)))
+            total += self._pending.get(project.path, 0) if is_planned else 0
         return total
 
     def _measure_bundle(self, parts: tuple[FileReference, ...]) -> int:

@@ -63,7 +63,7 @@ LIST_LIMITS: Mapping[str, int | str] = {
     **{f"task.run.{name}.*": _NOT_READ for name in ("pre_start", "post_start", "pre_stop")},
     "task.run.mounts.labels": _NOT_READ,
     "task.run.mounts.project.content": _VALIDATED,
-    "task.run.mounts.project.subpath_content": _VALIDATED,
+    "task.run.mounts.project.tracked_content": _VALIDATED,
     "task.run.mounts.driver_options": 32,
 }
 """The maximum length of each list in a service spec, or the reason why it needs no limit here. "*"
@@ -82,6 +82,7 @@ STACK_LIST_LIMITS: Mapping[str, int | str] = {
     "external_volumes": 5_000,
     "local_paths": _VALIDATED,
     "local_paths.parts": _VALIDATED,
+    "local_paths.tracked.parts": _VALIDATED,
 }
 """The maximum length of each list in a stack spec, in the same format as `LIST_LIMITS`."""
 

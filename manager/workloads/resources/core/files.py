@@ -129,7 +129,7 @@ def _with_content_ids(view: View, mount: Mount, field: str) -> Mount:
         )
     contents = {
         name: _resolve_references(view, Secret, getattr(mount.project, name), f"{field}.{name}")
-        for name in ("content", "subpath_content")
+        for name in ("content", "tracked_content")
     }
     return replace(mount, project=replace(mount.project, **contents))
 

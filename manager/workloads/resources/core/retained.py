@@ -21,6 +21,8 @@ from skep.manager.orchestration.volumes.restores import locked_reason
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import delete_old_copy, delete_unknown_copy
 
+_DISCARD = ", or pass --no-retain"
+
 
 def find_unknown(view: View, volume: Volume, ref: str) -> RecordedCopy | None:
     """Return the unknown copy on the node with this name or ID, unless slots use that node."""
@@ -68,17 +70,17 @@ def require_holder(view: View, volume: Volume, copy: RetainedCopy) -> Node:
     return node
 
 
-def why_cannot_retain(volume: Volume) -> str:
+def why_cannot_retain(volume: Volume, *, can_discard: bool = True) -> str:
     """Return why a volume cannot get another retained copy, or "" if it can."""
     if sum(copy.is_available for copy in volume.retained_copies) < RETAINED_COPIES_LIMIT:
         return ""
     return (
         f"volume {volume.name} already has {RETAINED_COPIES_LIMIT} retained copies; delete one "
-        f"with 'skep volume rm {volume.name} --retained ID', or pass --no-retain"
+        f"with 'skep volume rm {volume.name} --retained ID'{_DISCARD if can_discard else ''}"
     )
 
 
-def check_retained_quota(view: View, user: User) -> None:
+def check_retained_quota(view: View, user: User, *, can_discard: bool = True) -> None:
     """Raise CallError if the data that restores have set aside in a user's stacks is over quota."""
     volumes = (row for row in view.all(Volume) if row.retained_copies and user.covers(row.stack))
     copies = (copy for row in volumes for copy in row.retained_copies if copy.id)
@@ -89,8 +91,8 @@ def check_retained_quota(view: View, user: User) -> None:
             Code.PERMISSION_DENIED,
             f"the stacks of {user.role.value} {user.id} have {data_size(size_bytes)} of retained "
             f"copies, but the limit is {data_size(user.quota.disk_bytes)}; delete some with 'skep "
-            "volume rm VOLUME --retained ID', or pass --no-retain. An admin can change the limit: "
-            f"skep user limit {user.id} --disk N",
+            f"volume rm VOLUME --retained ID'{_DISCARD if can_discard else ''}. An admin can "
+            f"change the limit: skep user limit {user.id} --disk N",
         )
 
 

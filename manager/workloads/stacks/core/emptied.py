@@ -73,7 +73,7 @@ def _had_content(view: View, stack: Stack, service: str, mount: Mount) -> bool:
     assert mount.project is not None
     place = service, normalize_path(mount.target)
     return any(
-        stored_content.read_claim(stored_content.find_parts(view, old.project.content))
+        stored_content.read_claim(stored_content.find_parts(view, old.project.content[:1]))
         != EMPTY_DIGEST
         for spec in _list_previous(view, stack)
         for old in spec.task.run.mounts

@@ -15,7 +15,7 @@ from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
 from skep.domain.exposure import get_declared, subtract
 from skep.domain.messages.planning import PlannedService
-from skep.domain.releases import is_same_version, step_jobs
+from skep.domain.releases import is_file_edit, is_same_version, step_jobs
 from skep.domain.reverts import by_name
 from skep.domain.rows.objects import Network, Revision, Service, Volume, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -138,13 +138,15 @@ def with_rollback_notes(view: View, old: Stack | None, planned: PlannedService) 
     if service is None or old is None or stack is None:
         return planned
     steps = {job.name for spec in stack.spec.services for job in step_jobs(spec)}
+    tasks = tuple(view.tasks_of_service(service.id))
     partial = None if old.update is None else old.update.partial
     return replace(
         planned,
         is_retained_on_failure=stack.fallback_revision is not None
         and planned.name not in steps
         and (planned.old is None or not is_same_version(planned.old, service.spec))
-        and has_writable_storage(service.spec, tuple(view.tasks_of_service(service.id)))
+        and has_writable_storage(service.spec, tasks)
+        and not (planned.old and is_file_edit(planned.old, service.spec, tasks))
         and not allows_downgrade(service.spec),
         was_retained=partial is not None and planned.name in partial.services,
     )
@@ -191,6 +193,8 @@ def _is_downgrade(view: View, target: ServiceSpec, later: StorageHistory) -> boo
         return later.has_other_writer(target)
     started = last_started(view, service)
     if started is None or any(is_same_version(s, target) for s in (service.spec, started.spec)):
+        return False
+    if is_file_edit(target, started.spec, view.tasks_of_service(service.id)):
         return False
     # The service may have dropped its storage since then.
     return is_same_version(started.spec, service.spec) or any(

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, ServiceId, TaskId, lookup
 from skep.domain.hostpaths import find_path_uses
-from skep.domain.messages.paths import PATHS_LIMIT, PROBE_ATTRIBUTE, PathStatus
+from skep.domain.messages.paths import PATHS_LIMIT, PROBE_ATTRIBUTE, FileComparison, PathStatus
 from skep.domain.rows.copies import LocalCopy
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task
@@ -34,6 +34,8 @@ class PathSurvey:
     """The copies of these volumes, for each node and engine that responded."""
     bundles: Mapping[PartIds, Digests | None] = field(default_factory=dict)
     """The stored bundles that have been verified, so that the transaction need not unpack them."""
+    comparisons: Mapping[tuple[NodeId, str, str], FileComparison] = field(default_factory=dict)
+    """The project files, by node, volume and project path, for the nodes that responded."""
 
     def status(self, node_id: NodeId, path: str) -> PathStatus:
         """Return the status of a path on a node, which is unknown if it was not reported."""

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
 
+from skep.domain.base import replace
 from skep.domain.hostpaths import can_be_directory
 from skep.domain.messages.control import MountOutcome
 from skep.domain.project import display
-from skep.domain.rows.objects import Secret, Volume
-from skep.domain.spec.service import StackSpec
-from skep.domain.spec.storage import FileReference, LocalPath, LocalPathState, Mount, MountKind
+from skep.domain.rows.objects import Secret
+from skep.domain.shipping import Content, list_layers
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.storage import (
+    FileReference,
+    LocalPath,
+    LocalPathState,
+    Mount,
+    MountKind,
+    TrackedFiles,
+)
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core import stored_content
-from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
-from skep.manager.workloads.stacks.core.project_support import can_seed
+from skep.manager.workloads.stacks.core.project_layout import Layout, locate
 from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
-
-Content = tuple[FileReference, ...]
 
 _UNAVAILABLE = {
     LocalPathState.MISSING: "does not exist, and is named like a file, so it is not replaced "
@@ -55,35 +61,48 @@ class Contents:
         self._locals = {local.path: local for local in spec.local_paths}
         self._selected: dict[str, Content] = {}
         self._uploads: set[str] = set()
+        self._tracked_uploads: set[str] = set()
 
     @cached_property
     def _history(self) -> dict[tuple[MountKind, str], list[Mount]]:
-        """The deployed mounts, latest first, by kind and by the path of their content."""
+        """The deployed mounts, latest first, by kind and path."""
         history: dict[tuple[MountKind, str], list[Mount]] = {}
         for mount in self._layout.iter_history():
             assert mount.project is not None
-            key = mount.kind, mount.project.root or mount.project.path
+            key = mount.kind, mount.project.path
             history.setdefault(key, []).append(mount)
         return history
 
     def _list_stored(self, kind: MountKind, path: str) -> list[Content]:
         """Return the earlier contents of a path that still exist, latest first."""
         mounts = self._history.get((kind, path), ())
-        contents = dict.fromkeys(mount.project.content for mount in mounts if mount.project)
+        contents = dict.fromkeys(
+            tuple(replace(use, target="") for use in uses)
+            for project in (mount.project for mount in mounts if mount.project)
+            for _, uses in (*list_layers(project.content), ("", project.tracked_content))
+            if uses or (kind is MountKind.TMPFS and not project.content)
+        )
         return [uses for uses in contents if all(self._view.get(Secret, use.id) for use in uses)]
 
-    def _matches(self, content: Content, local: LocalPath, kind: MountKind | None = None) -> bool:
-        """Return whether a bundle has a path's content, and the permissions that `kind` keeps."""
-        parts = stored_content.find_parts(self._view, content)
-        if stored_content.read_claim(parts) != local.digest:
-            return False
+    def verify(self, content: Content) -> Digests | None:
+        """Return the digests of a bundle, or None if it is missing, corrupt or forged."""
+        if not (parts := stored_content.find_parts(self._view, content)):
+            return None
         if (key := stored_content.identify(parts)) not in self._verified:
             self._verified[key] = stored_content.verify(parts)
-        if (digests := self._verified[key]) is None:
+        return self._verified[key]
+
+    def _verify_claim(self, content: Content, digest: bytes) -> Digests | None:
+        claim = stored_content.read_claim(stored_content.find_parts(self._view, content))
+        return self.verify(content) if claim == digest else None
+
+    def _matches(self, content: Content, local: LocalPath, kind: MountKind) -> bool:
+        """Return whether a bundle has a path's content, and the attributes that `kind` keeps."""
+        if (digests := self._verify_claim(content, local.digest)) is None:
             return False
         if kind is MountKind.TMPFS:
             return digests.private == local.private_digest
-        return kind is None or digests.seed == local.seed_digest
+        return digests.seed == local.seed_digest
 
     def ship(self, path: str) -> tuple[bool, Content]:
         """Return whether a read-only copy is a file, and its content."""
@@ -95,73 +114,63 @@ class Contents:
         if local.state is LocalPathState.MISSING and can_be_directory(display(path)):
             return False, ()
         if local.state in _UNAVAILABLE:
-            raise self._error(path, _UNAVAILABLE[local.state])
+            raise self.error(path, _UNAVAILABLE[local.state])
         if path not in self._selected:
-            self._selected[path] = self._take(MountKind.TMPFS, local)
+            self._selected[path] = self.take(local, MountKind.TMPFS)
         return local.is_file, self._selected[path]
 
-    def seed(self, root: Root) -> Content:
-        """Return the initial content of a volume. It is fixed once a node has the volume."""
-        if root.path not in self._selected:
-            self._selected[root.path] = self._select_seed(root)
-        return self._selected[root.path]
+    def find_local(self, path: str) -> LocalPath:
+        """Return the client's description of a path."""
+        return self._locals[path]
 
-    def _select_seed(self, root: Root) -> Content:
-        # The seed of a volume that was removed must not return with its successor.
-        exists = self._view.named(Volume, root.source) is not None
-        stored = self._list_stored(MountKind.VOLUME, root.path) if exists else []
-        if not exists and root.path in self._layout.shipped:
-            stored = self._list_stored(MountKind.TMPFS, root.path)
-        local = self._locals.get(root.path)
-        is_readable = local is not None and local.state not in _UNAVAILABLE
-        if local is None or not is_readable or local.is_file != root.is_file:
-            return stored[0] if stored else ()
-        if self._has_data(root) and (stored or local.problem):
-            return stored[0] if stored else ()
-        if local.state is LocalPathState.EMPTY and not can_seed(self._view):
-            return ()
-        return self._take(MountKind.VOLUME, local)
+    def find_copy(self, path: str) -> Content:
+        """Return the latest content of a read-only copy that is still stored."""
+        return next(iter(self._list_stored(MountKind.TMPFS, path)), ())
 
-    def seed_subpath(self, root: Root, path: str) -> Content:
-        """Return the content of a path in a volume, unless the volume's seed provides it."""
-        if path != root.path and path not in self._selected:
-            self._selected[path] = self._select_subpath_seed(root, path)
-        return () if path == root.path else self._selected[path]
+    def list_unselected(self) -> list[ServiceSpec]:
+        """Return the services whose mounts the request has not sent, as in a partial deploy."""
+        unresolved = self._layout.unresolved_path
+        return [s for s in self._spec.services if not any(map(unresolved, s.task.run.mounts))]
 
-    def _select_subpath_seed(self, root: Root, path: str) -> Content:
-        local, parent = self._locals[path], self._locals.get(root.path)
-        earlier = (mount.project for mount in self._history.get((MountKind.VOLUME, root.path), ()))
-        # Only a mount that is still deployed keeps its content, which keeps its tasks running.
-        if path in self._types:
-            content = next((p.subpath_content for p in earlier if p and p.path == path), None)
-            if content is not None:
-                return content
-        if local.state is not LocalPathState.CONTENT or local.problem:
-            return ()
-        is_seed_current = parent is not None and self._matches(self.seed(root), parent)
-        if not self._has_data(root) and (is_seed_current or root.path in self._uploads):
-            return ()
-        return self._take(MountKind.VOLUME, local)
-
-    def _has_data(self, root: Root) -> bool:
-        row = self._view.named(Volume, root.source)
-        return row is not None and bool(row.locations or row.former_locations or row.lost)
-
-    def _take(self, kind: MountKind, local: LocalPath) -> Content:
+    def take(self, local: LocalPath, kind: MountKind = MountKind.VOLUME) -> Content:
         """Return the secrets that hold the local content of a path."""
-        if local.problem:
-            raise self._error(local.path, local.problem)
-        for content in self._list_stored(kind, local.path):
-            if self._matches(content, local, kind):
-                return content
-        if not local.parts and not self._is_plan:
-            raise self._error(local.path, "has not been uploaded; deploy the stack again")
-        uploaded = tuple(FileReference(name=name) for name in local.parts)
+        return self._find(local.path, local, kind, lambda uses: self._matches(uses, local, kind))
+
+    def take_tracked(self, local: LocalPath) -> Content:
+        """Return the secrets that hold the files of a path that Git tracks."""
+        tracked = local.tracked
+        assert tracked is not None, local.path
+
+        def matches(content: Content) -> bool:
+            digests = self._verify_claim(content, tracked.digest)
+            return digests is not None and digests.tracked == tracked.digest
+
+        return self._find(local.path, tracked, MountKind.VOLUME, matches)
+
+    def _find(
+        self,
+        path: str,
+        files: LocalPath | TrackedFiles,
+        kind: MountKind,
+        matches: Callable[[Content], bool],
+    ) -> Content:
+        if files.problem:
+            raise self.error(path, files.problem)
+        if stored := next(filter(matches, self._list_stored(kind, path)), ()):
+            return stored
+        if not files.parts and not self._is_plan:
+            raise self.error(path, "has not been uploaded; deploy the stack again")
+        uploaded = tuple(FileReference(name=name) for name in files.parts)
         # Another user can replace a secret between the upload and the deploy.
-        if uploaded and not self._matches(uploaded, local, kind):
-            raise self._error(local.path, "differs from its upload; deploy the stack again")
-        self._uploads.add(local.path)
+        if uploaded and not matches(uploaded):
+            raise self.error(path, "differs from its upload; deploy the stack again")
+        if not uploaded:
+            (self._uploads if isinstance(files, LocalPath) else self._tracked_uploads).add(path)
         return uploaded
+
+    def needs_upload(self, path: str) -> bool:
+        """Return whether a plan has selected content that the client has yet to upload."""
+        return path in self._uploads or path in self._tracked_uploads
 
     def is_file(self, path: str) -> bool:
         """Return whether a path in a volume is a file. A deployed path keeps its type."""
@@ -172,7 +181,9 @@ class Contents:
         mounts = (mount for old in self._layout.services.values() for mount in old.task.run.mounts)
         return {mount.project.path: mount.project.is_file for mount in mounts if mount.project}
 
-    def describe(self, path: str) -> MountOutcome:
+    def describe(
+        self, path: str, describe_volume: Callable[[str], tuple[str, str]]
+    ) -> MountOutcome:
         """Return the outcome for a path, after its content has been selected."""
         root = self._layout.find_root(path)
         kind, source = MountKind.TMPFS, ""
@@ -183,14 +194,15 @@ class Contents:
             summary, warning = self._describe_bind(path, source)
         else:
             kind, source = root.kind, root.source
-            summary, warning = self._describe_volume(path, root)
+            summary, warning = describe_volume(path)
         return MountOutcome(
             path=path,
             kind=kind,
             source=source,
             summary=summary,
             warning=warning and f"{display(path)} {warning}",
-            needs_upload=path in self._uploads and not self._locals[path].parts,
+            needs_upload=path in self._uploads,
+            needs_tracked_upload=path in self._tracked_uploads,
         )
 
     def _describe_copy(self, path: str) -> tuple[str, str]:
@@ -221,48 +233,6 @@ class Contents:
             )
         return summary, ""
 
-    def _describe_volume(self, path: str, root: Root) -> tuple[str, str]:
-        local, seed = self._locals[path], self._selected.get(root.path, ())
-        name, is_used = root.source, self._has_data(root)
-        if path != root.path:
-            summary = f"{locate(root, path)} in volume {name}, shared with {display(root.path)}"
-        elif is_used:
-            summary = f"volume {name}, which keeps its data"
-        elif local.state is LocalPathState.CONTENT:
-            summary = f"new volume {name}, seeded once with the local content"
-        elif seed and local.state is not LocalPathState.EMPTY:
-            summary = f"new volume {name}, seeded once with the content of an earlier deploy"
-        else:
-            summary = f"new volume {name}, initially empty"
-        if not is_used and local.state is LocalPathState.UNKNOWN and not seed and path == root.path:
-            return summary, "was not uploaded, so it starts as an empty directory"
-        if local.state is not LocalPathState.CONTENT:
-            return summary, ""
-        if path != root.path and (path in self._uploads or self._selected.get(path)):
-            summary += ", and seeded once unless the volume already has it"
-            is_current = path in self._uploads or self._matches(self._selected[path], local)
-        elif path != root.path:
-            # If the root is mounted too, its warning covers this path.
-            is_current = root.path in self._layout.requested and (
-                self._locals[root.path].state is LocalPathState.CONTENT
-            )
-        else:
-            # A new seed never reaches a volume that is already in use.
-            is_current = not is_used or (self._matches(seed, local) and path not in self._uploads)
-        return summary, "" if is_current else self._explain_stale(path, root)
-
-    def _explain_stale(self, path: str, root: Root) -> str:
-        service, index = self._find_user(path)
-        target = self._spec.services[service].task.run.mounts[index].target
-        source = display(path) if self._locals[path].is_file else f"{display(path)}/."
-        return (
-            f"has local content that is not deployed: volume {root.source} is seeded only once and "
-            f"never overwritten. To copy the files, run 'skep cp {source} "
-            f"{self._spec.services[service].name}:{target}'. To discard the volume's data and seed "
-            f"it again, remove the services that use it, run 'skep volume rm {root.source}', and "
-            "deploy again; mount it with ':ro' then if every deploy should update it"
-        )
-
     def _find_user(self, path: str) -> tuple[int, int]:
         """Return the service index and mount index of a path, preferring a writable mount."""
         return min(
@@ -272,6 +242,8 @@ class Contents:
             if self._layout.unresolved_path(mount) == path
         )[1:]
 
-    def _error(self, path: str, problem: str) -> CallError:
+    def error(self, path: str, problem: str, *, is_named: bool = False) -> CallError:
+        """Return the error for a path. With `is_named`, the problem has its own subject."""
         field = "spec.services[{}].task.run.mounts[{}]".format(*self._find_user(path))
-        return failed_precondition(f"{field}: {display(path)} {problem}", field)
+        subject = "" if is_named else f"{display(path)} "
+        return failed_precondition(f"{field}: {subject}{problem}", field)

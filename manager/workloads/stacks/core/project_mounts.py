@@ -11,12 +11,14 @@ This is the only place that makes this decision. In order of precedence, a path 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from skep.domain.base import VolumeId, replace
 from skep.domain.checks.container import file_target
+from skep.domain.checks.project import check_choices
 from skep.domain.checks.service import check_stack
-from skep.domain.messages.control import MountOutcome
+from skep.domain.messages.control import DeployStackRequest, MountOutcome
 from skep.domain.options.option import with_value
 from skep.domain.project import below, contains, display, lineage, volume_name
 from skep.domain.rows.objects import Service, Volume
@@ -31,8 +33,10 @@ from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.permissions import is_admin_service
+from skep.manager.workloads.stacks.core.file_reports import Delivery, check_chosen_paths
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.stacks.core.project_content import Contents
+from skep.manager.workloads.stacks.core.project_files import VolumeFiles
 from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
 from skep.manager.workloads.stacks.core.project_support import check_support
 
@@ -50,38 +54,50 @@ def find_undecided(view: View, spec: StackSpec) -> list[Mount]:
     ]
 
 
+class Resolution(NamedTuple):
+    """The result of `resolve_mounts`."""
+
+    spec: StackSpec
+    """The spec to store."""
+    outcomes: tuple[MountOutcome, ...]
+    deliveries: Mapping[tuple[str, str], Delivery]
+    """The files to ship, by volume and subpath."""
+
+
 def resolve_mounts(
     view: View,
-    spec: StackSpec,
+    request: DeployStackRequest,
     survey: PathSurvey = NO_SURVEY,
     *,
     in_place: Collection[str] = (),
     is_plan: bool = False,
-) -> tuple[StackSpec, tuple[MountOutcome, ...]]:
-    """Give each project mount of a stack its kind.
+) -> Resolution:
+    """Give each project mount of a stack its kind and its files.
 
     Args:
         view: The cluster state.
-        spec: The requested spec, which has been validated.
-        survey: Provides the bundles that have already been verified.
+        request: The request, with a spec that has been validated.
+        survey: Provides the nodes' comparisons, and the bundles that have already been verified.
         in_place: The client's absolute paths that stay bind mounts, unless they already have
             another kind.
         is_plan: Accept content that has not been uploaded yet.
 
-    Returns:
-        The spec to store, and the outcome for each path.
-
     Raises:
-        CallError: A read-only file is missing, content that is needed cannot be shipped, or no
-            node can provide a mount.
+        CallError: A read-only file is missing, content that is needed cannot be shipped, files
+            need a choice, or no node can provide a mount.
     """
+    spec = request.spec
+    check_choices(request.choices)
     if not spec.local_paths:
-        return spec, ()
-    resolver = _Resolver(view, spec, survey, in_place, is_plan=is_plan)
+        check_chosen_paths(request.choices, spec.services)
+        return Resolution(spec, (), {})
+    resolver = _Resolver(view, request, survey, in_place, is_plan=is_plan)
     spec = replace(spec, services=tuple(map(resolver.resolve, spec.services)), local_paths=())
     check_stack(spec)
     check_support(view, spec)
-    return spec, () if rejections.count(view) else resolver.describe()
+    check_chosen_paths(request.choices, spec.services)
+    outcomes = () if rejections.count(view) else resolver.describe()
+    return Resolution(spec, outcomes, resolver.list_deliveries())
 
 
 class _Resolver:
@@ -90,16 +106,17 @@ class _Resolver:
     def __init__(
         self,
         view: View,
-        spec: StackSpec,
+        request: DeployStackRequest,
         survey: PathSurvey,
         in_place: Collection[str],
         *,
         is_plan: bool,
     ) -> None:
-        self._view = view
+        self._view, spec = view, request.spec
         self._layout = layout = Layout(view, spec)
         self._locals = {local.path: local for local in spec.local_paths}
         self._contents = Contents(view, spec, layout, survey.bundles, is_plan=is_plan)
+        self._files = VolumeFiles(view, layout, self._contents, survey, request.choices)
         # Ancestors come first, so that their descendants join them.
         for path in sorted(layout.requested, key=lambda path: len(list(lineage(path)))):
             local, source = self._locals[path], layout.requested[path][0].source
@@ -145,13 +162,7 @@ class _Resolver:
             project = None if root.is_adopted else ProjectMount(path=path)
             return replace(mount, source=locate(root, path), project=project)
         is_file = root.is_file if path == root.path else self._contents.is_file(path)
-        project = ProjectMount(
-            path=path,
-            root=root.path,
-            is_file=is_file,
-            content=self._contents.seed(root),
-            subpath_content=self._contents.seed_subpath(root, path),
-        )
+        project = self._files.select(root, path, is_file=is_file)
         return Mount(
             kind=MountKind.VOLUME,
             target=mount.target,
@@ -183,7 +194,15 @@ class _Resolver:
 
     def describe(self) -> tuple[MountOutcome, ...]:
         """Return the outcome for each path, after all services have been resolved."""
-        return tuple(map(self._contents.describe, sorted(self._layout.requested)))
+        paths = sorted(self._layout.requested)
+        return tuple(self._contents.describe(path, self._files.describe) for path in paths)
+
+    def list_deliveries(self) -> dict[tuple[str, str], Delivery]:
+        """Return the files to ship, after all services have been resolved."""
+        return {
+            (selection.root.source, locate(selection.root, path)): selection.delivery
+            for path, selection in self._files.selections.items()
+        }
 
 
 def check_read_only_paths(

@@ -20,7 +20,7 @@ from skep.explain.stacks import describe_cause, describe_inseparable, describe_k
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import cancel_unstarted
-from skep.manager.orchestration.services import failed_images, revisions
+from skep.manager.orchestration.services import failed_images, revisions, shipments
 from skep.manager.orchestration.services.numbering import (
     automatic_rollback_number,
     find_revision_after,
@@ -140,6 +140,7 @@ def start_rollback(tx: Transaction, stack: Stack, whole: StackUpdate, reversal: 
         interrupted_revision=stack.revision,
         rollback_message="",
     )
+    shipments.restore(tx, plan.spec.services, plan.retained)
     stack = replace(
         stack, spec=plan.spec, revision=number, update=update, suspended_update=reversal.remaining
     )

@@ -13,10 +13,12 @@ from typing import NamedTuple
 from skep.domain import bundles
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.rows.stacks import Stack
+from skep.domain.shipping import list_layers
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services import shipments
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
 PartIds = tuple[str, ...]
@@ -29,6 +31,7 @@ class Digests(NamedTuple):
     content: bytes
     seed: bytes
     private: bytes
+    tracked: bytes
 
 
 def find_parts(view: View, content: Iterable[FileReference]) -> list[Secret]:
@@ -56,22 +59,27 @@ def verify(parts: list[Secret]) -> Digests | None:
     except Rejected:
         return None
     seed, private = bundles.compute_seed_digest(entries), bundles.compute_private_digest(entries)
-    return Digests(bundle[: bundles.DIGEST_BYTES], seed, private)
+    return Digests(
+        bundle[: bundles.DIGEST_BYTES], seed, private, bundles.compute_tracked_digest(entries)
+    )
 
 
 def list_candidates(view: View, spec: StackSpec) -> Iterator[list[Secret]]:
-    """Yield the uploaded and deployed bundles that claim to have the content of a local path."""
-    digests = {local.digest for local in spec.local_paths if local.digest}
-    contents = [
-        tuple(FileReference(name=name) for name in local.parts) for local in spec.local_paths
-    ]
-    if digests and (stack := view.named(Stack, spec.name)) is not None:
+    """Yield the bundles that claim to have the content of a local path, or that it would update."""
+    uploads = [files for local in spec.local_paths for files in (local, local.tracked) if files]
+    digests = {files.digest for files in uploads if files.digest}
+    contents = [tuple(FileReference(name=name) for name in files.parts) for files in uploads]
+    seeds = set()
+    if uploads and (stack := view.named(Stack, spec.name)) is not None:
         specs = [row.spec for row in view.all(Service) if row.stack_id == stack.id]
         specs += (service for row in revisions_of(view, stack) for service in row.spec.services)
         for mount in (mount for service in specs for mount in service.task.run.mounts):
             if mount.project is not None:
-                contents += (mount.project.content, mount.project.subpath_content)
+                layers = dict(list_layers(mount.project.content))
+                contents += (*layers.values(), mount.project.tracked_content)
+                if "" in layers and layers[""] not in seeds and shipments.find_current(view, mount):
+                    seeds.add(layers[""])
     for content in dict.fromkeys(contents):
         parts = find_parts(view, content)
-        if read_claim(parts) in digests:
+        if parts and (content in seeds or read_claim(parts) in digests):
             yield parts

@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from skep.api import codec
-from skep.domain import bundles
 from skep.domain.base import TaskId, VolumeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import ExecOutput, TransferStep, VolumeAction
@@ -29,8 +28,6 @@ from skep.worker.adapters import copies as stores
 from skep.worker.copies import jobs
 from skep.worker.copies.inventory import Inventory, Unreadable
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
-from skep.worker.engine.docker.adapters import trees
-from skep.worker.engine.docker.core.project import DIRECTORY
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters import markers
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy, Marker
@@ -251,19 +248,6 @@ def test_unknown_files_are_neither_deleted_nor_read_by_deployers(node: Node) -> 
         assert node.data.exists()
         await node.jobs.remove(delete, replace(removed, copy=copy))
         assert (node.data.exists(), node.inventory.copies) == (False, {})
-
-    run(check)
-
-
-def test_seeding_keeps_the_id(node: Node) -> None:
-    async def check() -> None:
-        (node.data / "file").unlink()
-        copy_id = await node.claim()
-        entries: list[bundles.Entry] = [DIRECTORY]
-        before = node.data.stat().st_ino
-        trees.seed(node.data, entries)
-        assert node.data.stat().st_ino != before
-        assert ((await node.look()).id, (await node.look()).live_directory) == (copy_id, "")
 
     run(check)
 

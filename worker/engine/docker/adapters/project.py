@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import io
 import os
 import stat
@@ -18,14 +19,15 @@ from pathlib import Path
 
 from skep.domain import bundles
 from skep.domain.base import replace
-from skep.domain.messages.session import Assignment
+from skep.domain.messages.session import Assignment, FileDependency
 from skep.domain.project import display, needs_seeding
+from skep.domain.shipping import Content, find_shipment, merge_layers
 from skep.domain.spec.service import RunSpec
-from skep.domain.spec.storage import LOCAL, Mount, MountKind, ProjectMount
+from skep.domain.spec.storage import LOCAL, Mount, MountKind, ProjectMount, content_of
 from skep.domain.storage import normalize_path
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.docker.adapters import trees
+from skep.worker.engine.docker.adapters import shipped, trees
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.preflight import PROGRAM
@@ -70,7 +72,7 @@ class ProjectMounter:
                 continue
             with _translate_errors(mount.project):
                 if mount.kind is MountKind.TMPFS:
-                    entries = await self.work.in_thread(self._unpack, mount)
+                    entries = await self.work.in_thread(self._list_entries, mount)
                     if uid is None and os.geteuid() == 0 and any(e.is_private for e in entries):
                         uid = await self._find_uid(creation, record)
                     entries = await self.work.in_thread(rules.as_read_only, entries, uid)
@@ -81,23 +83,18 @@ class ProjectMounter:
                     mounts.append(mount)
                     continue
                 data = await self._ensure_volume(mount)
-                if not await self.work.in_thread(trees.is_seeded, data):
-                    await self._seed(mount, data)
                 if uid is None and not mount.is_read_only:
                     uid = await self._find_uid(creation, record)
                 entry = (creation.assignment, mount, data, targets, uid or 0)
                 mounts.append(await self.work.in_thread(self._enter, *entry))
         return replace(run, mounts=(*mounts, *rules.list_references(run.mounts)))
 
-    def _unpack(self, mount: Mount, *, is_subpath: bool = False) -> list[bundles.Entry]:
+    def _list_entries(self, mount: Mount) -> list[bundles.Entry]:
         assert mount.project is not None
-        content = mount.project.subpath_content if is_subpath else mount.project.content
-        parts = [self.config.dependencies.files.get(use.id) for use in content]
-        if None in parts:
-            raise Retryable(f"{display(mount.project.path)} has not been received yet")
-        if not parts:
-            return [rules.DIRECTORY]
-        return bundles.unpack(b"".join(part.data for part in parts if part))
+        files = self.config.dependencies.files
+        if mount.kind is MountKind.VOLUME:
+            return list_entries(mount.project, files)
+        return _unpack(mount.project, files, mount.project.content) or [rules.DIRECTORY]
 
     def _copy(
         self,
@@ -128,32 +125,27 @@ class ProjectMounter:
             )
         return data
 
-    def _unpack_seed(self, mount: Mount) -> list[bundles.Entry]:
-        assert mount.project is not None
-        entries, name = rules.as_seed(self._unpack(mount)), os.path.basename(mount.project.root)
-        if stat.S_ISDIR(entries[0].mode):
-            return entries
-        if name in (".", ".."):
-            raise Rejected(f"the content of {name!r} must be a directory")
-        return rules.inside_directory(name, entries[0])
-
-    def _unpack_subpath(self, mount: Mount) -> list[bundles.Entry]:
-        return rules.as_seed(self._unpack(mount, is_subpath=True))
-
     def _list_claims(self, mount: Mount, data: Path, uid: int) -> list[bundles.Entry]:
-        assert mount.project is not None
-        seed = self._unpack_seed(mount)
-        if mount.project.subpath_content:
-            seed += rules.below_subpath(mount.subpath, self._unpack_subpath(mount))
+        seed = rules.below_subpath(mount.subpath, self._list_entries(mount))
+        if mount.subpath or not seed:
+            # The directories that the agent creates inherit from the volume's.
+            root = data.stat()
+            owner = root.st_uid - trees.read_offset(data) if mount.subpath else 0
+            seed.insert(0, replace(rules.DIRECTORY, mode=root.st_mode, uid=owner))
         return rules.list_claims(seed, trees.list_created(data), mount.subpath, uid)
 
-    async def _seed(self, mount: Mount, data: Path) -> None:
-        entries = await self.work.in_thread(self._unpack_seed, mount)
-        # A running container would keep the directory that seeding replaces.
-        users = await self.api.get(
-            ApiPath("containers", "json"), filters={"volume": [mount.source]}
-        )
-        await self.work.in_thread(trees.seed, data, () if users else entries)
+    def _seed(
+        self, assignment: Assignment, mount: Mount, data: Path, targets: Mapping[str, bool]
+    ) -> None:
+        assert mount.project is not None
+        shipment = find_shipment(assignment.shipments, mount)
+        # The run that loads a dump has no content, which says nothing about the volume's files.
+        if shipment is not None or content_of((mount,)):
+            at_ns, is_file = 0 if shipment is None else shipment.at_ns, mount.project.is_file
+            entries = functools.partial(self._list_entries, mount)
+            shipped.seed(data, mount.subpath, entries, at_ns, is_file=is_file)
+            if files := [at for at, is_file in rules.list_mount_points(mount, targets) if is_file]:
+                shipped.record_mount_points(data, mount.subpath, files)
 
     def _enter(
         self,
@@ -163,13 +155,12 @@ class ProjectMounter:
         targets: Mapping[str, bool],
         uid: int,
     ) -> Mount:
-        """Return the engine's mount for a seeded volume or one of its subpaths."""
+        """Return the engine's mount for a volume or one of its subpaths, after seeding it."""
         assert mount.project is not None
         subpath, engine_mount = mount.subpath, mount
+        self._seed(assignment, mount, data, targets)
         if subpath:
             assert self.config.storage is not None
-            if mount.project.subpath_content:
-                trees.seed_subpath(data, subpath, lambda: self._unpack_subpath(mount))
             if not mount.project.is_file:
                 trees.record_created(data, subpath)
             with trees.open_subpath(data, subpath, create=not mount.project.is_file) as path:
@@ -211,6 +202,28 @@ class ProjectMounter:
             with contextlib.suppress(ApiError):
                 await self.api.remove(container_id)
         return rules.find_uid(user, _read_first_file(archive))
+
+
+def list_entries(project: ProjectMount, files: Mapping[str, FileDependency]) -> list[bundles.Entry]:
+    """Return the entries of a mount in a volume, given the node's secrets by ID.
+
+    Raises:
+        Rejected: The content is corrupt.
+        Retryable: The content has not been received yet.
+    """
+    entries = merge_layers(project, functools.partial(_unpack, project, files))
+    if entries and not entries[0].path and stat.S_ISDIR(entries[0].mode) == project.is_file:
+        raise Rejected(f"the content of {display(project.path)} is of the wrong type")
+    return rules.as_seed(entries)
+
+
+def _unpack(
+    project: ProjectMount, files: Mapping[str, FileDependency], content: Content
+) -> list[bundles.Entry]:
+    parts = [files.get(use.id) for use in content]
+    if None in parts:
+        raise Retryable(f"{display(project.path)} has not been received yet")
+    return bundles.unpack(b"".join(part.data for part in parts if part)) if parts else []
 
 
 def _is_provided(mount: Mount) -> bool:
@@ -266,9 +279,5 @@ def _translate_errors(project: ProjectMount) -> Iterator[None]:
     except OSError as error:
         reason = f"{what}: {error.strerror}"
         if error.errno == errno.ENOENT and project.is_file and project.root:
-            reason = (
-                f"{what}: the file is not in the volume of {display(project.root)}, which is "
-                "seeded only once; deploy without this mount, copy the file into that directory "
-                "with 'skep cp', and add the mount again"
-            )
+            reason = f"{what}: the file is not in its volume; create it locally, and deploy again"
         raise (Rejected if error.errno in _PERMANENT else Retryable)(reason) from error

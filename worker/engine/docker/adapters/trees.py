@@ -7,32 +7,28 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import hashlib
 import os
-import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from skep.domain.bundles import Entry
 from skep.runtime.beneath import open_beneath
-from skep.runtime.pressure import Pressure
-from skep.runtime.space import BLOCK_BYTES, SpaceGuard
-from skep.worker.storage.adapters.markers import announce_successor
+from skep.worker.engine.docker.adapters import shipped_record
 
 # All are next to a volume's data directory, so tasks cannot reach them, and the engine deletes
 # them with the volume.
-_STAGING, _MARKER, _CREATED = "skep-seeding", "skep-seeded", "skep-created"
+_MARKER, _CREATED = "skep-seeded", "skep-created"
 _RESTORED = "skep-restored"
 _DATA = "_data"
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
-def write_tree(root: Path, entries: Sequence[Entry], offset: tuple[int, int] = (0, 0)) -> None:
+def write_tree(root: Path, entries: Sequence[Entry]) -> None:
     """Create `root` from the entries of `bundles.unpack`, in a directory that tasks cannot reach.
 
-    `offset` is added to user and group IDs, for engines that remap them. Only root sets owners.
+    Only root sets owners.
     """
     for entry in entries:
         path = root / os.fsdecode(entry.path)
@@ -44,14 +40,9 @@ def write_tree(root: Path, entries: Sequence[Entry], offset: tuple[int, int] = (
             with open(os.open(path, _CREATE, 0o600), "wb") as file:
                 file.write(entry.data)
         if os.geteuid() == 0:
-            os.lchown(path, entry.uid + offset[0], entry.gid + offset[1])
+            os.lchown(path, entry.uid, entry.gid)
         if not stat.S_ISLNK(entry.mode):
             path.chmod(stat.S_IMODE(entry.mode))
-
-
-def is_seeded(data: Path) -> bool:
-    """Return whether `seed` has completed for a volume's data directory."""
-    return data.with_name(_MARKER).exists()
 
 
 def record_restored(data: Path, subpaths: Iterable[str]) -> None:
@@ -61,6 +52,7 @@ def record_restored(data: Path, subpaths: Iterable[str]) -> None:
     """
     if data.name != _DATA or not data.parent.is_dir():
         return
+    shipped_record.forget(data)
     marker = data.with_name(_RESTORED)
     if lines := "".join(f"{_hash(path)}\n" for path in subpaths if _is_empty(data, path)):
         marker.write_text(lines)
@@ -87,80 +79,20 @@ def _is_empty(data: Path, subpath: str) -> bool:
         return isinstance(error, FileNotFoundError)
 
 
-def seed(data: Path, entries: Sequence[Entry]) -> None:
-    """Give a volume its initial content, unless it has been seeded or holds files.
-
-    The content is written next to the data directory and then replaces it. rename(2) is atomic and
-    fails if the directory is not empty, so a crash leaves all of the content or none, and nothing
-    is ever overwritten. Without entries, the volume is only marked as seeded.
-    """
-    staging = data.with_name(_STAGING)
-    with _open(data.parent) as parent_fd:
-        # Several agents may share one engine.
-        fcntl.flock(parent_fd, fcntl.LOCK_EX)
-        if is_seeded(data):
-            return
-        shutil.rmtree(staging, ignore_errors=True)
-        offset = 0
-        try:
-            if entries and not os.listdir(data) and not is_restored(data, ""):
-                owner = data.stat()
-                offset = owner.st_uid
-                _write_durably(staging, entries, (owner.st_uid, owner.st_gid))
-                announce_successor(data, staging)
-                staging.rename(data)
-                os.fsync(parent_fd)
-        except OSError as error:
-            if error.errno != errno.ENOTEMPTY:
-                raise
-        finally:
-            shutil.rmtree(staging, ignore_errors=True)
-        data.with_name(_MARKER).write_text(str(offset))
-        os.fsync(parent_fd)
+def start_seeding(data: Path) -> None:
+    """Prepare an empty volume for its first files, which its tasks' users may then `claim`."""
+    for marker in data.parent.glob(f"{_MARKER}-*"):
+        marker.unlink()
+    if not data.with_name(_MARKER).exists():
+        data.with_name(_MARKER).write_text(str(data.stat().st_uid))
 
 
-def seed_subpath(data: Path, subpath: str, list_entries: Callable[[], Sequence[Entry]]) -> None:
-    """Create a subpath of a seeded volume, unless it exists or has been seeded before.
-
-    As in `seed`, a crash leaves all of the content or none, and nothing is overwritten.
-    """
-    marker = data.with_name(f"{_MARKER}-{_hash(subpath)}")
-    staging = data.with_name(_STAGING)
-    parent, name = os.path.split(subpath)
-    with _open(data.parent) as lock_fd:
-        fcntl.flock(lock_fd, fcntl.LOCK_EX)
-        if marker.exists():
-            return
-        if parent:
-            record_created(data, parent)
-        with open_subpath(data, parent) as directory, _open(Path(directory)) as directory_fd:
-            if not (os.path.lexists(os.path.join(directory, name)) or is_restored(data, subpath)):
-                offset = _read_offset(data)
-                shutil.rmtree(staging, ignore_errors=True)
-                staging.mkdir(mode=0o700)
-                try:
-                    _write_durably(staging / "new", list_entries(), (offset, offset))
-                    # Neither replaces data that a task has created in the meantime.
-                    move = os.rename if (staging / "new").is_dir() else os.link
-                    move(staging / "new", name, dst_dir_fd=directory_fd)
-                    os.fsync(directory_fd)
-                finally:
-                    shutil.rmtree(staging, ignore_errors=True)
-        marker.touch()
-
-
-def _write_durably(root: Path, entries: Sequence[Entry], offset: tuple[int, int]) -> None:
-    size_bytes = sum(len(entry.data) + BLOCK_BYTES for entry in entries)
-    SpaceGuard(str(root.parent), Pressure.CRITICAL).check(size_bytes, len(entries))
-    write_tree(root, entries, offset)
-    for entry in entries:
-        if not stat.S_ISLNK(entry.mode):
-            with _open(root / os.fsdecode(entry.path)) as fd:
-                os.fsync(fd)
-
-
-def _read_offset(data: Path) -> int:
-    return int(data.with_name(_MARKER).read_text() or 0)
+def read_offset(data: Path) -> int:
+    """Return what the engine adds to the user and group IDs of a seeded volume's files."""
+    try:
+        return int(data.with_name(_MARKER).read_text() or 0)
+    except FileNotFoundError:
+        return 0
 
 
 def _hash(subpath: str) -> str:
@@ -190,7 +122,7 @@ def claim(data: Path, subpath: str, uid: int, list_claims: Callable[[], Sequence
     marker = data.with_name(f"{_MARKER}-{uid}-{_hash(subpath)}")
     if marker.exists():
         return
-    offset = _read_offset(data)
+    offset = read_offset(data)
     for entry in list_claims():
         name = os.fsdecode(entry.path)
         with contextlib.suppress(OSError), open_subpath(data, name, create=False) as path:

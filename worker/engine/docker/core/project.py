@@ -98,11 +98,6 @@ def list_claims(
     return claims
 
 
-def inside_directory(name: str, file: Entry) -> list[Entry]:
-    """Return the entries of a directory that contains only this file."""
-    return [DIRECTORY, replace(file, path=name.encode())]
-
-
 def below_subpath(subpath: str, entries: Iterable[Entry]) -> list[Entry]:
     """Return the entries of a subpath's bundle with paths that are relative to its volume."""
     base = subpath.encode()

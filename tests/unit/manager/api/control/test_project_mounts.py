@@ -15,13 +15,13 @@ import pytest
 from skep import stackfile
 from skep.client.adapters.stackfiles import Sources, load, read
 from skep.domain import bundles
-from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.base import VolumeId, replace
 from skep.domain.messages.control import DeployStackRequest, DeployStackResponse
 from skep.domain.messages.files import CreateSecretRequest
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
 from skep.domain.partial_deploy import select_services
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED, part_name, volume_name
-from skep.domain.rows.objects import Config, Secret, Volume, VolumeLocation
+from skep.domain.rows.objects import Config, Secret, Volume
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import (
     Mount,
@@ -73,15 +73,9 @@ def mounts(response: DeployStackResponse) -> tuple[Mount, ...]:
 
 def unpack(world: World, mount: Mount) -> list[bundles.Entry]:
     assert mount.project is not None
-    uses = mount.project.subpath_content or mount.project.content
+    uses = mount.project.content
     rows = (world.tables.get(Secret, use.id) for use in uses)
     return bundles.unpack(b"".join(row.spec.data for row in rows if row))
-
-
-def place(world: World, name: str) -> None:
-    """Record that a node has a volume."""
-    locations = (VolumeLocation(node_id=NodeId("n1"), service_name="app_web", slot=1),)
-    world.transact(lambda tx: tx.update(replace(tx.named(Volume, name), locations=locations)))
 
 
 def test_read_only_file_is_a_secret_and_only_a_change_updates_the_service(tmp_path: Path) -> None:
@@ -152,48 +146,6 @@ def test_private_empty_and_similarly_named_files_are_shipped_separately(tmp_path
     assert (absolute.kind, absolute.project) == (MountKind.BIND, None)
     values: Any = stack_values(response.stack.spec)
     assert values["services"]["web"]["volumes"][0]["source"] == "./conf/init.sh"
-
-
-def test_file_mounted_later_below_a_volume_brings_its_content(tmp_path: Path) -> None:
-    world, volumes = World(), ("./data:/data", "./data/app.ini:/app.ini:ro")
-    (first,) = mounts(deploy(world, parse(tmp_path, volumes[0])))
-    place(world, first.source)
-    (tmp_path / "data").mkdir()
-    (tmp_path / "data/app.ini").write_text("one")
-    _, file = mounts(deploy(world, parse(tmp_path, *volumes)))
-    assert (file.source, file.subpath) == (first.source, "app.ini")
-    assert [entry.data for entry in unpack(world, file)] == [b"one"]
-
-    (tmp_path / "data/app.ini").write_text("two")
-    response = deploy(world, parse(tmp_path, *volumes))
-    assert response.unchanged == ("app_web",)
-    assert "not deployed" in response.mounts[1].warning
-
-
-@pytest.mark.parametrize("checkout", ["missing", "empty", "different"])
-def test_other_checkout_does_not_change_a_seeded_volume(tmp_path: Path, checkout: str) -> None:
-    world = World()
-    (tmp_path / "data").mkdir()
-    (tmp_path / "data/seed").write_text("one")
-    place(world, mounts(deploy(world, parse(tmp_path, "./data:/data")))[0].source)
-    if checkout != "missing":
-        (tmp_path / "other/data").mkdir(parents=True)
-    if checkout == "different":
-        (tmp_path / "other/data/seed").write_text("two")
-    response = deploy(world, parse(tmp_path / "other", "./data:/data"))
-    assert response.unchanged == ("app_web",)
-    assert bool(response.mounts[0].warning) is (checkout == "different")
-
-
-def test_content_that_does_not_reach_a_kept_volume_gets_a_warning(tmp_path: Path) -> None:
-    name = volume_name("app", "app.ini")
-    row = Volume(id=VolumeId("v"), name=name, stack="app", project_path="app.ini", is_file=True)
-    world = World()
-    world.transact(lambda tx: tx.create(row))
-    place(world, name)
-    (tmp_path / "app.ini").write_text("edited after the stack was removed")
-    (outcome,) = deploy(world, parse(tmp_path, "./app.ini:/app.ini")).mounts
-    assert "not deployed" in outcome.warning
 
 
 def test_seed_of_a_removed_volume_does_not_return(tmp_path: Path) -> None:

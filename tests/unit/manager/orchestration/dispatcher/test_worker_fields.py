@@ -138,7 +138,15 @@ FIELDS: dict[str, dict[Rule, str]] = {
         BOUNDED: "error",
         SCALAR: "is_local",
     },
-    "PathResponse": {MATCHED: "request_id unavailable_engines", NESTED: "statuses volumes"},
+    "PathResponse": {
+        MATCHED: "request_id unavailable_engines",
+        NESTED: "statuses volumes comparisons",
+    },
+    "FileComparison": {
+        SCALAR: "state is_pristine written_at_ns writes_untracked",
+        NESTED: "groups",
+    },
+    "FileGroup": {SCALAR: "verdict count", RELAYED: "names"},
     "MetricsResponse": {MATCHED: "request_id", VALIDATED: "at_ns", NESTED: "tasks router"},
     "TaskCpu": {MATCHED: "task_id", SCALAR: "cpu_ns received_bytes"},
     "RouterCounters": {MATCHED: "epoch", NESTED: "services"},

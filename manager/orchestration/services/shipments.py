@@ -1,0 +1,84 @@
+"""Records which version of each project path its volume should have; see `Shipment`.
+
+Every new revision of a service passes through `ship_changes`, so each kind of update and rollback
+takes its files along.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+
+from skep.domain.base import replace
+from skep.domain.project import PATHS_LIMIT
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.shipments import Shipment
+from skep.domain.shipping import compute_version, find_shipment, is_shipped, list_scopes
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import Mount
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+
+
+def list_mounts(specs: Iterable[ServiceSpec]) -> list[Mount]:
+    """Return a mount for each project path that these specs have in a volume. The last one wins."""
+    mounts = (mount for spec in specs for mount in spec.task.run.mounts if is_shipped(mount))
+    return list({(mount.source, mount.subpath): mount for mount in mounts}.values())
+
+
+def find_current(view: View, mount: Mount) -> Shipment | None:
+    """Return the shipment for a mount's path, unless the volume should have another version."""
+    volume = view.named(Volume, mount.source)
+    return None if volume is None else find_shipment(volume.shipments, mount)
+
+
+def list_current(view: View, spec: ServiceSpec) -> tuple[Shipment, ...]:
+    """Return the shipments that the tasks of a spec write."""
+    return tuple(filter(None, (find_current(view, mount) for mount in list_mounts((spec,)))))
+
+
+def describe(mount: Mount, *, is_rollback: bool) -> Shipment:
+    """Return the shipment that gives a volume all files of a mount."""
+    assert mount.project is not None
+    scopes = list_scopes(mount.project)
+    return Shipment(volume=mount.source, scopes=scopes, is_rollback=is_rollback)
+
+
+def ship(tx: Transaction, mount: Mount, shipment: Shipment) -> None:
+    """Make a mount's files the version that its volume should have."""
+    volume = tx.named(Volume, mount.source)
+    if volume is None or not volume.project_path or mount.project is None:
+        return
+    # The leader's clock may have been set back.
+    at_ns = max((tx.now_ns, *(earlier.at_ns + 1 for earlier in volume.shipments)))
+    version = compute_version(mount.project)
+    shipment = replace(shipment, subpath=mount.subpath, version=version, at_ns=at_ns)
+    others = [earlier for earlier in volume.shipments if earlier.subpath != mount.subpath]
+    tx.update(replace(volume, shipments=(*others, shipment)[-PATHS_LIMIT:]))
+
+
+def ship_changes(
+    tx: Transaction, old: ServiceSpec | None, new: ServiceSpec, *, is_rollback: bool
+) -> None:
+    """Ship the project paths that a service's new spec has in another version than its old one."""
+    before = {_identify(mount) for mount in list_mounts(() if old is None else (old,))}
+    for mount in list_mounts((new,)):
+        if _identify(mount) not in before and find_current(tx, mount) is None:
+            ship(tx, mount, describe(mount, is_rollback=is_rollback))
+
+
+def restore(tx: Transaction, specs: Iterable[ServiceSpec], retained: Container[str]) -> None:
+    """Ship the files of the specs that a stack is rolled back to.
+
+    A failed deploy may have written files through a job, or through a service that the rollback
+    removes, while the other services never left their revision. Where specs disagree, the
+    `retained` services win, because they stay on their new version, and jobs lose.
+    """
+    ranked = sorted(specs, key=lambda spec: (not spec.mode.is_job, spec.name in retained))
+    for mount in list_mounts(ranked):
+        if find_current(tx, mount) is None:
+            ship(tx, mount, describe(mount, is_rollback=True))
+
+
+def _identify(mount: Mount) -> tuple[str, str, str]:
+    assert mount.project is not None
+    return mount.source, mount.subpath, compute_version(mount.project)

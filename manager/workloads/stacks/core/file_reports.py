@@ -1,0 +1,240 @@
+"""Acts on the nodes' comparisons of project files, for both deploys and rollbacks.
+
+A conflict stops the request before it changes anything, and so does a change to files that a node
+has not compared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from skep.domain.base import NodeId, replace
+from skep.domain.checks.project import check_choices
+from skep.domain.messages.control import MountOutcome
+from skep.domain.messages.paths import FileComparison, FileGroup, FileVerdict, MountState
+from skep.domain.project import can_seed_volumes, contains, display
+from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation, OperationKind
+from skep.domain.rows.shipments import FileChoices, Shipment
+from skep.domain.spec.service import DOCKER, ServiceSpec
+from skep.domain.spec.storage import Mount, MountKind
+from skep.explain import shipping as explain
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
+from skep.manager.orchestration.services import shipments
+from skep.manager.workloads.authorization.core.data import restriction_of_volume
+from skep.manager.workloads.authorization.core.permissions import limited_user
+from skep.manager.workloads.resources.core import retained
+from skep.manager.workloads.stacks.core.file_queries import (
+    list_holders,
+    list_restored,
+    narrow_choices,
+)
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+
+_READING = (OperationKind.BACKUP, OperationKind.EXPORT)
+
+
+@dataclass(frozen=True)
+class Report:
+    """What the nodes that have a volume report about one of its project paths."""
+
+    comparisons: Mapping[NodeId, FileComparison] = field(default_factory=dict)
+    unknown: str = ""
+    """Why the files are not known, if some node has not compared them."""
+    is_new: bool = False
+    """Whether no task has had the path yet, so that this is its first deploy."""
+
+    def find(self, verdict: FileVerdict) -> FileGroup | None:
+        """Return the files with a verdict on the node that has the most of them, if any."""
+        groups = (group for found in self.comparisons.values() for group in found.groups)
+        matches = (group for group in groups if group.verdict is verdict)
+        return max(matches, key=lambda group: group.count, default=None)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether a node would write or delete a file."""
+        return bool(self.find(FileVerdict.DEPLOYED) or self.find(FileVerdict.OVERWRITTEN))
+
+    def describe_stop(self, path: str) -> str:
+        """Return why the files need a choice, or "" if they do not."""
+        return explain.describe_stop(
+            path, self.find(FileVerdict.CONFLICT), self.find(FileVerdict.UNDECIDED)
+        )
+
+    def describe(self, path: str) -> str:
+        """Return what becomes of the files that differ."""
+        return explain.describe_groups(path, filter(None, map(self.find, FileVerdict)))
+
+
+@dataclass(frozen=True)
+class Delivery:
+    """How a request ships one project path."""
+
+    shipment: Shipment
+    report: Report = field(default_factory=Report)
+
+
+def read_report(view: View, survey: PathSurvey, name: str, subpath: str, path: str) -> Report:
+    """Combine the comparisons of the project path at `subpath` in the volume `name`."""
+    volume = view.named(Volume, name)
+    if volume is None or not (volume.locations or volume.former_locations or volume.lost):
+        return Report(is_new=True)
+    holders = list_holders(view, volume)
+    found = {id_: survey.comparisons.get((id_, name, path), FileComparison()) for id_ in holders}
+    if reason := _find_obstacle(view, volume):
+        return Report(unknown=reason)
+    is_used = volume.is_moved or any(copy.starts for copy in volume.copies)
+    is_shipped = any(shipment.subpath == subpath for shipment in volume.shipments)
+    new_states = (
+        *(() if is_used and is_shipped else (MountState.NEW,)),
+        *(() if volume.copies else (MountState.MISSING,)),
+    )
+    if all(comparison.state in new_states for comparison in found.values()):
+        return Report(is_new=True)
+    for node_id, comparison in found.items():
+        is_empty = comparison.state is MountState.MISSING and not volume.copy_on(node_id)
+        if comparison.state not in (MountState.NEW, MountState.RECORDED) and not is_empty:
+            return Report(unknown=_explain_unknown(view, node_id, comparison))
+    return Report(found)
+
+
+def _find_obstacle(view: View, volume: Volume) -> str:
+    if volume.lost or not volume.locations:
+        return f"no node has volume {volume.name}; see 'skep volume ls'"
+    lock = volume.lock
+    operation = None if lock is None else view.get(Operation, lock.operation_id)
+    if lock is not None and (operation is None or operation.kind not in _READING):
+        return f"volume {volume.name} is being {lock.activity}; try again after that"
+    return ""
+
+
+def _explain_unknown(view: View, node_id: NodeId, comparison: FileComparison) -> str:
+    name, node = node_name(view, node_id), view.get(Node, node_id)
+    if node is not None and not can_seed_volumes(node.description.attributes):
+        return f"the agent of node {name} does not run as root; mount the path with ':ro'"
+    if comparison.state is MountState.MISSING:
+        return f"node {name} does not have its volume; see 'skep volume ls'"
+    return f"node {name} did not report on its files; make sure that it is ready, and try again"
+
+
+def check_chosen_paths(choices: FileChoices, specs: Iterable[ServiceSpec]) -> None:
+    """Raise Rejected or CallError unless each choice is about a project path in a volume."""
+    check_choices(choices)
+    paths = [mount.project.path for mount in shipments.list_mounts(specs) if mount.project]
+    for chosen in (*choices.use_local, *choices.use_node):
+        if not any(contains(path, chosen) or contains(chosen, path) for path in paths):
+            raise failed_precondition(explain.describe_unused_choice(chosen, paths), "choices")
+
+
+def check_rollback(
+    view: View, specs: Iterable[ServiceSpec], choices: FileChoices, survey: PathSurvey
+) -> dict[tuple[str, str], Delivery]:
+    """Return how a manual rollback to these specs ships files, by volume and subpath.
+
+    Raises:
+        CallError: A file has changed on the node too, or a node has not compared its files.
+    """
+    deliveries = {}
+    for mount in list_restored(view, specs):
+        assert mount.project is not None
+        path, chosen = mount.project.path, narrow_choices(choices, mount.project.path)
+        report = read_report(view, survey, mount.source, mount.subpath, path)
+        problem = report.describe_stop(path)
+        if report.unknown and chosen != FileChoices(use_node=("",)):
+            problem = f"{display(path)} {explain.describe_unknown(path, report.unknown)}"
+        if problem:
+            rejections.reject(view, failed_precondition(problem))
+        shipment = replace(shipments.describe(mount, is_rollback=True), choices=chosen)
+        deliveries[mount.source, mount.subpath] = Delivery(shipment, report)
+    return deliveries
+
+
+def describe_rollback(
+    specs: Iterable[ServiceSpec], deliveries: Mapping[tuple[str, str], Delivery]
+) -> tuple[MountOutcome, ...]:
+    """Return what a rollback does to the files of each path."""
+    return tuple(
+        MountOutcome(path=path, kind=MountKind.VOLUME, source=mount.source, summary=summary)
+        for mount in shipments.list_mounts(specs)
+        if mount.project and (delivery := deliveries.get((mount.source, mount.subpath)))
+        if (summary := delivery.report.describe(path := mount.project.path))
+    )
+
+
+def deliver(
+    tx: Transaction,
+    specs: Iterable[ServiceSpec],
+    deliveries: Mapping[tuple[str, str], Delivery],
+    new_id: Callable[[], str],
+) -> dict[str, str]:
+    """Record the shipments of a request, and return the ID of each volume's new retained copy.
+
+    Call this once the secrets of `specs` have their IDs, and before the services are written.
+
+    Raises:
+        CallError: The data that would be overwritten cannot be retained.
+    """
+    retained_ids: dict[str, str] = {}
+    # A node skips the files that a later shipment has covered, so ancestors come first.
+    for mount in sorted(shipments.list_mounts(specs), key=lambda mount: mount.subpath):
+        if (delivery := deliveries.get((mount.source, mount.subpath))) is None:
+            continue
+        shipment, report = delivery.shipment, delivery.report
+        is_chosen = report.find(FileVerdict.OVERWRITTEN) or report.find(FileVerdict.DECLINED)
+        if shipments.find_current(tx, mount) is not None and not is_chosen:
+            continue
+        if nodes := _list_overwritten(report):
+            copy_id = retained_ids[mount.source] = retained_ids.get(mount.source) or new_id()
+            _expect_retained(tx, mount, nodes, copy_id)
+            shipment = replace(shipment, retained_id=copy_id)
+        shipments.ship(tx, mount, shipment)
+    return retained_ids
+
+
+def _list_overwritten(report: Report) -> list[NodeId]:
+    return [
+        node_id
+        for node_id, comparison in report.comparisons.items()
+        if any(group.verdict is FileVerdict.OVERWRITTEN for group in comparison.groups)
+    ]
+
+
+def _expect_retained(tx: Transaction, mount: Mount, nodes: Sequence[NodeId], copy_id: str) -> None:
+    """Record the copies that nodes make before they overwrite files."""
+    volume = tx.named(Volume, mount.source)
+    assert volume is not None, mount.source
+    if reason := retained.why_cannot_retain(volume, can_discard=False):
+        raise failed_precondition(reason)
+    if (user := limited_user(tx, tx.caller)) is not None:
+        retained.check_retained_quota(tx, user, can_discard=False)
+    known = {copy.node_id for copy in volume.retained_copies if copy.id == copy_id}
+    template = RetainedCopy(
+        id=copy_id,
+        node_id=nodes[0],
+        engine=DOCKER,
+        retained_at_ns=tx.now_ns,
+        restriction=restriction_of_volume(tx, volume),
+    )
+    template = retained.set_expiry(template, tx.now_ns, expires=True)
+    copies = (replace(template, node_id=node_id) for node_id in nodes if node_id not in known)
+    tx.update(replace(volume, retained_copies=(*volume.retained_copies, *copies)))
+
+
+def with_retained_notes(
+    outcomes: Iterable[MountOutcome], retained_ids: Mapping[str, str], *, is_plan: bool
+) -> tuple[MountOutcome, ...]:
+    """Say in the first outcome of each volume where its overwritten data is retained."""
+    remaining, result = dict(retained_ids), []
+    for outcome in outcomes:
+        if copy_id := remaining.pop(outcome.source, ""):
+            note = explain.describe_retained(outcome.source, "" if is_plan else copy_id)
+            outcome = replace(outcome, summary=f"{outcome.summary}; {note}")
+        result.append(outcome)
+    return tuple(result)

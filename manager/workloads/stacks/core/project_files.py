@@ -1,0 +1,280 @@
+"""Selects the files that a deploy ships to the project paths that are in volumes.
+
+The first deploy of a path ships everything. After that, a checkout ships the files that Git tracks,
+and other files only by choice. Outside Git, it ships everything or nothing, depending on what the
+nodes report. See `skep.domain.shipping` for how a mount holds the result.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from skep.domain.base import replace
+from skep.domain.bundles import EMPTY_DIGEST
+from skep.domain.messages.paths import FileVerdict, MountState
+from skep.domain.project import display
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.shipments import FileChoices, Shipment
+from skep.domain.shipping import LAYERED_PARTS_LIMIT, Content, covers, list_layers
+from skep.domain.spec.storage import LocalPath, LocalPathState, MountKind, ProjectMount
+from skep.explain import shipping as explain
+from skep.manager.database.store.core import rejections
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.stacks.core.file_queries import find_shipped, narrow_choices
+from skep.manager.workloads.stacks.core.file_reports import Delivery, Report, read_report
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.stacks.core.project_content import Contents
+from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
+from skep.manager.workloads.stacks.core.project_support import can_seed
+
+_KEEP_ALL = FileChoices(use_node=("",))
+
+
+@dataclass
+class Selection:
+    """The files for one project path, and how they get there."""
+
+    root: Root
+    project: ProjectMount
+    """The result. At first, it has the files that were last shipped."""
+    previous: Shipment | None
+    choices: FileChoices
+    report: Report
+    scopes: tuple[str, ...] = ()
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def delivery(self) -> Delivery:
+        """The shipment to record."""
+        shipment = Shipment(volume=self.root.source, scopes=self.scopes, choices=self.choices)
+        return Delivery(shipment, self.report)
+
+
+class VolumeFiles:
+    """The files of the project paths in one deploy request.
+
+    Methods raise CallError if files are needed but unavailable, or need a choice.
+    """
+
+    def __init__(
+        self,
+        view: View,
+        layout: Layout,
+        contents: Contents,
+        survey: PathSurvey,
+        choices: FileChoices,
+    ) -> None:
+        self.selections: dict[str, Selection] = {}
+        self._view = view
+        self._layout = layout
+        self._contents = contents
+        self._survey = survey
+        self._choices = choices
+
+    def select(self, root: Root, path: str, *, is_file: bool) -> ProjectMount:
+        """Return the mount of a path in a root's volume, with the files to deploy."""
+        if path not in self.selections:
+            selection = self.selections[path] = self._start(root, path, is_file=is_file)
+            if path in self._layout.requested:
+                with rejections.attempt(self._view):
+                    self._choose(selection, self._contents.find_local(path))
+        return self.selections[path].project
+
+    def _start(self, root: Root, path: str, *, is_file: bool) -> Selection:
+        volume, subpath = self._view.named(Volume, root.source), locate(root, path)
+        earlier = (row for row in (volume.shipments if volume else ()) if row.subpath == subpath)
+        previous, project = next(earlier, None), ProjectMount(path=path)
+        if previous is not None:
+            project = find_shipped(self._view, self._layout, previous) or project
+        elif volume is None and path in self._layout.shipped:
+            project = replace(project, content=self._contents.find_copy(path))
+        project = replace(project, path=path, root=root.path, is_file=is_file, is_implied=False)
+        report = read_report(self._view, self._survey, root.source, subpath, path)
+        return Selection(root, project, previous, narrow_choices(self._choices, path), report)
+
+    def _choose(self, selection: Selection, local: LocalPath) -> None:
+        before, report = selection.project, selection.report
+        if not self._is_usable(selection, local):
+            selection.report = Report(is_new=report.is_new)
+            return
+        if report.is_new:
+            self._seed(selection, local)
+        elif report.unknown and selection.choices == _KEEP_ALL:
+            return
+        elif local.tracked is None:
+            self._update_outside_git(selection, local)
+        else:
+            self._update_in_git(selection, local)
+        is_uploading = self._contents.needs_upload(local.path)
+        if report.unknown and (
+            is_uploading or selection.project != before or selection.choices.use_local
+        ):
+            problem = explain.describe_unknown(local.path, report.unknown)
+            raise self._contents.error(local.path, problem)
+        if report.unknown and (local.state is LocalPathState.CONTENT or can_seed(self._view)):
+            selection.warnings.append(f"was not compared, because {report.unknown}")
+        # A plan has no secrets for new content, but must show that the tasks are replaced.
+        if is_uploading or (selection.project == before and self._rewrites_files(selection)):
+            selection.project = replace(selection.project, rewrites=before.rewrites + 1)
+
+    def _rewrites_files(self, selection: Selection) -> bool:
+        """Return whether nodes would write files, and not merely have yet to finish a shipment."""
+        at_ns = 0 if selection.previous is None else selection.previous.at_ns
+        comparisons = selection.report.comparisons.values()
+        return selection.report.has_writes and any(c.written_at_ns >= at_ns for c in comparisons)
+
+    def _is_usable(self, selection: Selection, local: LocalPath) -> bool:
+        """Return whether the local path can stand for the mount. Otherwise, its files stay."""
+        project, is_new = selection.project, selection.report.is_new
+        if local.state is LocalPathState.UNKNOWN and is_new and not project.content:
+            selection.warnings.append("was not uploaded, so it starts as an empty directory")
+        if local.state in (LocalPathState.UNKNOWN, LocalPathState.OUTSIDE):
+            return False
+        if local.state is LocalPathState.MISSING and not project.is_file:
+            return not is_new
+        if local.is_file == project.is_file and local.state is not LocalPathState.MISSING:
+            return True
+        # Compose creates a directory in place of a missing file.
+        if local.state is not LocalPathState.CONTENT:
+            selection.warnings.append("is not a file here, so the deployed file stays as it is")
+        elif selection.choices != _KEEP_ALL:
+            problem = explain.describe_other_type(selection.root.source, is_file=local.is_file)
+            raise self._contents.error(local.path, problem)
+        return False
+
+    def _seed(self, selection: Selection, local: LocalPath) -> None:
+        project = selection.project = replace(selection.project, content=(), tracked_content=())
+        if "" in selection.choices.use_node:
+            if local.tracked is not None:
+                self._select_tracked(selection, local)
+        elif local.problem and local.tracked is not None:
+            raise self._contents.error(local.path, explain.describe_unseeded(local))
+        elif local.state is not LocalPathState.EMPTY or can_seed(self._view):
+            selection.project = replace(project, content=self._contents.take(local))
+        # The choices were about an empty volume.
+        selection.choices = FileChoices()
+
+    def _update_in_git(self, selection: Selection, local: LocalPath) -> None:
+        report = selection.report
+        self._stop_for_choice(selection, local)
+        if any(comparison.writes_untracked for comparison in report.comparisons.values()):
+            self._add_layers(selection, local)
+        self._select_tracked(selection, local)
+        if local.problem and "" not in selection.choices.use_node:
+            selection.warnings.append(explain.SKIPPED)
+        if untracked := report.find(FileVerdict.UNTRACKED):
+            selection.warnings.append(explain.describe_untracked(local.path, untracked))
+
+    def _add_layers(self, selection: Selection, local: LocalPath) -> None:
+        """Add the chosen paths to a mount's content, in place of what it had there."""
+        chosen = selection.choices.use_local
+        selection.scopes = tuple(at for at in chosen if not _is_below_another(at, chosen))
+        parts = self._take_all(local)
+        content = [
+            *(p for p in selection.project.content if not _is_covered(p.target, selection.scopes)),
+            *(replace(part, target=scope) for scope in selection.scopes for part in parts),
+        ]
+        if len(content) + (0 if parts else len(selection.scopes)) > LAYERED_PARTS_LIMIT:
+            raise self._contents.error(local.path, explain.describe_too_many(local.path))
+        tracked = () if "" in chosen else selection.project.tracked_content
+        selection.project = replace(
+            selection.project, content=tuple(content), tracked_content=tracked
+        )
+
+    def _select_tracked(self, selection: Selection, local: LocalPath) -> None:
+        project, tracked = selection.project, local.tracked
+        assert tracked is not None, local.path
+        if project.is_file and tracked.digest == EMPTY_DIGEST:
+            return  # Git does not track the file.
+        if "" in selection.scopes:
+            return  # The new content has the tracked files too.
+        seed = self._contents.verify(dict(list_layers(project.content)).get("", ()))
+        if seed is not None:
+            is_needed = tracked.digest != seed.tracked
+        else:
+            # Without any content, a mount could not tell a node to delete the last files.
+            has_deletions = bool(project.tracked_content) or selection.report.has_writes
+            is_needed = tracked.digest != EMPTY_DIGEST or has_deletions
+        content = self._contents.take_tracked(local) if is_needed else ()
+        selection.project = replace(project, tracked_content=content)
+
+    def _update_outside_git(self, selection: Selection, local: LocalPath) -> None:
+        project, report = selection.project, selection.report
+        if selection.choices == _KEEP_ALL and not project.is_file:
+            # The directory may be a developer's database, which must not even be uploaded.
+            selection.report, selection.choices = Report(), FileChoices()
+            return
+        if local.problem:
+            raise self._contents.error(local.path, explain.describe_uncompared(local))
+        layers = dict(list_layers(project.content))
+        seed = self._contents.verify(layers.pop("", ()))
+        is_same = seed is not None and seed.content == local.digest
+        is_same = is_same and not (layers or project.tracked_content)
+        states = {comparison.state for comparison in report.comparisons.values()}
+        if is_same and states == {MountState.NEW}:
+            selection.report = Report()  # The next task seeds the volume again.
+            return
+        self._stop_for_choice(selection, local)
+        if not is_same and local.state is not LocalPathState.CONTENT and not report.has_writes:
+            had_files = project.tracked_content or (seed and seed.content != EMPTY_DIGEST)
+            if not (had_files and report.unknown):
+                return
+        selection.scopes = ("",)
+        if not is_same:
+            selection.project = replace(project, content=self._take_all(local), tracked_content=())
+
+    def _take_all(self, local: LocalPath) -> Content:
+        if local.state is LocalPathState.MISSING:
+            raise self._contents.error(local.path, explain.describe_missing(local.path))
+        return self._contents.take(local)
+
+    def _stop_for_choice(self, selection: Selection, local: LocalPath) -> None:
+        if problem := selection.report.describe_stop(local.path):
+            raise self._contents.error(local.path, problem, is_named=True)
+
+    def describe(self, path: str) -> tuple[str, str]:
+        """Return the summary and the warning for a path, after its files have been selected."""
+        selection, local = self.selections[path], self._contents.find_local(path)
+        root, project = selection.root, selection.project
+        summary = f"volume {root.source}"
+        if path != root.path:
+            summary = f"{locate(root, path)} in {summary}, shared with {display(root.path)}"
+        if not selection.report.is_new:
+            details = selection.report.describe(path)
+            summary += f": {details}" if details else ", which keeps its data"
+        elif local.state is LocalPathState.CONTENT and not selection.warnings:
+            what = "the files that Git tracks" if project.tracked_content else "the local content"
+            is_seeded = (
+                project.content or project.tracked_content or self._contents.needs_upload(path)
+            )
+            summary += f", seeded with {what}" if is_seeded else ", initially empty"
+        elif project.content and local.state is not LocalPathState.EMPTY:
+            summary += ", seeded with the content of an earlier deploy"
+        else:
+            summary += ", initially empty"
+        is_new_volume = selection.report.is_new and path == root.path
+        warnings = selection.warnings + self._warn_of_other_services(selection)
+        return f"new {summary}" if is_new_volume else summary, "; it also ".join(warnings)
+
+    def _warn_of_other_services(self, selection: Selection) -> list[str]:
+        """Name the services that a partial deploy does not restart, although their files change."""
+        subpath = locate(selection.root, selection.project.path)
+        names = sorted(
+            spec.name
+            for spec in self._contents.list_unselected()
+            if any(
+                mount.kind is MountKind.VOLUME
+                and (mount.source, mount.subpath) == (selection.root.source, subpath)
+                for mount in spec.task.run.mounts
+            )
+        )
+        is_affected = names and selection.report.has_writes
+        return [f"changes for {', '.join(names)} too, without a restart"] if is_affected else []
+
+
+def _is_covered(path: str, scopes: tuple[str, ...]) -> bool:
+    return any(covers(scope.encode(), path.encode()) for scope in scopes)
+
+
+def _is_below_another(path: str, paths: tuple[str, ...]) -> bool:
+    return _is_covered(path, tuple(other for other in paths if other != path))

@@ -1,0 +1,43 @@
+"""The project files that a volume should have; see `skep.domain.shipping`."""
+
+from __future__ import annotations
+
+from skep.domain.base import Struct
+
+
+class FileChoices(Struct, frozen=True, kw_only=True):
+    """Which version wins where local files and a node's files differ.
+
+    A path stands for everything below it, and the longest path takes precedence. In a request,
+    paths are relative to the project directory. Elsewhere, they are relative to a mount, and "" is
+    the mount itself.
+    """
+
+    use_local: tuple[str, ...] = ()
+    """Deploy these paths, even if Git does not track them or they have changed on the node."""
+    use_node: tuple[str, ...] = ()
+    """Leave these paths as they are on the node."""
+
+
+NO_CHOICES = FileChoices()
+
+
+class Shipment(Struct, frozen=True, kw_only=True):
+    """The version of a project path that was last deployed to a volume, or rolled back to.
+
+    Only tasks whose mount has this version write it, so a task of another release never undoes it.
+    """
+
+    volume: str
+    subpath: str = ""
+    version: str = ""
+    """See `skep.domain.shipping.compute_version`."""
+    at_ns: int = 0
+    """Orders the shipments to a volume. A node writes each of them once."""
+    scopes: tuple[str, ...] = ()
+    """The paths below the mount in which files that Git does not track are written too."""
+    choices: FileChoices = FileChoices()
+    retained_id: str = ""
+    """The `RetainedCopy` for the data that it overwrites. Without one, nothing is overwritten."""
+    is_rollback: bool = False
+    """Whether the node skips conflicting files. Otherwise, a conflict fails the task."""

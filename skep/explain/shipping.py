@@ -1,0 +1,149 @@
+"""Describes the comparison of a project's files with those on a node.
+
+Unless a function says otherwise, its text follows the name of the mount.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+from skep.domain.checks.project import is_project_path
+from skep.domain.messages.paths import FileGroup, FileVerdict
+from skep.domain.project import display, display_below
+from skep.domain.shipping import CHOICE_LENGTH_LIMIT
+from skep.domain.spec.storage import LocalPath
+from skep.explain.text import printable, short_id
+
+_SUMMARY_NAMES = 5
+_SUMMARIES = {
+    FileVerdict.DEPLOYED: "updates {}",
+    FileVerdict.OVERWRITTEN: "overwrites the node's {}",
+    FileVerdict.KEPT: "keeps {}, changed on the node",
+    FileVerdict.DECLINED: "keeps the node's {} as requested",
+}
+
+
+def _list_names(path: str, group: FileGroup, limit: int = _SUMMARY_NAMES) -> str:
+    names = [printable(display_below(path, name))[:200] for name in group.names[:limit]]
+    more = group.count - len(names)
+    return ", ".join(names) + (f" and {more} more" if more > 0 else "")
+
+
+def _format_flags(flag: str, path: str, groups: Sequence[FileGroup] = ()) -> str:
+    """Return the flags that choose all of these files or, if there are too many, their mount."""
+    names = [display_below(path, name) for group in groups for name in group.names]
+    is_valid = all(
+        is_project_path(name.removeprefix("./")) and len(name) <= CHOICE_LENGTH_LIMIT
+        for name in names
+    )
+    if not names or not is_valid or len(names) != sum(group.count for group in groups):
+        names = [display(path)]
+    return " ".join(f"{flag} {_quote(name)}" for name in names)
+
+
+def _quote(name: str) -> str:
+    """Quote a name for a shell, without the single quotes that messages put around flags."""
+    return re.sub(r"[^\w@%+=:,./-]", r"\\\g<0>", name)
+
+
+def describe_groups(path: str, groups: Iterable[FileGroup]) -> str:
+    """Return what a deploy does to the files that differ, or "" if there are none."""
+    described = (group for group in groups if group.verdict in _SUMMARIES)
+    return "; ".join(_SUMMARIES[g.verdict].format(_list_names(path, g)) for g in described)
+
+
+def describe_stop(path: str, conflicts: FileGroup | None, undecided: FileGroup | None) -> str:
+    """Return a complete error for the files that need a choice, or "" if there are none."""
+    groups, reasons = [group for group in (conflicts, undecided) if group], []
+    if conflicts:
+        names = _list_names(path, conflicts, len(conflicts.names))
+        reasons.append(f"{names} changed both in the project and on the node")
+    if undecided:
+        names = _list_names(path, undecided, len(undecided.names))
+        reasons.append(f"{names} changed locally and may be data, because Git does not track it")
+    if not groups:
+        return ""
+    return (
+        f"{'; '.join(reasons)}. Choose a version, and try again. To use the project's, and retain "
+        f"any data that it replaces, add '{_format_flags('--use-local', path, groups)}'. To keep "
+        f"the node's, add '{_format_flags('--use-node', path, groups)}'"
+    )
+
+
+def describe_untracked(path: str, group: FileGroup) -> str:
+    """Return the warning for local changes that Git does not track."""
+    return (
+        f"has local changes that are not deployed, because Git does not track them: "
+        f"{_list_names(path, group)}; to deploy them, add "
+        f"'{_format_flags('--use-local', path, (group,))}'"
+    )
+
+
+SKIPPED = (
+    "has untracked files that are too large, unreadable or not regular files, so only the files "
+    "that Git tracks are compared and deployed"
+)
+"""The warning for untracked files that could not even be compared."""
+
+
+def describe_unseeded(local: LocalPath) -> str:
+    """Return the error for a path in a checkout that is unfit for its first deploy."""
+    flags = _format_flags("--use-node", local.path)
+    return f"{local.problem}. To ship only the files that Git tracks, add '{flags}'"
+
+
+def describe_uncompared(local: LocalPath) -> str:
+    """Return the error for a path outside Git that cannot be compared."""
+    return (
+        "is too large or unreadable, or has special files, so it cannot be compared with the "
+        "node's files, and the project is not in Git, which would tell data from configuration; to "
+        f"keep the node's files, add '{_format_flags('--use-node', local.path)}'"
+    )
+
+
+def describe_unknown(path: str, reason: str) -> str:
+    """Return the error for files that would change, but were not compared."""
+    return (
+        f"would change, but cannot be compared, because {reason}. To leave its files as they are, "
+        f"add '{_format_flags('--use-node', path)}'"
+    )
+
+
+def describe_missing(path: str) -> str:
+    """Return the error for a missing directory that is chosen in place of the node's files."""
+    return f"does not exist; to delete the files that were shipped, create {display(path)} empty"
+
+
+def describe_other_type(volume: str, *, is_file: bool) -> str:
+    """Return the error for a mount that is a file on one side and a directory on the other."""
+    local, stored = ("file", "directory") if is_file else ("directory", "file")
+    return (
+        f"is a {local}, but was deployed as a {stored} in volume {volume}; rename the path, or "
+        f"remove the services that mount it and run 'skep volume rm {volume}'"
+    )
+
+
+def describe_too_many(path: str) -> str:
+    """Return the error for a mount that has more separately chosen paths than a spec can hold."""
+    flags = _format_flags("--use-local", path)
+    return f"has too many separately chosen paths; choose their directory, as in '{flags}'"
+
+
+def describe_unused_choice(chosen: str, paths: Sequence[str]) -> str:
+    """Return a complete error for a choice that is about no writable mount."""
+    mounts = ", ".join(map(display, sorted(paths)[:20])) or "none"
+    return (
+        f"{display(chosen)} is not in a relative mount that is stored in a volume; paths are "
+        f"relative to the project directory, and these mounts are: {mounts}"
+    )
+
+
+def describe_retained(volume: str, copy_id: str) -> str:
+    """Return where the overwritten data will be. A plan has no ID."""
+    if not copy_id:
+        return "the node retains a copy of the volume first"
+    return (
+        "the node retains a copy of the volume first; to restore it: "
+        f"skep backup restore {volume} --retained {short_id(copy_id)}"
+    )

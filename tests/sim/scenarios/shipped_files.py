@@ -1,0 +1,132 @@
+"""Edits to a writable relative mount, through each kind of rollback and with a lost node."""
+
+from __future__ import annotations
+
+import contextlib
+import stat
+
+from skep.client import Cluster, FailedPrecondition
+from skep.domain import shipping
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.bundles import Entry
+from skep.domain.project import volume_name
+from skep.domain.rows.shipments import NO_CHOICES, FileChoices
+from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
+from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.service import (
+    DOCKER,
+    FailureAction,
+    RestartCondition,
+    RestartPolicy,
+    RunSpec,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    TaskSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
+from skep.domain.spec.storage import LocalPath, Mount, MountKind, ProjectMount, TrackedFiles
+from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.cluster.operator_services import Bad, with_release
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios.updates import start_cluster, wait_for_services
+
+VOLUME = volume_name("shop", "conf")
+MOUNT = Mount(
+    kind=MountKind.BIND, source="/conf", target="/conf", project=ProjectMount(path="conf")
+)
+RUN = RunSpec(image="app:1", command=("app",), mounts=(MOUNT,), stop_grace_ns=SECOND_NS)
+APP = ServiceSpec(
+    name="shop_app",
+    task=TaskSpec(run=RUN, engine=DOCKER),
+    update=UpdatePolicy(monitor_ns=SECOND_NS, order=UpdateOrder.START_FIRST),
+)
+
+
+class _Shop:
+    def __init__(self, cluster: SimCluster, client: Cluster) -> None:
+        self.cluster = cluster
+        self.client = client
+
+    async def deploy(
+        self, text: bytes, *services: ServiceSpec, choices: FileChoices = NO_CHOICES
+    ) -> int:
+        order = tuple(
+            Dependency(service=APP.name, on=spec.name, condition=Condition.COMPLETED)
+            for spec in services
+            if spec.mode.is_job
+        )
+        spec = StackSpec(
+            name="shop", services=services, dependencies=order, local_paths=(_describe(text),)
+        )
+        return (await self.client.stacks.deploy(spec, prune=True, choices=choices)).stack.revision
+
+    async def release(
+        self, text: bytes, *services: ServiceSpec, choices: FileChoices = NO_CHOICES
+    ) -> None:
+        revision = await self.deploy(text, *services, choices=choices)
+        await self.client.stacks.wait("shop", revision=revision, timeout_s=120)
+
+    async def expect_rejection(self, text: bytes, why: str) -> None:
+        with contextlib.suppress(FailedPrecondition):
+            await self.deploy(text, APP)
+            raise Violation(f"an edit was deployed although {why}")
+
+    async def expect(self, text: bytes, what: str) -> None:
+        await self.cluster.world.eventually(what, lambda: self.files.get(b"f") == text, within_s=30)
+
+    @property
+    def files(self) -> dict[bytes, bytes]:
+        found = (worker.volumes.local.get(VOLUME) for worker in self.cluster.workers)
+        return next((directory.project.files for directory in found if directory), {})
+
+
+async def shipped_files(world: World) -> None:
+    """Deploy edits that succeed, fail, are aborted, conflict, and cannot be compared."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, is_calm=True, has_storage=True)
+        shop = _Shop(cluster, await start_cluster(cluster))
+        await shop.release(b"one", APP)
+        await shop.release(b"two", APP)
+        await shop.expect(b"two", "an edit is written")
+
+        # Neither of these rollbacks replaces the running task.
+        job = replace(
+            APP, name="shop_migrate", mode=ServiceMode.REPLICATED_JOB, update=UpdatePolicy()
+        )
+        job = replace(
+            job, task=replace(job.task, restart=RestartPolicy(condition=RestartCondition.NONE))
+        )
+        await shop.deploy(b"migration", with_release(job, "r", Bad.CRASH), APP)
+        await shop.expect(b"migration", "a job gets the edit")
+        await shop.expect(b"two", "a failed migration's files are rolled back")
+        await shop.release(b"two", APP)
+        canary = CanaryPolicy(strategy=UpdateStrategy.CANARY, share=0)
+        await shop.deploy(b"canary", replace(APP, canary=canary))
+        await shop.expect(b"canary", "a canary gets the edit")
+        await shop.client.services.abort(APP.name)
+        await shop.expect(b"two", "an aborted canary's files are rolled back")
+        await wait_for_services(cluster)
+
+        earlier = (await shop.client.services.get(APP.name)).service.spec
+        shop.files[b"f"] = b"data"
+        await shop.expect_rejection(b"three", "the application had changed the file")
+        await shop.release(b"three", APP, choices=FileChoices(use_local=("conf/f",)))
+        await shop.expect(b"three", "the chosen version is written")
+        # Outside a deploy, no rollback of the stack restores the files.
+        crashing = with_release(replace(earlier, canary=CanaryPolicy()), "r", Bad.CRASH)
+        policy = replace(APP.update, failure_action=FailureAction.ROLLBACK)
+        await shop.client.services.change(APP.name, lambda _: replace(crashing, update=policy))
+        await shop.expect(b"two", "an update of a service writes its files")
+        await shop.expect(b"three", "a failed update's files are rolled back")
+
+        next(w for w in cluster.workers if VOLUME in w.volumes.local).agent.crash()
+        await shop.expect_rejection(b"four", "its node could not be reached")
+
+
+def _describe(text: bytes) -> LocalPath:
+    root = Entry(path=b"", mode=stat.S_IFDIR | 0o755, is_tracked=True)
+    file = Entry(path=b"f", mode=stat.S_IFREG | 0o644, data=text, is_tracked=True)
+    local = shipping.describe("conf", [root, file])
+    return replace(local, tracked=TrackedFiles(digest=local.digest, bundle=local.bundle))
