@@ -20,7 +20,7 @@ DOCKERFILE = f"FROM {BUSYBOX}\nCOPY version /version\n"
 
 def version(project: Project, service: str) -> str:
     """Return the content of /version in a service's task."""
-    return project.skep("exec", service, "--", "cat", "/version").strip()
+    return project.skep("exec", f"service/{service}", "--", "cat", "/version").strip()
 
 
 def test_concurrent_checkouts_deploy_their_own_code(cluster: Cluster) -> None:

@@ -27,7 +27,7 @@ def write_stack(
 
 
 def shell(project: Project, task: str, command: str) -> str:
-    return project.skep("exec", task, "--", "sh", "-c", command).strip()
+    return project.skep("exec", f"service/{task}", "--", "sh", "-c", command).strip()
 
 
 def list_volumes(project: Project, stack: str) -> list[str]:

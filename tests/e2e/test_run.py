@@ -30,7 +30,7 @@ def start(cluster: LocalCluster, *words: str, **streams: Any) -> subprocess.Pope
 def test_run_relays_its_streams_and_exit_code(cluster: LocalCluster) -> None:
     data = os.urandom(6 << 20)
     script = 'echo "$WORD" "$1" >&2; cat; exit 7'
-    words = ("--rm", "-e", "WORD={{.Task.ID}}", "--entrypoint", "sh", "web")
+    words = ("--rm", "-e", "WORD={{.Task.ID}}", "--entrypoint", "sh", "demo_web")
     with start(cluster, "run", *words, "-c", script, "sh", "-d") as process:
         out, err = process.communicate(data, timeout=60.0)
     assert (process.returncode, err.splitlines()[-1]) == (7, b"{{.Task.ID}} -d")
@@ -41,7 +41,13 @@ def test_run_relays_its_streams_and_exit_code(cluster: LocalCluster) -> None:
 def test_run_has_a_terminal_and_is_stopped_by_a_signal(cluster: LocalCluster) -> None:
     parent, child = pty.openpty()
     termios.tcsetwinsize(child, (31, 97))
-    words = ("--entrypoint", "sh", "web", "-c", "echo size $(stty size </dev/tty); exec sleep 600")
+    words = (
+        "--entrypoint",
+        "sh",
+        "demo_web",
+        "-c",
+        "echo size $(stty size </dev/tty); exec sleep 600",
+    )
     with start(cluster, "run", *words, stdin=child, stdout=child) as process:
         os.close(child)
         with open(parent, "rb") as terminal:
@@ -82,7 +88,7 @@ def test_files_are_copied_in_both_directions(cluster: LocalCluster, tmp_path: Pa
 
 def test_port_forward_follows_the_replacement_of_its_task(cluster: LocalCluster) -> None:
     port = cluster.sdk.services.get("web").service.spec.ports[0].target
-    with start(cluster, "port-forward", "web.1", f":{port}") as process:
+    with start(cluster, "port-forward", "demo_web.1", f":{port}") as process:
         try:
             assert process.stdout is not None
             host, _, local = process.stdout.readline().split()[2].decode().partition(":")
@@ -104,7 +110,7 @@ def test_port_forward_follows_the_replacement_of_its_task(cluster: LocalCluster)
 def test_attached_run_survives_the_loss_of_the_leader(cluster: LocalCluster) -> None:
     data = os.urandom(2 << 20)
     leader = cluster.leader()
-    words = ("--rm", "--entrypoint", "sh", "web", "-c", "echo started; cat")
+    words = ("--rm", "--entrypoint", "sh", "demo_web", "-c", "echo started; cat")
     with start(cluster, "run", *words, bufsize=0) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"started\n"
