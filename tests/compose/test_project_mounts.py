@@ -31,7 +31,7 @@ services:
     plan = project.run("plan", "-p", "ship")
     assert "./site: read-only copy" in plan.stdout
     assert "./cache: new volume ship_cache-" in plan.stdout
-    project.skep("deploy", "ship")
+    project.skep("deploy", "-p", "ship")
     script = (
         "/site/link; cat /app.ini /site/etc/app.ini; ls /site/empty; echo; wc -c </site/large; "
         "touch /site/var/cache/x; ! touch /site/x 2>/dev/null"
@@ -41,7 +41,7 @@ services:
     assert "hunter2" not in project.skep("service", "inspect", "ship_web")
 
     (project.path / "app.ini").write_text("changed")
-    project.skep("deploy", "ship")
+    project.skep("deploy", "-p", "ship")
     assert shell(project, "ship_web", "cat /app.ini; ls /site/var/cache").strip() == "changedx"
     project.skep("rollback", "--force", "-p", "ship")
     assert shell(project, "ship_web", "cat /app.ini").strip() == "hunter2"
@@ -60,12 +60,12 @@ services:
 """
     files = {"compose.yaml": stack, "data/seed": "one\n", "app.ini": "a\n"}
     project = cluster.project("seed", files)
-    project.skep("deploy", "seed", "--context", "seeder")
+    project.skep("deploy", "-p", "seed", "--context", "seeder")
     shell(project, "seed_app", "echo two >>/data/seed; echo b >>/app.ini; echo c >/data/logs/log")
     assert shell(project, "seed_logs", "cat /app.ini /logs/log").split() == ["a", "b", "c"]
 
     (project.path / "data/seed").write_text("local\n")
-    result = project.run("deploy", "seed", "--context", "seeder")
+    result = project.run("deploy", "-p", "seed", "--context", "seeder")
     assert "./data/seed changed both in the project and on the node" in result.stdout
     project.skep("stack", "rm", "seed")
     shutil.rmtree(project.path / "data")
@@ -76,7 +76,7 @@ services:
   app: {{{SERVICE}, volumes: [".:/project:ro", "./data/logs:/logs"]}}
 """
     other = cluster.project("seed-elsewhere", {"compose.yaml": stack, "app.ini": "local\n"})
-    other.skep("deploy", "seed")
+    other.skep("deploy", "-p", "seed")
     script = "cat /project/data/seed /project/app.ini /logs/log"
     assert shell(other, "seed_app", script).split() == ["one", "two", "a", "b", "c"]
     other.skep("stack", "rm", "--volumes", "--force", "seed")
@@ -85,13 +85,13 @@ services:
 def test_replicas_share_a_volume_and_wait_for_it_during_a_drain(cluster: Cluster) -> None:
     stack = f"services: {{app: {{{SERVICE}, deploy: {{replicas: 2}}, volumes: ['./data:/data']}}}}"
     project = cluster.project("replicas", {"compose.yaml": stack, "data/seed": ""})
-    assert "will not see the same files" not in project.skep("deploy", "replicas")
+    assert "will not see the same files" not in project.skep("deploy", "-p", "replicas")
     project.skep("service", "scale", "replicas_app=3")
     (node,) = {row["node"] for row in project.rows("service", "ps", "replicas_app")}
     shell(project, "replicas_app.3", "mv /data/seed /data/written")
     project.skep("node", "update", node, "--availability", "drain")
     project.skep("node", "update", node, "--availability", "active")
-    project.skep("deploy", "replicas")
+    project.skep("deploy", "-p", "replicas")
     assert shell(project, "replicas_app.1", "ls /data").split() == ["written"]
     project.skep("stack", "rm", "--volumes", "--force", "replicas")
 
@@ -103,7 +103,7 @@ services:
 """
     files = {"compose.yaml": stack.format(SERVICE, ""), "data/seed": "s\n", "app.ini": "a\n"}
     project = cluster.project("later", files)
-    project.skep("deploy", "later")
+    project.skep("deploy", "-p", "later")
     shell(project, "later_app", "echo b >>/app.ini; rm /data/seed")
     for node in cluster.nodes:
         assert b"later_" not in node.run("docker", "volume", "ls", "-f", "dangling=true").stdout
@@ -111,7 +111,7 @@ services:
     added = ', "./data/new.ini:/new.ini", "./data/etc/conf:/conf"'
     files = {"data/new.ini": "n\n", "data/etc/conf/x": "x\n"}
     project.write({"compose.yaml": stack.format(SERVICE, added), **files})
-    project.skep("deploy", "later")
+    project.skep("deploy", "-p", "later")
     script = "echo m >>/new.ini; echo y >>/conf/x; cat /data/new.ini /conf/x /app.ini; ls /data"
     found = shell(project, "later_app", script).split()
     assert found == ["n", "m", "x", "y", "a", "b", "etc", "new.ini"]

@@ -15,7 +15,7 @@ from skep.cli.parser.parser import Parser
 from tests.unit.cli.parsing import handler_path
 
 # Destinations that control parsing and never reach the options object.
-PARSER_SETTINGS = {"help", "run", "needs_command", "is_rest_command"}
+PARSER_SETTINGS = {"run", "needs_command", "is_rest_command"}
 
 
 def leaf_commands(parser: Parser) -> Iterator[Parser]:
@@ -52,7 +52,8 @@ def test_parser_options_class_and_handler_agree(command: Parser) -> None:
     parsed = {
         action.dest: parsed_type(action)
         for action in command._actions
-        if action.dest not in PARSER_SETTINGS
+        # Like --help, a switch without a default stores nothing.
+        if not (action.nargs == 0 and action.default is argparse.SUPPRESS)
     }
     assert {name: fields.get(name) for name in parsed} == parsed
 
