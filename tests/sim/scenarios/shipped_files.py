@@ -68,6 +68,10 @@ class _Shop:
         revision = await self.deploy(text, *services, choices=choices)
         await self.client.stacks.wait("shop", revision=revision, timeout_s=120)
 
+    async def down(self) -> None:
+        removed = (await self.client.stacks.down("shop")).changed
+        await self.client.wait_removed(removed, timeout_s=60)
+
     async def expect_rejection(self, text: bytes, why: str) -> None:
         with contextlib.suppress(FailedPrecondition):
             await self.deploy(text, APP)
@@ -121,8 +125,29 @@ async def shipped_files(world: World) -> None:
         await shop.expect(b"two", "an update of a service writes its files")
         await shop.expect(b"three", "a failed update's files are rolled back")
 
+        await _take_down(shop)
         next(w for w in cluster.workers if VOLUME in w.volumes.local).agent.crash()
         await shop.expect_rejection(b"four", "its node could not be reached")
+
+
+async def _take_down(shop: _Shop) -> None:
+    """Check that the deploy after `down` is a first deploy only if the volume has been deleted."""
+    await shop.down()
+    await shop.release(b"edited", APP)
+    await shop.expect(b"edited", "an edit is written after the stack was down")
+    await shop.down()
+    await shop.client.stacks.rollback("shop", force=True)
+    await shop.client.stacks.wait("shop", timeout_s=120)
+    await shop.expect(b"three", "the files of a stack that was down are rolled back")
+    shop.files[b"f"] = b"data"
+    await shop.down()
+    await shop.expect_rejection(b"again", "the application had changed the file before it stopped")
+    await shop.client.volumes.remove(VOLUME)
+    await shop.cluster.world.eventually(
+        "the files are deleted", lambda: not shop.files, within_s=30
+    )
+    await shop.release(b"fresh", APP)
+    await shop.expect(b"fresh", "a deleted volume is seeded with the local files")
 
 
 def _describe(text: bytes) -> LocalPath:
