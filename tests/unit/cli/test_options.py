@@ -62,7 +62,7 @@ def test_parser_options_class_and_handler_agree(command: Parser) -> None:
     assert constants <= fields.keys()
     for name in constants:
         expected = list if fields[name] == list[str] else fields[name]
-        assert isinstance(command.get_default(name), expected), name
+        assert isinstance(command._defaults[name], expected), name
     for name in fields.keys() - parsed.keys() - constants:
         assert hasattr(command.options_type, name), f"nothing sets {name}"
 
