@@ -76,7 +76,7 @@ def list_tracked(source: Path, project_directory: str) -> list[bytes] | None:
     Returns:
         The files, or None if the path is not in a checkout or Git cannot report them.
     """
-    directory = next(path for path in (source, *source.parents) if os.path.isdir(path))
+    directory = _find_accessible(source)
     if not find_checkout(str(directory)):
         return None
     prefix = os.fsencode(source.relative_to(directory))
@@ -86,6 +86,33 @@ def list_tracked(source: Path, project_directory: str) -> list[bytes] | None:
         return None
     start = 0 if directory == source else len(prefix) + 1
     return [name[start:] for name in listing.split(b"\0") if name]
+
+
+def read_staged(source: Path, limit: int) -> list[tuple[bytes, int, bytes]] | None:
+    """Return the files that Git tracks below a directory that cannot be read, as of its index.
+
+    Returns:
+        The relative path, mode and content of each, or None if Git fails or there are more than
+            `limit`.
+    """
+    directory = _find_accessible(source.parent)
+    prefix = os.fspath(source.relative_to(directory))
+    listing = _run_git(directory, (), "--literal-pathspecs", "ls-files", "-z", "-s", "--", prefix)
+    lines, files = (listing or b"").split(b"\0")[:-1], []
+    if listing is None or len(lines) > limit:
+        return None
+    for line in lines:
+        details, _, name = line.partition(b"\t")
+        mode, blob, _ = details.decode().split()
+        if (data := _run_git(directory, (), "cat-file", "blob", blob)) is None:
+            return None
+        files.append((name[len(os.fsencode(prefix)) + 1 :], int(mode, 8), data))
+    return files
+
+
+def _find_accessible(path: Path) -> Path:
+    """Return the nearest directory that Git can enter. A container may own a data directory."""
+    return next(at for at in (path, *path.parents) if os.path.isdir(at) and os.access(at, os.X_OK))
 
 
 def _run_git(directory: Path, settings: tuple[str, ...], *arguments: str) -> bytes | None:

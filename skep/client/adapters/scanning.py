@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from skep.client.adapters.git import list_tracked
+from skep.client.adapters.git import list_tracked, read_staged
 from skep.client.adapters.project import GIT, Project
 from skep.domain import bundles, shipping
 from skep.domain.base import replace
@@ -18,6 +19,8 @@ from skep.runtime.fileidentity import read_identity
 from skep.stackfile.project import ScanRequest
 
 _ID_LIMIT = 2**31
+# Each takes a Git command.
+_LOCKED_FILES_LIMIT = 32
 _NO_TRACKED_FILES = Entry(path=b"", mode=stat.S_IFDIR | 0o755, is_tracked=True)
 
 
@@ -104,6 +107,7 @@ class _Walker:
         self._tracked = tracked
         self._hides_git = hides_git
         self._is_tracked_only = False
+        self._locked: list[bytes] = []
         self._count = self._size = 0
 
     def pack(
@@ -118,6 +122,8 @@ class _Walker:
                 return replace(local, state=LocalPathState.MISSING), []
             # Check the limits first, so that a large data directory is never read.
             entries = [self.read(*item) for item in list(self.walk(b"", 0))]
+            entries += (entry for path in self._locked for entry in self._read_locked(path))
+            entries.sort(key=lambda entry: entry.path.split(b"/"))
             return shipping.describe(local.path, entries), entries
         except OSError as error:
             name = os.path.relpath(os.fsdecode(error.filename or self._root), self._directory)
@@ -125,6 +131,16 @@ class _Walker:
             return replace(local, problem=problem), []
         except Rejected as error:
             return replace(local, problem=str(error)), []
+
+    def _read_locked(self, path: bytes) -> Iterator[Entry]:
+        """Yield the tracked files, such as `.gitkeep`, of a directory that cannot be read."""
+        files = read_staged(Path(os.fsdecode(self._locate(path))), _LOCKED_FILES_LIMIT)
+        if files is None:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), self._locate(path))
+        for parent in {at for name, _, _ in files for at in shipping.list_parents(name)} - {b""}:
+            yield replace(_NO_TRACKED_FILES, path=shipping.join(path, parent))
+        for name, mode, data in files:
+            yield Entry(path=shipping.join(path, name), mode=mode, data=data, is_tracked=True)
 
     def _locate(self, path: bytes) -> bytes:
         return os.path.join(self._root, path) if path else self._root
@@ -144,6 +160,10 @@ class _Walker:
         self._size += 0 if kind == stat.S_IFDIR else status.st_size
         bundles.check_limits(self._count, self._size, depth)
         yield path, status
+        is_listed = kind == stat.S_IFDIR and self._is_tracked_only
+        if is_listed and not os.access(self._locate(path), os.R_OK | os.X_OK):
+            self._locked.append(path)
+            return
         for name in sorted(os.listdir(self._locate(path))) if kind == stat.S_IFDIR else ():
             child = os.path.join(path, name)
             is_git = self._hides_git and name.lower() == GIT.encode()
