@@ -7,12 +7,13 @@ the volume, so symbolic links are never followed.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from skep.domain.shipping import covers
+from skep.domain.shipping import list_parents
 from skep.runtime.space import BLOCK_BYTES, SpaceGuard
 from skep.worker.backups.adapters.attributes import apply_attributes, read_xattrs
 from skep.worker.backups.adapters.mounts import sync_tree
@@ -26,42 +27,49 @@ _COPYING = "_copying"
 def retain(data: Path, engine_root: str, volume: str, copy_id: str, paths: Sequence[bytes]) -> None:
     """Make a retained copy of an engine's volume. This blocks, and raises OSError on failure.
 
-    Another mount of the same deploy, or an interrupted attempt, may have made the copy already. It
-    is then replaced only if one of `paths`, which are about to be overwritten, has changed since.
+    If the copy exists, only `paths` are copied again, because they are about to be overwritten.
     """
     place = Path(engine_root, ENGINE_RETENTION, volume)
     place.parent.mkdir(0o700, exist_ok=True)
     place.mkdir(0o700, exist_ok=True)
-    kept, copying = place / f"{KEPT}{copy_id}", place / _COPYING
-    if kept.exists():
-        if _has_changed(data, paths, kept.stat().st_mtime_ns):
-            # The reaper finds this copy, and keeps it until an admin removes it.
-            kept = place / f"{KEPT}{copy_id}-{len(os.listdir(place))}"
-        else:
+    kept, copying, guard = place / f"{KEPT}{copy_id}", place / _COPYING, SpaceGuard(str(place))
+    with contextlib.ExitStack() as stack:
+        fd = os.open(place, os.O_RDONLY | os.O_CLOEXEC)
+        stack.callback(os.close, fd)
+        # Several tasks may write the same shipment.
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        if kept.exists():
+            _copy_tree(data, kept / PREVIOUS, guard, _select_others(paths))
+            sync_tree(str(kept))
             return
-    delete_tree(str(place), _COPYING)
-    sizes = [status.st_size + BLOCK_BYTES for _, _, status in walk_with_paths(data)]
-    SpaceGuard(str(place)).check(sum(sizes), len(sizes))
-    (copying / PREVIOUS).mkdir(0o700, parents=True)
-    try:
-        _copy_tree(data, copying / PREVIOUS, SpaceGuard(str(place)))
+        delete_tree(str(place), _COPYING)
+        stack.callback(delete_tree, str(place), _COPYING)
+        sizes = [status.st_size + BLOCK_BYTES for _, _, status in walk_with_paths(data)]
+        guard.check(sum(sizes), len(sizes))
+        (copying / PREVIOUS).mkdir(0o700, parents=True)
+        _copy_tree(data, copying / PREVIOUS, guard, lambda _: False)
         sync_tree(str(copying))
         copying.rename(kept)
         sync(str(place), str(place.parent), engine_root)
-    finally:
-        delete_tree(str(place), _COPYING)
 
 
-def _has_changed(data: Path, paths: Sequence[bytes], since_ns: int) -> bool:
-    return any(
-        status.st_ctime_ns >= since_ns and any(covers(path, os.fsencode(name)) for path in paths)
-        for name, _, status in walk_with_paths(data)
-    )
+def _select_others(paths: Sequence[bytes]) -> Callable[[str], bool]:
+    """Return a test for the entries that are neither at or below these paths, nor lead to them."""
+    chosen = set(paths)
+    parents = {parent for path in paths for parent in list_parents(path)}
+
+    def is_other(name: str) -> bool:
+        path = os.fsencode(name)
+        return path not in parents and chosen.isdisjoint((path, *list_parents(path)))
+
+    return is_other
 
 
-def _copy_tree(source: Path, target: Path, guard: SpaceGuard) -> None:
+def _copy_tree(
+    source: Path, target: Path, guard: SpaceGuard, is_excluded: Callable[[str], bool]
+) -> None:
     directories = [(target, source.stat(), read_xattrs(str(source)))]
-    for name, parent_fd, listed in walk_with_paths(source):
+    for name, parent_fd, listed in walk_with_paths(source, is_excluded):
         with contextlib.ExitStack() as stack:
             try:
                 fd = os.open(os.path.basename(name), os.O_PATH | os.O_NOFOLLOW, dir_fd=parent_fd)
@@ -69,9 +77,12 @@ def _copy_tree(source: Path, target: Path, guard: SpaceGuard) -> None:
                 continue
             stack.callback(os.close, fd)
             status, opened, copy = os.fstat(fd), f"/proc/self/fd/{fd}", target / name
+            is_directory = not copy.is_symlink() and copy.is_dir()
+            if os.path.lexists(copy) and not (is_directory and stat.S_ISDIR(listed.st_mode)):
+                delete_tree(str(copy.parent), copy.name)
             # The walk enters what it has listed as a directory, so its copy must never be a link.
             if stat.S_ISDIR(listed.st_mode):
-                copy.mkdir(0o700)
+                copy.mkdir(0o700, exist_ok=True)
                 xattrs = read_xattrs(opened, follow_symlinks=True)
                 directories.append((copy, listed, xattrs if stat.S_ISDIR(status.st_mode) else {}))
             elif stat.S_ISLNK(status.st_mode):

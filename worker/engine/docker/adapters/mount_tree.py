@@ -11,7 +11,7 @@ import errno
 import os
 import posixpath
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from skep.domain.bundles import CONTENT_LIMIT_BYTES, Entry
@@ -164,14 +164,16 @@ def without_set_id(mode: int) -> int:
     return stat.S_IMODE(mode) & ~(stat.S_ISUID | stat.S_ISGID)
 
 
-def walk_with_paths(root: Path | str) -> Iterator[tuple[str, int, os.stat_result]]:
+def walk_with_paths(
+    root: Path | str, is_excluded: Callable[[str], bool] = lambda _: False
+) -> Iterator[tuple[str, int, os.stat_result]]:
     """Yield the relative path, the open parent and the status of each entry; see `walk_beneath`."""
     latest = ""
 
     def note(path: str) -> bool:
         nonlocal latest
         latest = path
-        return False
+        return is_excluded(path)
 
     for entry in walk_beneath(root, note):
         yield latest, entry.parent_fd, entry.status
