@@ -116,7 +116,9 @@ def test_edit_after_a_move_and_on_a_node_that_writes_at_shutdown(cluster: Cluste
     project.skep("volume", "move", volume, "n2" if task["node"] != "n2" else "n3")
     project.write({"conf/a": "a2\n"})
     project.skep("deploy")
-    assert shell(project, "cat /conf/a; echo app >/conf/exit") == ["a2"]
+    assert shell(project, "cat /conf/a") == ["a2"]
+    project.skep("rollback", "app")
+    assert shell(project, "cat /conf/a; echo app >/conf/exit") == ["a1"]
     project.write({"conf/a": "a3\n"})
     assert "./conf/a changed on the node after" in project.skep("deploy", codes=range(1, 20))
     assert shell(project, "cat /conf/a") == ["app"]

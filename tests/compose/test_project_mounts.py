@@ -51,7 +51,7 @@ services:
         assert b"/project " not in node.run("cat", "/proc/mounts").stdout
 
 
-def test_writable_content_is_seeded_once_and_shared(cluster: Cluster) -> None:
+def test_writable_content_is_seeded_and_shared(cluster: Cluster) -> None:
     cluster.add_user("seeder", "--role", "deployer")
     stack = f"""
 services:
@@ -111,7 +111,7 @@ services:
     added = ', "./data/new.ini:/new.ini", "./data/etc/conf:/conf"'
     files = {"data/new.ini": "n\n", "data/etc/conf/x": "x\n"}
     project.write({"compose.yaml": stack.format(SERVICE, added), **files})
-    project.skep("deploy", "-p", "later")
+    project.skep("deploy", "-p", "later", "--use-local", "data/new.ini", "--use-local", "data/etc")
     script = "echo m >>/new.ini; echo y >>/conf/x; cat /data/new.ini /conf/x /app.ini; ls /data"
     found = shell(project, "later_app", script).split()
     assert found == ["n", "m", "x", "y", "a", "b", "etc", "new.ini"]

@@ -1,7 +1,7 @@
 """Records which version of each project path its volume should have; see `Shipment`.
 
-Every new revision of a service passes through `ship_changes`, so each kind of update and rollback
-takes its files along.
+Every change to a service passes through `ship_changes`, so each kind of update and rollback takes
+its files along. Creating a service ships nothing, as a one-off run may copy an outdated spec.
 """
 
 from __future__ import annotations
@@ -44,23 +44,21 @@ def describe(mount: Mount, *, is_rollback: bool) -> Shipment:
 
 
 def ship(tx: Transaction, mount: Mount, shipment: Shipment) -> None:
-    """Make a mount's files the version that its volume should have."""
+    """Make a mount's files the version that its volume should have, from `at_ns` or later."""
     volume = tx.named(Volume, mount.source)
     if volume is None or not volume.project_path or mount.project is None:
         return
     # The leader's clock may have been set back.
-    at_ns = max((tx.now_ns, *(earlier.at_ns + 1 for earlier in volume.shipments)))
+    at_ns = max((tx.now_ns, shipment.at_ns, *(earlier.at_ns + 1 for earlier in volume.shipments)))
     version = compute_version(mount.project)
     shipment = replace(shipment, subpath=mount.subpath, version=version, at_ns=at_ns)
     others = [earlier for earlier in volume.shipments if earlier.subpath != mount.subpath]
     tx.update(replace(volume, shipments=(*others, shipment)[-PATHS_LIMIT:]))
 
 
-def ship_changes(
-    tx: Transaction, old: ServiceSpec | None, new: ServiceSpec, *, is_rollback: bool
-) -> None:
+def ship_changes(tx: Transaction, old: ServiceSpec, new: ServiceSpec, *, is_rollback: bool) -> None:
     """Ship the project paths that a service's new spec has in another version than its old one."""
-    before = {_identify(mount) for mount in list_mounts(() if old is None else (old,))}
+    before = {_identify(mount) for mount in list_mounts((old,))}
     for mount in list_mounts((new,)):
         if _identify(mount) not in before and find_current(tx, mount) is None:
             ship(tx, mount, describe(mount, is_rollback=is_rollback))

@@ -26,6 +26,7 @@ from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field
+from skep.explain.mounts import mount_notes
 from skep.explain.port_override import advise_override, is_http, is_web
 from skep.manager.api.control.core import autoscale
 from skep.manager.api.control.core.backups import check_backups
@@ -376,10 +377,7 @@ def rollback_service(
     restored = with_count_of(tx, row.spec, service.spec)
     check_writers(tx, service, restored, "revision")
     check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)
-    file_reports.check_chosen_paths(request.choices, (restored,))
-    deliveries = file_reports.check_rollback(tx, (restored,), request.choices, survey)
-    copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
-    file_reports.deliver(tx, (restored,), deliveries, lambda: copy_id)
+    notes = _ship_restored_files(tx, service, restored, request, survey)
     rolled_back = revisions.roll_back(
         tx, service, row, "manually requested rollback", automatic=False
     )
@@ -387,7 +385,26 @@ def rollback_service(
     restart_dependents(tx, service)
     rolled_back = warn_of_waiting_change(tx, service, rolled_back)
     rolled_back = _check_neighbors(tx, rolled_back, service.spec, is_rollback=True)
+    rolled_back = replace(rolled_back, notes=(*rolled_back.notes, *notes))
     return with_storage_notes(tx, rolled_back, service.spec)
+
+
+def _ship_restored_files(
+    tx: Transaction,
+    service: Service,
+    restored: ServiceSpec,
+    request: RollbackServiceRequest,
+    survey: PathSurvey,
+) -> tuple[str, ...]:
+    """Roll back a service's project files, and return what becomes of them."""
+    file_reports.check_chosen_paths(request.choices, (restored,))
+    deliveries = file_reports.check_rollback(tx, (restored,), request.choices, survey)
+    copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
+    retained_ids = file_reports.deliver(tx, (restored,), deliveries, lambda: copy_id)
+    outcomes = file_reports.describe_rollback((restored,), deliveries)
+    return tuple(
+        mount_notes(file_reports.with_retained_notes(outcomes, retained_ids, is_plan=False))
+    )
 
 
 def check_published(

@@ -39,6 +39,8 @@ from skep.manager.workloads.stacks.core.file_queries import (
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 
 _READING = (OperationKind.BACKUP, OperationKind.EXPORT)
+# Keeps a time that a node reports from overflowing.
+_LATEST_NS = 2**62
 
 
 @dataclass(frozen=True)
@@ -194,7 +196,9 @@ def deliver(
             copy_id = retained_ids[mount.source] = retained_ids.get(mount.source) or new_id()
             _expect_retained(tx, mount, nodes, copy_id)
             shipment = replace(shipment, retained_id=copy_id)
-        shipments.ship(tx, mount, shipment)
+        # After a restore of the cluster, a node may have written shipments that no row knows.
+        written = max((found.written_at_ns for found in report.comparisons.values()), default=0)
+        shipments.ship(tx, mount, replace(shipment, at_ns=min(written, _LATEST_NS) + 1))
     return retained_ids
 
 

@@ -111,7 +111,10 @@ class VolumeFiles:
         ):
             problem = explain.describe_unknown(local.path, report.unknown)
             raise self._contents.error(local.path, problem)
-        if report.unknown and (local.state is LocalPathState.CONTENT or can_seed(self._view)):
+        has_files = (
+            local.state is LocalPathState.CONTENT or before.content or before.tracked_content
+        )
+        if report.unknown and has_files:
             selection.warnings.append(f"was not compared, because {report.unknown}")
         # A plan has no secrets for new content, but must show that the tasks are replaced.
         if is_uploading or (selection.project == before and self._rewrites_files(selection)):

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from pathlib import Path
 
 import pytest
 
+from skep.domain.base import ServiceId, replace
 from skep.domain.rows.objects import Network, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.errors import CallError
+from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.stacks.core.stack_rollback import fail_update
+from skep.worker.backups.adapters import overwritten
 from skep.worker.engine.docker.adapters import shipped_record
 from tests.unit.manager.api.control.shipping import Site, read_files, write_files
 
@@ -109,6 +113,39 @@ def test_developers_data_does_not_block_a_deploy_from_git(tmp_path: Path) -> Non
     site.edit({"conf/a": "2"})
     assert "only the files that Git tracks" in site.deploy().mounts[0].warning
     assert read_files(site.data("conf")) == FIRST | {"a": "2", "ignored_seed": "1"}
+
+
+@pytest.mark.parametrize("locked", ["conf", "conf/sub"])
+def test_directory_that_a_container_has_locked_does_not_block_a_deploy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, locked: str
+) -> None:
+    site = deploy_directory(tmp_path)
+    directory, access, listdir = os.fsencode(site.checkout / locked), os.access, os.listdir
+
+    def deny(path: bytes) -> list[bytes]:
+        if path == directory:
+            raise PermissionError(errno.EACCES, "Permission denied", path)
+        return listdir(path)
+
+    # Permissions do not apply to root.
+    monkeypatch.setattr(
+        os, "access", lambda at, mode: os.fsencode(at) != directory and access(at, mode)
+    )
+    monkeypatch.setattr(os, "listdir", deny)
+    response = site.deploy()
+    assert response.unchanged == ("app_web",)
+    assert "only the files that Git tracks" in response.mounts[0].warning
+
+
+def test_new_service_with_an_outdated_spec_ships_nothing(tmp_path: Path) -> None:
+    """A one-off run copies the spec of a service, which may still be waiting for its update."""
+    site = deploy_directory(tmp_path)
+    copy = replace(site.store.service("app_web"), id=ServiceId("run"), name="app_run")
+    site.edit({"conf/a": "2"})
+    site.deploy()
+    site.store.transact(lambda tx: revisions.create(tx, copy))
+    site.start()
+    assert read_files(site.data("conf")) == FIRST | {"a": "2"}
 
 
 def test_file_that_git_no_longer_tracks_is_not_deleted_unasked(tmp_path: Path) -> None:
@@ -278,6 +315,15 @@ def test_links_that_a_task_has_planted_are_not_followed(tmp_path: Path) -> None:
     assert read_files(outside) == {"c": "1", "a": "1"}
     (retained,) = (site.node / "skep-retained").glob("*/*/old")
     assert (retained / "sub").readlink() == outside
+
+
+def test_retained_copy_has_the_last_version_of_an_overwritten_file(tmp_path: Path) -> None:
+    data = tmp_path / "_data"
+    write_files(data, {"sub/a": "1", "b": "1"})
+    overwritten.retain(data, str(tmp_path), "v", "id", [b"sub/a"])
+    write_files(data, {"sub/a": "2", "b": "2"})
+    overwritten.retain(data, str(tmp_path), "v", "id", [b"sub/a"])
+    assert read_files(tmp_path / "skep-retained/v/_kept-id/old") == {"sub/a": "2", "b": "1"}
 
 
 def test_choice_outside_all_writable_mounts_is_rejected(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from skep.domain.bundles import Entry
 from skep.domain.messages.paths import FileQuery
 from skep.domain.rows.shipments import Shipment
 from skep.errors import Retryable
-from skep.worker.engine.docker.adapters import shipped, trees
+from skep.worker.engine.docker.adapters import mount_writer, shipped, trees
 from skep.worker.engine.docker.adapters.mount_tree import MountTree
 from skep.worker.engine.docker.core.project import DIRECTORY
 from tests.unit.manager.api.control.shipping import read_files
@@ -47,7 +47,9 @@ def write(data: Path, files: dict[str, str], at_ns: int) -> list[bytes]:
 
 @pytest.fixture
 def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(shipped, "delete", lambda path: shutil.rmtree(path, ignore_errors=True))
+    monkeypatch.setattr(
+        mount_writer, "delete", lambda path: shutil.rmtree(path, ignore_errors=True)
+    )
     (tmp_path / "volume/_data").mkdir(parents=True)
     return tmp_path / "volume/_data"
 
