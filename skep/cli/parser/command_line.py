@@ -65,7 +65,7 @@ _TOP_LEVEL_COMMANDS = (
     ("registry", "", "storage.registry", "manage registry credentials"),
     ("volume", "", "storage.volume", "manage volumes"),
     ("backup", "", "volume_backup.backup", "manage scheduled backups"),
-    ("runs", "runs.ls", "tasks.runs", "list the runs of jobs, and one-off runs"),
+    ("runs", "run_list.ls", "tasks.runs", "list the runs of jobs, and one-off runs"),
     ("port-forward", "forward.forward", "tasks.forward", "forward local ports to a running task"),
     ("operation", "", "operation.operation", "follow and cancel long-running operations"),
     ("events", "events.events", "events.events", "stream real-time events from the cluster"),
