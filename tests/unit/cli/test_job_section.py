@@ -107,6 +107,24 @@ def test_manual_false_forbids_every_manual_run(shop: Shell) -> None:
     assert list_runs(shop) == []
 
 
+def test_update_of_a_dependency_runs_no_job(shop: Shell) -> None:
+    needs_db = "depends_on: {db: {condition: service_started, restart: true}}"
+    text = STACK.replace("depends_on: [db]", needs_db).replace("rotate,", f"rotate, {needs_db},")
+    for command in ("serve", "new-serve"):
+        (shop.directory / "compose.yaml").write_text(text.replace("serve", command))
+        assert shop.skep("up") == 0, shop.err
+    assert list_runs(shop) == []
+
+
+def test_automatic_rollback_restores_a_pruned_job(shop: Shell) -> None:
+    shop.cluster.agents.script("shop_web", Exit(1))
+    text = STACK.partition("jobs:")[0] + "  web: {command: web, restart: always}"
+    (shop.directory / "compose.yaml").write_text(text)
+    assert shop.skep("up --prune") == 6
+    assert len(shop.rows("job ls")) == 3
+    assert list_runs(shop) == []
+
+
 @pytest.mark.parametrize("line", ["job run a", "job history a", "runs ls", "runs stop a"])
 def test_removed_command_names_its_replacement(shell: Shell, line: str) -> None:
     assert shell.skep(line) == 2

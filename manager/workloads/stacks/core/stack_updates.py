@@ -174,7 +174,8 @@ def _restarts(
         service = tx.named(Service, dependency.service)
         if not dependency.is_restarted or service is None or dependency.service in before:
             continue
-        if service.is_stopped:
+        # Restarting a job with triggers would run it.
+        if service.is_stopped or service.spec.schedule is not None:
             continue
         number = before.get(dependency.on)
         on = tx.named(Service, dependency.on)
