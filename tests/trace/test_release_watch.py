@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.control import RollbackServiceRequest
+from skep.domain.messages.control import RollbackServiceRequest, RunJobRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Cluster
@@ -17,6 +17,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import Quota, User
 from skep.domain.spec.hooks import Hook
+from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     FailureAction,
@@ -32,6 +33,7 @@ from skep.domain.spec.service import (
 from skep.domain.stackhistory import with_outcomes
 from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
+from skep.manager.api.control.core.jobs import run_job
 from skep.manager.api.control.core.services import rollback_service
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
@@ -315,6 +317,17 @@ def test_one_off_run_is_a_migration_even_after_its_removal(stage: Stage) -> None
     crash(stage)
     assert version(stage) == 2
     assert "'skep run web'" in update(stage).reason
+
+
+def test_manual_run_of_a_job_is_a_migration(stage: Stage) -> None:
+    migrate = replace(job("migrate"), schedule=Schedule(cron="", manual=True))
+    for number in (1, 2):
+        deploy(stage, service("web", number), migrate)
+    stage.store.commit(lambda tx: run_job(tx, RunJobRequest(request_id="1", ref="migrate")))
+    run(stage)
+    crash(stage)
+    assert version(stage) == 2
+    assert "the release ran migrate" in update(stage).reason
 
 
 def test_paused_release_is_watched_again_after_a_redeploy(stage: Stage) -> None:

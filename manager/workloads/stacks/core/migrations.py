@@ -44,11 +44,11 @@ def describe_run(service: Service) -> str:
 
 
 def _has_run(view: View, service: Service, since_ns: int, *, is_changed: bool) -> bool:
-    """Return whether a service is an unscheduled job or a one-shot service that has run."""
+    """Return whether a service is a one-shot service or a job, and has run outside a schedule."""
     spec = service.spec
     if service.job is not None:
-        return spec.schedule is None and any(
-            run.started_at_ns >= since_ns for run in service.job.runs
+        return any(
+            run.planned_at_ns is None and run.started_at_ns >= since_ns for run in service.job.runs
         )
     is_restarted = spec.task.restart.condition is RestartCondition.ANY
     if is_restarted and not spec.may_complete:
