@@ -26,6 +26,7 @@ from skep.domain.spec.service import (
     Placement,
     Port,
     RestartPolicy,
+    ServiceMode,
     ServiceSpec,
     StackSpec,
     UpdatePolicy,
@@ -390,11 +391,14 @@ def test_release_that_pruned_a_network_is_paused_instead(stage: Stage) -> None:
     assert "network 'back'" in update(stage).reason
 
 
-@pytest.mark.parametrize("change", ["none", "removed", "quota", "pruned"])
+@pytest.mark.parametrize("change", ["none", "removed", "quota", "pruned", "pruned job"])
 def test_rollback_needs_the_permissions_of_the_author(stage: Stage, change: str) -> None:
-    first = (users.app("web", replicas=3),)
+    first: tuple[ServiceSpec, ...] = (users.app("web", replicas=3),)
     if change == "pruned":
-        first = (users.app("web"), users.app("big", replicas=3))  # type: ignore[assignment]
+        first = (users.app("web"), users.app("big", replicas=3))
+    elif change == "pruned job":
+        big = users.app("big", replicas=3, mode=ServiceMode.REPLICATED_JOB)
+        first = (users.app("web"), replace(big, schedule=Schedule(cron="@daily")))
     for specs in (first, (users.app("web", 2),)):
         users.deploy(stage, users.ANNA, shop(*specs), prune=True)
         run(stage)

@@ -112,7 +112,7 @@ def check_late_rollback(step: Transaction, before: View, stack: Stack, caller: C
     later.caller = caller
     for spec in after.spec.services:
         is_gone = spec.name in stack.update.removed and step.named(Service, spec.name) is None
-        if is_gone and not spec.mode.is_job:
+        if is_gone and not spec.runs_on_deploy:
             service_id = ServiceId(f"restored.{spec.name}")
             later.create(Service(id=service_id, name=spec.name, spec=spec, stack_id=stack.id))
     _check_as(later, step, user)
