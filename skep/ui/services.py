@@ -170,7 +170,7 @@ async def resume(cluster: Cluster, params: Params) -> Plan:
     if service.job is not None:
         return Plan(
             effects=(f"the schedule of {name} will resume at the next scheduled time",),
-            command=f"skep job resume {name}",
+            command=f"skep job resume service/{name}",
             apply=lambda: cluster.jobs.resume(service.id),
         )
     if not is_paused(service):
@@ -189,7 +189,7 @@ async def pause(cluster: Cluster, params: Params) -> Plan:
         effects=(
             f"the schedule of {service.name} will be paused; a run in progress will continue",
         ),
-        command=f"skep job pause {service.name}",
+        command=f"skep job pause service/{service.name}",
         apply=lambda: cluster.jobs.pause(service.id),
     )
 

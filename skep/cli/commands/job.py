@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from skep.cli.cluster import session
-from skep.cli.parser.service import (
-    JobListOptions,
-    JobPauseOptions,
-    JobResumeOptions,
-)
+from skep.cli.cluster.project import Scope
+from skep.cli.options import ProjectCommandOptions
+from skep.cli.parser.service import JobListOptions
+from skep.cli.terminal.output import warn
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.control import ServiceView
@@ -45,13 +44,9 @@ def _triggers(view: ServiceView) -> str:
 
 def _next_run(view: ServiceView) -> str:
     job = _job(view)
-    return (
-        "paused"
-        if job.is_paused
-        else "-"
-        if job.next_at_ns is None
-        else format_time(job.next_at_ns)
-    )
+    if job.is_paused or view.service.is_stopped:
+        return "paused" if job.is_paused else "stopped"
+    return "-" if job.next_at_ns is None else format_time(job.next_at_ns)
 
 
 # `next` is null if no run is scheduled.
@@ -73,22 +68,40 @@ _JOBS: Fields[ServiceView] = (
 )
 
 
-@session.on_cluster
-async def ls(cluster: Cluster, options: JobListOptions) -> None:
-    """List jobs with their latest run and next scheduled time."""
-    jobs = await cluster.jobs.list(allow_stale=options.stale)
-    show(filters.services(jobs, options.filter), _JOBS, options)
+def ls(options: JobListOptions) -> None:
+    """List the jobs of the project or the cluster, with their latest and next runs."""
+    scope = Scope(options)
+
+    async def script(cluster: Cluster) -> None:
+        jobs = await cluster.jobs.list(allow_stale=options.stale)
+        if scope.project is not None:
+            ids = {service.id for service in (await scope.list_services(cluster)).values()}
+            jobs = tuple(view for view in jobs if view.service.id in ids)
+        show(filters.services(jobs, options.filter), _JOBS, options)
+
+    session.run(options, script)
 
 
-@session.on_cluster
-async def pause(cluster: Cluster, options: JobPauseOptions) -> None:
+def pause(options: ProjectCommandOptions) -> None:
     """Pause job schedules. Active runs continue."""
-    for ref in options.refs:
-        print((await cluster.jobs.pause(ref)).name)
+    scope = Scope(options)
+
+    async def script(cluster: Cluster) -> None:
+        for target in await scope.resolve(cluster, accepts_tasks=False):
+            print((await cluster.jobs.pause(target.service.id)).name)
+
+    session.run(options, script)
 
 
-@session.on_cluster
-async def resume(cluster: Cluster, options: JobResumeOptions) -> None:
+def resume(options: ProjectCommandOptions) -> None:
     """Resume job schedules."""
-    for ref in options.refs:
-        print((await cluster.jobs.resume(ref)).name)
+    scope = Scope(options)
+
+    async def script(cluster: Cluster) -> None:
+        for target in await scope.resolve(cluster, accepts_tasks=False):
+            job = await cluster.jobs.resume(target.service.id)
+            print(job.name)
+            if job.is_stopped:
+                warn(f"{job.name} is also stopped; to start it: skep start service/{job.name}")
+
+    session.run(options, script)

@@ -11,6 +11,7 @@ from skep.cli.options import (
     ListOptions,
     LogOptions,
     Options,
+    ProjectCommandOptions,
     ProjectOptions,
     RolloutOptions,
     ServiceRefOptions,
@@ -234,29 +235,17 @@ def _add_history_commands(service: Subparsers) -> None:
     )
 
 
-class JobListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+class JobListOptions(ProjectCommandOptions, ListOptions, FilterOptions, StaleOptions):
     """Options for `skep job ls`."""
-
-
-class JobPauseOptions(ServiceRefOptions):
-    """Options for `skep job pause`."""
-
-    refs: list[str]
-
-
-class JobResumeOptions(ServiceRefOptions):
-    """Options for `skep job resume`."""
-
-    refs: list[str]
 
 
 def job(job: Subparsers) -> None:
     """Add the commands of `skep job`."""
-    command(
-        job, "ls", "job.ls", JobListOptions, "list jobs", listing, service_filter, target, stale
-    )
-    text = "pause job schedules; active runs continue"
-    command(job, "pause", "job.pause", JobPauseOptions, text, target).refs("JOB")
-    command(job, "resume", "job.resume", JobResumeOptions, "resume job schedules", target).refs(
-        "JOB"
-    )
+    ls = command(job, "ls", "job.ls", JobListOptions, "list jobs", listing, service_filter, stale)
+    project_flags(ls, file_flags="--file")
+    for name, text in (
+        ("pause", "pause job schedules; active runs continue"),
+        ("resume", "resume job schedules"),
+    ):
+        change = command(job, name, f"job.{name}", ProjectCommandOptions, text, project_flags)
+        change.refs("JOB", name="services")

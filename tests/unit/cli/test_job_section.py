@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from skep.domain.rows.objects import Service
@@ -123,6 +125,24 @@ def test_automatic_rollback_restores_a_pruned_job(shop: Shell) -> None:
     assert shop.skep("up --prune") == 6
     assert len(shop.rows("job ls")) == 3
     assert list_runs(shop) == []
+
+
+def test_job_commands_apply_to_the_project(shop: Shell) -> None:
+    assert shop.skep("up --preview a") == 0, shop.err
+    (advice,) = re.findall(r"to enable it: skep (.*)", shop.err)
+    assert shop.skep(advice) == 0, shop.err
+    assert shop.skep("job pause rotate") == 0, shop.err
+    paused = {row["name"]: row["paused"] for row in shop.rows("job ls")}
+    assert paused == {"shop_migrate": False, "shop_rotate": True, "shop_seed": False}
+    assert [row["paused"] for row in shop.rows("job ls -p shop-a")] == [False] * 3
+    assert shop.skep("job pause shop-a_rotate") == 2
+
+
+def test_resuming_a_stopped_job_says_how_to_start_it(shop: Shell) -> None:
+    assert shop.skep("stop rotate") == 0, shop.err
+    assert shop.skep("job resume rotate") == 0, shop.err
+    assert shop.skep(shop.err.partition("to start it: skep ")[2]) == 0, shop.err
+    assert not find(shop, "shop_rotate").is_stopped
 
 
 @pytest.mark.parametrize("line", ["job run a", "job history a", "runs ls", "runs stop a"])

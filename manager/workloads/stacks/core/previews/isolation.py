@@ -94,8 +94,8 @@ class _Isolator:
             self._note("resource reservations are ignored", "keep them", RESERVATIONS)
             spec = with_value(spec, "task.reservations", Resources())
         if spec.is_scheduled and not self._boundary.allows(SCHEDULES):
-            note = f"the schedule of {spec.name} starts paused; run 'skep job resume' to enable it"
-            self.notes[f"{note} {spec.name}"] = None
+            remedy = f"to enable it: skep job resume service/{spec.name}"
+            self.notes[f"the schedule of {spec.name} starts paused; {remedy}"] = None
         if spec.task.engine == PROCESS:
             self.notes["tasks without a container share the node's files with production"] = None
         return spec
