@@ -18,8 +18,12 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.modes import manual_run_error
 from skep.domain.spec.order import Condition, Dependency, DependencyGraph, optional_dependencies
+from skep.explain.conditions import describe_delay
+from skep.explain.text import printable
 
 POLL_INTERVAL_S = 0.2
+# A run that starts within this time prints nothing but its own output.
+QUIET_S = 2.0
 # How long to wait for the last log lines after a run has finished.
 OUTPUT_DEADLINE_S = 10.0
 # Maximum number of concurrent log streams. Additional tasks wait for a free stream.
@@ -119,6 +123,7 @@ async def _finish(cluster: Cluster, started: RunJobResponse, *, show_logs: bool)
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     loop.add_signal_handler(signal.SIGTERM, task.cancel)
+    reporter = asyncio.create_task(_report_delays(cluster, started))
     try:
         if show_logs:
             return await _print_logs(cluster, started)
@@ -130,6 +135,22 @@ async def _finish(cluster: Cluster, started: RunJobResponse, *, show_logs: bool)
         raise Failure(f"canceled run {started.run} of {started.name}", Exit.INTERRUPTED) from None
     finally:
         loop.remove_signal_handler(signal.SIGTERM)
+        reporter.cancel()
+        await asyncio.gather(reporter, return_exceptions=True)
+
+
+async def _report_delays(cluster: Cluster, started: RunJobResponse) -> None:
+    """Print each reason why a task of a run has not started, such as the lack of a node."""
+    reported = {""}
+    while True:
+        await asyncio.sleep(QUIET_S)
+        for task in await cluster.tasks.list(service=started.service_id):
+            if task.run != started.run or task.is_terminal or task.is_active_job_task:
+                continue
+            message = str(task.status.error or describe_delay(task.status))
+            if message not in reported:
+                reported.add(message)
+                note(f"skep: {started.name}: run {started.run} is waiting: {printable(message)}")
 
 
 async def _print_logs(cluster: Cluster, started: RunJobResponse) -> Run:

@@ -27,8 +27,6 @@ from skep.explain.conditions import describe_status
 from skep.explain.text import printable
 
 SIGNAL_BASE = 128
-# A run that starts within this time prints nothing but its own output.
-QUIET_S = 2.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -167,7 +165,7 @@ class _AttachedRun:
     def _report(self, view: OneOffView) -> None:
         self._run_id = view.service.id
         message = str(view.task.status.error or describe_status(view.task.status))
-        if self._loop.time() - self._started_at > QUIET_S and message != self._last_message:
+        if self._loop.time() - self._started_at > job_run.QUIET_S and message != self._last_message:
             self._last_message = message
             note(f"skep: {view.name}: {printable(message)}")
 

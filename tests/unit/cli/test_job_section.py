@@ -145,6 +145,12 @@ def test_resuming_a_stopped_job_says_how_to_start_it(shop: Shell) -> None:
     assert not find(shop, "shop_rotate").is_stopped
 
 
+def test_run_without_a_node_says_why_it_waits(shop: Shell) -> None:
+    assert shop.skep("service update --constraint-add node.labels.a==b migrate") == 0, shop.err
+    assert shop.skep("run migrate") == 124
+    assert shop.err.count("run 1 is waiting: no suitable node") == 1, shop.err
+
+
 @pytest.mark.parametrize("line", ["job run a", "job history a", "runs ls", "runs stop a"])
 def test_removed_command_names_its_replacement(shell: Shell, line: str) -> None:
     assert shell.skep(line) == 2
