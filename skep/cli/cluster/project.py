@@ -69,6 +69,10 @@ class Scope:
             )
         return self.project
 
+    def format_deploy(self, service: str) -> str:
+        """Return the command that deploys a service of the project, such as "web"."""
+        return f"skep up{self._flags} {service}"
+
     async def list_services(self, cluster: Cluster) -> dict[str, Service]:
         """Return the project's deployed services by their names in the files. Raises Failure."""
         name = self.require_project().name
@@ -125,7 +129,7 @@ class Scope:
         if word in project.services:
             raise NotDeployed(
                 f"service {word} of project {project.name} is not deployed; to deploy it, run: "
-                f"skep up{self._flags} {word}"
+                + self.format_deploy(word)
             )
         if not (services or project.services):
             raise NotDeployed(f"project {project.name} has no deployed services")

@@ -30,7 +30,7 @@ def plan(options: StackPlanOptions) -> None:
     """Show what a deploy would change. Exits with `Exit.CHANGES` if there are any changes."""
     if options.diff:
         check_format(options)
-    name, read = _make_planner(options)
+    name, read = make_planner(options)
 
     async def script(cluster: Cluster) -> None:
         response = await read(cluster)
@@ -56,7 +56,7 @@ def plan(options: StackPlanOptions) -> None:
     session.run(options, script)
 
 
-def _make_planner(
+def make_planner(
     options: StackChangeOptions,
 ) -> tuple[str, Callable[[Cluster], Awaitable[PlanStackResponse]]]:
     """Return the project's name, and a function that requests its deploy plan from a cluster.

@@ -39,6 +39,10 @@ def run(options: RunOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         nonlocal code
+        if scope.project is not None and scope.project.services.get(options.service):
+            from skep.cli.commands.run_profiles import check_deployed
+
+            await check_deployed(cluster, scope, options)
         ((service, _, _),) = await scope.resolve(cluster, accepts_tasks=False)
         options.service = service.name
         if not options.no_deps:

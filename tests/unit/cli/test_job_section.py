@@ -151,6 +151,32 @@ def test_run_without_a_node_says_why_it_waits(shop: Shell) -> None:
     assert shop.err.count("run 1 is waiting: no suitable node") == 1, shop.err
 
 
+def test_run_requires_the_current_definition_of_a_job_with_a_profile(shop: Shell) -> None:
+    text = STACK + "  tool: {command: v1, triggers: {manual: true}, profiles: [tools]}"
+    for version, problem in (("v1", "must be deployed"), ("v2", "has changed")):
+        (shop.directory / "compose.yaml").write_text(text.replace("v1", version))
+        assert shop.skep("up") == 0, shop.err
+        assert shop.skep("run --rm tool") == 1
+        assert problem in shop.err
+        assert shop.skep(shop.err.partition("does not run it: skep ")[2]) == 0, shop.err
+        assert shop.skep("run --rm tool") == 0, shop.err
+    assert list_runs(shop) == [("shop_tool", "complete")] * 2
+    (shop.directory / "compose.yaml").write_text(text)
+    assert shop.skep("run service/shop_tool") == 0, shop.err
+
+
+def test_advice_for_a_service_with_a_profile_does_not_start_it(shop: Shell) -> None:
+    text = STACK.replace("services:", "services:\n  reset: {command: reset, profiles: [tools]}")
+    (shop.directory / "compose.yaml").write_text(text)
+    assert shop.skep("run -d reset status") == 1
+    assert "add 'scale: 0'" in shop.err
+    (shop.directory / "compose.yaml").write_text(text.replace("[tools]", "[tools], scale: 0"))
+    assert shop.skep(shop.err.partition("then run: skep ")[2]) == 0, shop.err
+    assert not shop.cluster.tasks("shop_reset")
+    assert shop.skep("run -d reset status") == 0, shop.err
+    assert [row["command"] for row in shop.rows("runs")] == [["reset", "status"]]
+
+
 @pytest.mark.parametrize("line", ["job run a", "job history a", "runs ls", "runs stop a"])
 def test_removed_command_names_its_replacement(shell: Shell, line: str) -> None:
     assert shell.skep(line) == 2

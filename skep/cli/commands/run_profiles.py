@@ -1,0 +1,66 @@
+"""Checks that `skep run` uses the current definition of a service or job that has a profile.
+
+A run uses the deployed definition, but a deploy skips inactive profiles. Without this check,
+`skep up && skep run migrate` would succeed with the migrations of an earlier release. A run does
+not deploy the definition itself, because that would be the release that `skep rollback` undoes.
+"""
+
+from __future__ import annotations
+
+from skep.cli.cluster.project import FULL_NAME, Scope
+from skep.cli.commands.plan import make_planner
+from skep.cli.errors import Failure
+from skep.cli.parser.stack import StackChangeOptions
+from skep.cli.parser.tasks import RunOptions
+from skep.cli.terminal.output import warn
+from skep.client import Cluster
+from skep.domain.options.option import with_value
+from skep.domain.spec.service import ServiceSpec
+
+
+async def check_deployed(cluster: Cluster, scope: Scope, options: RunOptions) -> None:
+    """Raise Failure unless the run's service is deployed as the files define it.
+
+    This also applies to the dependencies that have a profile.
+    """
+    project, word = scope.require_project(), options.service
+    selection = StackChangeOptions(
+        name=options.name,
+        files=options.files,
+        profiles=options.profiles,
+        env_files=options.env_files,
+        project_directory=options.project_directory,
+        services=[word],
+        no_deps=options.no_deps,
+    )
+    try:
+        _, plan = make_planner(selection)
+        services = (await plan(cluster)).services
+    except Failure as error:
+        warn(f"cannot check that {word} is deployed as the files define it: {error}")
+        return
+    planned = {row.name.removeprefix(f"{project.name}_"): row for row in services}
+    for key in sorted(planned, key=lambda key: key != word):
+        old, new = planned[key].old, planned[key].new
+        if new is None or not project.services.get(key) or (old and old.task == new.task):
+            continue
+        cause = f"'skep up' skips its profile, {project.services[key][0]}"
+        remedy = _describe_remedy(new, scope.format_deploy(key))
+        if old is None:
+            raise Failure(f"{key} must be deployed before a run, and {cause}; {remedy}")
+        if with_value(old, "task.run.image_digest", new.task.run.image_digest).task == new.task:
+            # A tag can move at any time, which must not break a script.
+            warn(f"{key} was deployed with an earlier image of its tag, and {cause}; {remedy}")
+            continue
+        raise Failure(
+            f"{key} has changed since it was deployed, and {cause}; to run the earlier version, "
+            f"use {FULL_NAME}{project.name}_{word} instead of {word}; {remedy}"
+        )
+
+
+def _describe_remedy(spec: ServiceSpec, command: str) -> str:
+    if spec.schedule is not None or (spec.mode.is_counted and not spec.replicas):
+        return f"deploy it, which does not run it: {command}"
+    if spec.mode.is_job or not spec.mode.is_counted:
+        return f"deploy it, which also runs it: {command}"
+    return f"add 'scale: 0' to the service unless a deploy should start it, then run: {command}"
