@@ -321,7 +321,7 @@ def test_one_off_run_is_a_migration_even_after_its_removal(stage: Stage) -> None
 
 
 def test_manual_run_of_a_job_is_a_migration(stage: Stage) -> None:
-    migrate = replace(job("migrate"), schedule=Schedule(cron="", manual=True))
+    migrate = replace(job(), schedule=Schedule(cron="", manual=True))
     for number in (1, 2):
         deploy(stage, service("web", number), migrate)
     stage.store.commit(lambda tx: run_job(tx, RunJobRequest(request_id="1", ref="migrate")))

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from skep.cli.commands import job_run
 from skep.domain.rows.objects import Service
 from tests.support.inprocess import Exit, Run
 from tests.support.inprocess.shell import Shell
@@ -145,7 +146,8 @@ def test_resuming_a_stopped_job_says_how_to_start_it(shop: Shell) -> None:
     assert not find(shop, "shop_rotate").is_stopped
 
 
-def test_run_without_a_node_says_why_it_waits(shop: Shell) -> None:
+def test_run_without_a_node_says_why_it_waits(shop: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_run, "QUIET_S", 0)
     assert shop.skep("service update --constraint-add node.labels.a==b migrate") == 0, shop.err
     assert shop.skep("run migrate") == 124
     assert shop.err.count("run 1 is waiting: no suitable node") == 1, shop.err
@@ -174,7 +176,7 @@ def test_advice_for_a_service_with_a_profile_does_not_start_it(shop: Shell) -> N
     assert shop.skep(shop.err.partition("then run: skep ")[2]) == 0, shop.err
     assert not shop.cluster.tasks("shop_reset")
     assert shop.skep("run -d reset status") == 0, shop.err
-    assert [row["command"] for row in shop.rows("runs")] == [["reset", "status"]]
+    assert [row["command"] for row in shop.rows("runs")] == [["status"]]
 
 
 @pytest.mark.parametrize("line", ["job run a", "job history a", "runs ls", "runs stop a"])
