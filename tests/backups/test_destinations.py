@@ -14,9 +14,7 @@ from tests.backups.test_nodes import PAGE, WAIT_S, back_up, deploy
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.s3 import Credentials, S3Server, SeaweedServer
 
-ADD, UPDATE, LIST, REMOVE = (
-    ("backup", "destination", verb) for verb in ("add", "update", "ls", "rm")
-)
+SET, LIST, REMOVE = (("backup", "destination", verb) for verb in ("set", "ls", "rm"))
 
 
 def write_keys(path: Path, keys: Credentials) -> Path:
@@ -36,7 +34,7 @@ def fail(cluster: LocalCluster, *words: str) -> str:
 def test_s3_with_shared_credentials(cluster: LocalCluster, s3: S3Server, tmp_path: Path) -> None:
     good = f"--credentials={write_keys(tmp_path / 'good', s3.manager)}"
     bad = f"--credentials={write_keys(tmp_path / 'bad', s3.manager._replace(secret_key='x'))}"
-    add, shared = (*ADD, "shared"), "--shared-credentials"
+    add, shared = (*SET, "shared"), "--shared-credentials"
     assert shared in fail(cluster, *add, s3.url(), good)
     assert "check the access key" in fail(cluster, *add, s3.url(), bad, shared)
     assert "bucket exists" in fail(cluster, *add, s3.url() + "-missing", good, shared)
@@ -44,10 +42,10 @@ def test_s3_with_shared_credentials(cluster: LocalCluster, s3: S3Server, tmp_pat
     assert result.returncode == 0, result.stderr
     assert probes.CAN_DELETE in result.stderr
     assert [path for path in s3.directory.rglob("*") if path.is_file()] == []
-    assert "check the access key" in fail(cluster, *UPDATE, "shared", bad, shared)
-    cluster.skep(*UPDATE, "shared", "--stack=shop-*")
+    assert "check the access key" in fail(cluster, *SET, "shared", bad, shared)
+    cluster.skep(*SET, "shared", "--stack=shop-*")
     s3.stop()
-    assert "connect" in fail(cluster, *UPDATE, "shared")
+    assert "connect" in fail(cluster, *SET, "shared")
 
     visible = str(cluster.rows(*LIST)) + str(cluster.rows("audit"))
     assert "SetBackupDestination" in visible
@@ -62,7 +60,7 @@ def test_s3_permissions(
 ) -> None:
     s3 = s3_with_policies
     manager, worker = write_keys(tmp_path / "m", s3.manager), write_keys(tmp_path / "w", s3.worker)
-    add = (*ADD, "offsite", s3.url("skep"))
+    add = (*SET, "offsite", s3.url("skep"))
     swapped = fail(cluster, *add, f"--credentials={worker}", f"--worker-credentials={manager}")
     assert "the manager credentials cannot delete" in swapped
     result = cluster.run(*add, f"--credentials={manager}", f"--worker-credentials={worker}")
@@ -77,14 +75,12 @@ def test_s3_permissions(
             for statement in json.loads(policy)["Statement"]
         }
     )
-    eventually(
-        lambda: probes.CAN_REACH_CLUSTER not in cluster.run(*UPDATE, "offsite").stderr, WAIT_S
-    )
-    assert probes.CAN_OVERWRITE in cluster.run(*UPDATE, "offsite").stderr
+    eventually(lambda: probes.CAN_REACH_CLUSTER not in cluster.run(*SET, "offsite").stderr, WAIT_S)
+    assert probes.CAN_OVERWRITE in cluster.run(*SET, "offsite").stderr
     deploy(cluster, "shop", "offsite")
     back_up(cluster, "shop")
     assert "shop_db uses it" in fail(cluster, *REMOVE, "offsite")
-    cluster.skep(*UPDATE, "offsite", "--stack=blog")
+    cluster.skep(*SET, "offsite", "--stack=blog")
     assert "restricted" in fail(cluster, "backup", "run", "shop")
 
 
@@ -100,7 +96,7 @@ def test_s3_with_private_ca(cluster: LocalCluster, tmp_path: Path) -> None:
     subprocess.run((*command.split(), "subjectAltName=IP:127.0.0.1"), cwd=tmp_path, check=True)
     s3 = TlsServer(tmp_path)
     keys = f"--credentials={write_keys(tmp_path / 'keys', s3.manager)}"
-    add = (*ADD, "tls", s3.url().replace("http:", "https:"), keys, "--shared-credentials")
+    add = (*SET, "tls", s3.url().replace("http:", "https:"), keys, "--shared-credentials")
     try:
         s3.start()
         assert "certificate" in fail(cluster, *add)
@@ -115,7 +111,7 @@ def test_sftp(cluster: LocalCluster, tmp_path: Path) -> None:
     with sftp_repository(tmp_path) as repository:
         assert repository.endpoint is not None
         url = repository.endpoint.url.replace("://", "://root@")
-        add = (*ADD, "box", url, f"--credentials={tmp_path}/user")
+        add = (*SET, "box", url, f"--credentials={tmp_path}/user")
         host_key, shared = f"--host-key={tmp_path}/host.pub", "--shared-credentials"
         assert "--host-key" in fail(cluster, *add, shared)
         error = fail(cluster, *add, shared, f"--host-key={tmp_path}/user.pub")
@@ -125,6 +121,6 @@ def test_sftp(cluster: LocalCluster, tmp_path: Path) -> None:
         assert "Permission denied" in error
         assert probes.CAN_DELETE in cluster.run(*add, host_key, shared).stderr
         assert list((tmp_path / "storage").iterdir()) == []
-        cluster.skep(*UPDATE, "box", f"--credentials={tmp_path}/user", shared)
+        cluster.skep(*SET, "box", f"--credentials={tmp_path}/user", shared)
         deploy(cluster, "blog", "box")
         back_up(cluster, "blog")
