@@ -21,7 +21,8 @@ pytestmark = [
     pytest.mark.timeout(1100),
 ]
 # Servers have these paths and can raise resource limits, but a sandbox might not. In that case,
-# runc ignores the limits. The checks still compare them in the engine's configuration.
+# runc ignores the limits, and omits that capability from privileged containers. The checks still
+# compare both in the engine's configuration.
 PREPARE_NODE = r"""
 mkdir -p /lib/modules
 touch /etc/timezone
@@ -35,6 +36,7 @@ for word; do
     last=$word
 done
 [ -z "$file" ] || sed -i 's/"rlimits": *\[[^]]*\]/"rlimits":[]/' "$file"
+[ -z "$file" ] || sed -i 's/"CAP_SYS_RESOURCE",//g' "$file"
 exec "$0.real" "$@"
 END
 chmod +x "$runc"

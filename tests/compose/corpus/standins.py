@@ -82,7 +82,10 @@ def _load(node: Machine, archive: bytes, pinned: Mapping[str, Image]) -> None:
 
 def _replace_dockerfiles(stack: Stack) -> None:
     built = [service for service in stack.services.values() if "build" in service.config]
-    ports = " ".join({str(port) for service in built for port in stack.list_ports(service)})
+    # Other services can run an image that one service builds.
+    images = {service.config["image"] for service in built if "image" in service.config}
+    users = [*built, *(s for s in stack.services.values() if s.config.get("image") in images)]
+    ports = " ".join({str(port) for service in users for port in stack.list_ports(service)})
     stages = {service.config["build"].get("target", "main") for service in built}
     text = "".join(f'FROM {BASE} AS {stage}\nENV STANDIN_PORTS="{ports}"\n' for stage in stages)
     for service in built:
