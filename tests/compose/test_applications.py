@@ -18,7 +18,7 @@ from tests.compose.corpus.trials import Outcome, run_trials
 pytestmark = [
     pytest.mark.skipif(not SOURCES.is_dir(), reason=f"no Compose files in {SOURCES}"),
     # The first test can wait for all of the trials.
-    pytest.mark.timeout(1100),
+    pytest.mark.timeout(2400),
 ]
 # Servers have these paths and can raise resource limits, but a sandbox might not. In that case,
 # runc ignores the limits, and omits that capability from privileged containers. The checks still

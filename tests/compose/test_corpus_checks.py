@@ -10,7 +10,7 @@ from tests.compose.cluster import Cluster
 from tests.compose.corpus import applications, standins
 from tests.compose.corpus.applications import Application, prepare
 from tests.compose.corpus.checks import Deployment
-from tests.compose.corpus.trials import deploy
+from tests.compose.corpus.trials import deploy, run_trial
 
 EXPECTED = """
 services:
@@ -58,3 +58,29 @@ def test_checks_report_each_difference(cluster: Cluster, tmp_path: Path) -> None
         "web: port 19001/tcp on n1 does not respond",
         "db: /files is missing the data .standin-web-0",
     }
+
+
+def test_trial_edits_and_restores_every_kind_of_shipped_file(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    if reason := applications.unavailable_reason():
+        pytest.skip(reason)
+    text = """
+services:
+  web:
+    image: edits/web
+    volumes: [./a:/a, ./b:/b:ro, ./site:/site, .:/project:ro, ../common:/common]
+    configs: [c]
+    secrets: [s]
+configs: {c: {file: c}}
+secrets: {s: {file: s}}
+"""
+    files = {"app/compose.yaml": text, "app/site/index": "i", "common/conf": "c", "app/s": ""}
+    for name, content in (files | {f"app/{name}": name for name in "abc"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(content)
+    stack = prepare(cluster, Application("edits", path="app/compose.yaml"), tmp_path)
+    assert len(stack.read_shipped()) == 7
+    standins.install(cluster, [stack])
+    outcome = run_trial(cluster, stack)
+    assert not outcome.problems, outcome.output

@@ -118,6 +118,25 @@ class Stack:
                 ports |= set(map(int, re.findall(pattern, text)))
         return {PROBE_PORT, *ports, *(port for _, port in list_urls(service.health_check))}
 
+    def list_shipped(self, mount: Mapping[str, Any]) -> list[Path]:
+        """Return the client's files that a mount provides."""
+        if mount["type"] != "bind" or not mount["source"].startswith("/srv/projects/"):
+            return []
+        source = self.project.machine.path(mount["source"])
+        files = filter(Path.is_file, (source, *source.rglob("*")))
+        return [file for file in files if ".git" not in file.relative_to(source).parts]
+
+    def read_shipped(self) -> dict[Path, bytes]:
+        """Return the content of every file of the client that a mount, config or secret uses."""
+        services = self.services.values()
+        files = {f for s in services for mount in s.mounts for f in self.list_shipped(mount)}
+        for kind in ("configs", "secrets"):
+            entries = (
+                self.config[kind][u["source"]] for s in services for u in s.config.get(kind, ())
+            )
+            files |= {self.project.machine.path(e["file"]) for e in entries if "file" in e}
+        return {file: file.read_bytes() for file in files if not file.is_symlink()}
+
     def list_node_ports(self) -> set[int]:
         """Return the ports that the stack occupies on the nodes."""
         ports = {int(port["published"]) for s in self.services.values() for port in s.ports}

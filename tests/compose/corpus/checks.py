@@ -11,7 +11,7 @@ import os
 import shlex
 import socket
 from collections.abc import Iterator, Mapping
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 from typing import Any
 
 from tests.compose.cluster import Cluster
@@ -40,8 +40,11 @@ class Deployment:
             for name, containers in self._containers.items()
         }
 
-    def check(self, *, is_first: bool) -> list[str]:
-        """Return all differences. The first deployment writes data, which later ones must have."""
+    def check(self, *, is_first: bool, is_last: bool = False) -> list[str]:
+        """Return all differences. The first deployment writes data, which later ones must have.
+
+        Only the last one writes to shipped files, because that conflicts with editing them.
+        """
         if problems := list(self._check_tasks(is_first)):
             return problems
         pairs = [(self._stack.services[n], c) for n, cs in self.running.items() for c in cs]
@@ -53,12 +56,13 @@ class Deployment:
         for service, container in pairs:
             script = [
                 *self._connect(service),
-                *(self._write(service, container) if is_first else ()),
+                *self._write(service, container, is_first=is_first, is_last=is_last),
             ]
             found = [*container.run(script), *self._check_ports(service)]
             problems += [f"{service.name}: {problem}" for problem in found]
         for service, container in pairs:
-            problems += [f"{service.name}: {p}" for p in self._check_data(service, container)]
+            found = list(self._check_data(service, container, is_last=is_last))
+            problems += [f"{service.name}: {problem}" for problem in found]
         return problems
 
     def _check_tasks(self, is_first: bool) -> Iterator[str]:
@@ -91,9 +95,18 @@ class Deployment:
                 address = f"{peer.name}:{PROBE_PORT}"
                 yield _check(f"is not isolated from {peer.name}", "misses", address, identity)
 
-    def _write(self, service: Service, container: Container) -> Iterator[str]:
+    def _is_shipped_file(self, mount: Mapping[str, Any]) -> bool:
+        return self._stack.list_shipped(mount) == [
+            self._cluster.client.path(mount.get("source", "/"))
+        ]
+
+    def _write(
+        self, service: Service, container: Container, *, is_first: bool, is_last: bool
+    ) -> Iterator[str]:
         """Yield commands that write a marker to every mount."""
         for index, mount in enumerate(service.mounts):
+            if not (is_last if self._is_shipped_file(mount) else is_first):
+                continue
             target, name = mount["target"], marker(service, index)
             path = f"{target}/{name}" if container.path(target).is_dir() else target
             yield _check(f"{target} is not readable", "test", "-r", target)
@@ -110,21 +123,21 @@ class Deployment:
     def _check_content(self, service: Service, container: Container) -> Iterator[str]:
         for target, content, mode in self._list_files(service):
             path = container.path(target)
-            if not path.is_file() or not path.read_bytes().startswith(content):
+            if not path.is_file() or content not in (None, path.read_bytes()):
                 yield f"{target} does not have the expected content"
             elif mode & ~path.stat().st_mode & 0o111:
                 yield f"{target} is not executable"
 
-    def _list_files(self, service: Service) -> Iterator[tuple[str, bytes, int]]:
-        """Yield the path, content and mode of each file that the client provides."""
+    def _list_files(self, service: Service) -> Iterator[tuple[str, bytes | None, int]]:
+        """Yield the path, content (if known) and mode of each file that the client provides."""
         client, targets = self._cluster.client, {mount["target"] for mount in service.mounts}
         for mount in service.mounts:
-            if mount["type"] == "bind" and mount["source"].startswith("/srv/projects/"):
-                source = client.path(mount["source"])
-                for file in filter(Path.is_file, (source, *source.rglob("*"))):
-                    path = PurePosixPath(mount["target"], file.relative_to(source))
-                    if not any(path.is_relative_to(t) for t in targets if t > mount["target"]):
-                        yield str(path), file.read_bytes(), file.stat().st_mode
+            for file in self._stack.list_shipped(mount):
+                path = PurePosixPath(
+                    mount["target"], file.relative_to(client.path(mount["source"]))
+                )
+                if not any(path.is_relative_to(t) for t in targets if t > mount["target"]):
+                    yield str(path), file.read_bytes(), file.stat().st_mode
         for kind, directory in (("secrets", "/run/secrets"), ("configs", "/")):
             for use in service.config.get(kind, ()):
                 entry = self._stack.config[kind][use["source"]]
@@ -132,9 +145,11 @@ class Deployment:
                 if "file" in entry:
                     yield target, client.path(entry["file"]).read_bytes(), 0
                 else:
-                    yield target, entry.get("content", "").encode(), 0
+                    yield target, entry["content"].encode() if "content" in entry else None, 0
 
-    def _check_data(self, service: Service, container: Container) -> Iterator[str]:
+    def _check_data(
+        self, service: Service, container: Container, *, is_last: bool
+    ) -> Iterator[str]:
         """Check that each mount has the markers of exactly the mounts that share its source."""
         for mount in service.mounts:
             root = container.path(mount["target"])
@@ -142,7 +157,7 @@ class Deployment:
             if root.is_dir():
                 actual = {path.name for path in root.glob(".standin-*")}
                 actual |= {name for name in expected if (root / name).exists()}
-            elif root.is_file():
+            elif root.is_file() and (is_last or not self._is_shipped_file(mount)):
                 text = root.read_text(errors="replace")
                 actual = {name for name in expected if name in text}
             else:

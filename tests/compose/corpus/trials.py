@@ -1,13 +1,14 @@
-"""Deploys, checks, redeploys and removes stacks, several at a time."""
+"""Deploys, checks, edits, rolls back and removes stacks, several at a time."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from tests.compose.cluster import Cluster
 from tests.compose.corpus.applications import Stack
@@ -46,7 +47,9 @@ def deploy(stack: Stack, *files: str) -> tuple[int, str]:
 
 
 def run_trial(cluster: Cluster, stack: Stack) -> Outcome:
-    """Deploy a stack and check it, then replace all of its tasks and check it again."""
+    """Deploy a stack, deploy it with edited files and roll it back. Check it after each step."""
+    _track_files(stack)
+    originals = stack.read_shipped()
     code, output = deploy(stack)
     outcome = Outcome(stack, output)
     if code != 0:
@@ -55,14 +58,27 @@ def run_trial(cluster: Cluster, stack: Stack) -> Outcome:
         outcome.problems.append(f"skep deploy exited with code {code}")
     else:
         first = Deployment(cluster, stack)
-        outcome.problems += first.check(is_first=True) or _redeploy(cluster, stack, first)
+        outcome.problems += first.check(is_first=True) or (
+            _redeploy(cluster, stack, first, originals) or _roll_back(cluster, stack, originals)
+        )
     print(f"{stack.name}: {'; '.join(outcome.problems) or 'works'}", flush=True)
     stack.project.run("stack", "rm", stack.name)
     return outcome
 
 
-def _redeploy(cluster: Cluster, stack: Stack, first: Deployment) -> list[str]:
-    """Deploy again with an override file that adds a variable to every service."""
+def _track_files(stack: Stack) -> None:
+    """Put the application in Git, which tells its files from the data that its tasks write."""
+    script = f"cd /srv/projects/{stack.name}; git init -q; git add -Af"
+    stack.project.machine.execute("sh", "-ec", script)
+
+
+def _redeploy(
+    cluster: Cluster, stack: Stack, first: Deployment, originals: Mapping[Path, bytes]
+) -> list[str]:
+    """Edit every shipped file, add a variable to every service, and deploy again."""
+    for file, content in originals.items():
+        # A comment, because a mount can include the stack's own files.
+        file.write_bytes(content + b"\n# Edited for the second deploy.\n")
     services = {name: {"environment": {"STANDIN_RELEASE": "2"}} for name in stack.services}
     stack.project.write({"release2.json": json.dumps({"services": services})})
     defaults = [name for name in _DEFAULT_FILES if (stack.project.path / name).exists()]
@@ -75,6 +91,20 @@ def _redeploy(cluster: Cluster, stack: Stack, first: Deployment) -> list[str]:
         old_ids = {container.details["Id"] for container in first.running[name]}
         problems += [f"{name}: not replaced" for c in containers if c.details["Id"] in old_ids]
     return [f"after the second deploy, {problem}" for problem in problems]
+
+
+def _roll_back(cluster: Cluster, stack: Stack, originals: Mapping[Path, bytes]) -> list[str]:
+    """Roll the second deploy back, if it has edited any files."""
+    if not originals:
+        return []
+    result = stack.project.run("stack", "rollback", "--force", stack.name)
+    if result.returncode != 0:
+        return [f"the rollback exited with code {result.returncode}:\n{result.stdout}"]
+    # The checks compare the tasks' files with the client's.
+    for file, content in originals.items():
+        file.write_bytes(content)
+    problems = Deployment(cluster, stack).check(is_first=False, is_last=True)
+    return [f"after the rollback, {problem}" for problem in problems]
 
 
 @contextlib.contextmanager
