@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing
 from functools import cached_property
 from types import TracebackType
@@ -497,6 +497,8 @@ class Cluster:
     ) -> None:
         """Wait until nodes have no remaining tasks, other than the ingress router.
 
+        This includes waiting for the moves of relative mounts that a drain has started.
+
         Args:
             refs: Names or IDs of the nodes.
             timeout_s: How long to wait.
@@ -525,7 +527,7 @@ class Cluster:
                 await awaitable
             remaining = [task for task in tasks if task.node_id in nodes]
             if not remaining:
-                return
+                return await self._wait_for_drain_moves(nodes, clock.now() + timeout_s)
             waits = budget_waits(views)
             if pause_for_budget and any(task.service_id in waits for task in remaining):
                 started_at = clock.now()
@@ -545,6 +547,17 @@ class Cluster:
                 )
                 raise NotConverged(f"not drained after {limit_s:g} s: {details}{more}")
             await clock.sleep(min(POLL_INTERVAL_S, remaining_s))
+
+    async def _wait_for_drain_moves(self, node_ids: Collection[str], deadline_at: float) -> None:
+        clock = self._caller.clock
+        while True:
+            operations = await self.operations.list()
+            moves = [row for row in operations if any(map(row.is_part_of_drain, node_ids))]
+            if not moves:
+                return
+            if clock.now() >= deadline_at:
+                raise NotConverged(f"not drained: the {moves[0].title} has not finished")
+            await clock.sleep(POLL_INTERVAL_S)
 
     async def _read_views(
         self, refs: Sequence[str] | None, stack: str | None, deadline_s: float

@@ -36,6 +36,7 @@ from skep.manager.api.control.core import (
 )
 from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
+from skep.manager.api.control.core.nodes import update_node
 from skep.manager.api.control.core.placeholders import resolve_placeholders
 from skep.manager.api.control.core.planning import plan_stack, with_all_errors
 from skep.manager.api.control.core.refresh import refresh
@@ -81,7 +82,7 @@ _Change = Callable[[Transaction, User | None, quotas.Count | None], T]
 
 MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
     "skep.v1.Control": (
-        nodes.update_node,
+        update_node,
         nodes.remove_node,
         duplicates.accept_duplicate,
         duplicates.dismiss_duplicate,

@@ -286,9 +286,9 @@ class WriteHandlers:
         )
         warnings: list[str] = []
         if desired.availability is Availability.DRAIN is not node.availability:
-            from skep.manager.workloads.resources.core.drains import list_drain_warnings
+            from skep.manager.operations.moves.reads import predict_drain
 
-            warnings = list_drain_warnings(self._context.tables, [node])
+            warnings = list(predict_drain(self._context.tables, [node]))
         await self._call(f"{CONTROL}UpdateNode", change, Node)
         return json_response({"Warnings": warnings}) if warnings else Response()
 

@@ -36,9 +36,12 @@ async def _run_job(job: Job[VolumeMove]) -> None:
 async def _run_phase(job: Job[VolumeMove]) -> int:
     """Do the nodes' work for the current phase, and return the size of the volumes in bytes."""
     transfer, env = Transfer(job), job.execs.env
+    is_final = job.operation.phase is OperationPhase.SYNCING
+    # The first comparison only avoids copying in vain. The services are held during the second.
+    if job.state.is_shipped_only and job.operation.phase is not OperationPhase.COPYING:
+        await transfer.check_as_shipped()
     if job.operation.phase is OperationPhase.CHECKING:
         return await transfer.check()
-    is_final = job.operation.phase is OperationPhase.SYNCING
     for _ in range(LIVE_PASSES):
         started_at = env.now()
         await transfer.copy(is_final=is_final)

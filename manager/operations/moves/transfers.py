@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from functools import partial
 
@@ -17,11 +18,13 @@ from skep.domain.messages.execution import (
     VolumeJob,
     VolumeTransfer,
 )
+from skep.domain.messages.paths import FileComparison, FileQuery, PathRequest
+from skep.domain.project import display
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.tasktext import error_text
-from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.manager.cluster.nodeproxy.peers import create_link
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.store.core.authors import principal_of
@@ -30,11 +33,14 @@ from skep.manager.operations.driver import Job
 from skep.manager.operations.moves.core.planning import list_volumes
 from skep.manager.operations.moves.core.steps import record_replaced
 from skep.manager.orchestration.volumes.copies import expect_copy
+from skep.manager.workloads.resources.core.find import find
 from skep.runtime.actor import run_concurrently
 
 # Enough for a petabyte, and small enough that sums of sizes fit into a row.
 DIGITS_LIMIT = 15
 ERROR_GRACE_S = 2.0
+# A node gives up on a comparison well before this.
+COMPARE_DEADLINE_S = 10.0
 
 
 class _Reports(NullStream):
@@ -86,6 +92,31 @@ class Transfer:
                 await self._job.commit(partial(record_replaced, name=name, size_bytes=size_bytes))
                 await self._set_aside(name)
         return total_bytes
+
+    async def check_as_shipped(self) -> None:
+        """Verify that the volumes on the source still equal what was shipped to them."""
+        execs, view = self._execs, self._execs.store.tables
+        node, volumes = find(view, Node, self._move.source_id), list_volumes(view, self._move)
+        request = PathRequest(
+            request_id=execs.env.ids.new_id(),
+            principal=self._principal,
+            comparisons=tuple(FileQuery(volume=volume.name) for volume in volumes),
+        )
+        results: tuple[FileComparison, ...] = ()
+        with contextlib.suppress(Retryable, TimeoutError):
+            if (sessions := execs.leader.dispatcher) is not None:
+                query = sessions.query_paths(node.id, request)
+                results = (await execs.env.clock.within(COMPARE_DEADLINE_S, query)).comparisons
+        if len(results) != len(volumes) or not all(result.is_known for result in results):
+            raise CallError(Code.UNAVAILABLE, f"node {node.name} could not compare the files")
+        for volume, result in zip(volumes, results, strict=True):
+            if not result.is_pristine:
+                raise CallError(
+                    Code.FAILED_PRECONDITION,
+                    f"{display(volume.project_path)} has changed since it was shipped, so its "
+                    f"services wait until {node.name} is active again; to move it anyway, run "
+                    f"'skep node update {node.name} --availability drain --move-volumes'",
+                )
 
     async def _set_aside(self, name: str) -> None:
         """Retain the target's files, by restoring an empty directory in their place."""

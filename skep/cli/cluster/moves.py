@@ -11,6 +11,7 @@ from skep.cli.terminal import output
 from skep.client import Cluster, OperationFailed
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.operations import Operation
+from skep.explain.operations import describe_failure
 from skep.explain.text import printable
 
 
@@ -24,6 +25,19 @@ async def follow_moves(cluster: Cluster, operations: Sequence[Operation]) -> Non
             failures.append(str(error))
     if failures:
         raise Failure("; ".join(failures), Exit.REFUSED)
+
+
+async def report_stranded(cluster: Cluster, nodes: Sequence[Node]) -> None:
+    """Warn about the relative mounts that these nodes' latest drains could not take along."""
+    latest = {
+        operation.move.names: operation
+        for operation in await cluster.operations.list(include_finished=True)
+        for node in nodes
+        if operation.move and operation.is_part_of_drain(node.id)
+        if operation.created_at_ns >= node.updated_at_ns
+    }
+    for operation in (operation for operation in latest.values() if operation.error):
+        output.note(f"skep: warning: {printable(describe_failure(operation))}")
 
 
 async def confirm_drain(

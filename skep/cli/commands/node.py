@@ -181,6 +181,7 @@ def _check_labels(node: Node, removed: Sequence[str]) -> None:
 async def _wait_until_drained(
     cluster: Cluster, nodes: Sequence[Node], requested_timeout_s: float | None
 ) -> None:
+    from skep.cli.cluster import moves
     from skep.cli.views import convergence
 
     names = [node.name for node in nodes]
@@ -213,6 +214,7 @@ async def _wait_until_drained(
         raise failure from None
     finally:
         progress.keep()
+    await moves.report_stranded(cluster, nodes)
     progress.done(f"verify: {', '.join(names)} drained")
 
 

@@ -20,6 +20,8 @@ class VolumeMove(Struct, frozen=True, kw_only=True):
     """The services that the move has stopped."""
     is_committed: bool = False
     """Whether the copy on the target has become the volume for good, even if the move fails."""
+    is_shipped_only: bool = False
+    """Whether a drain started the move, which requires that the files equal what was shipped."""
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -208,6 +208,12 @@ class Operation(Object, frozen=True, kw_only=True):
         """Whether all of its claims are granted. Only then does it take steps."""
         return all(claim.is_granted for claim in self.claims)
 
+    def is_part_of_drain(self, node_id: str) -> bool:
+        """Return whether this is a move that the drain of a node has started."""
+        return (
+            self.move is not None and self.move.is_shipped_only and self.move.source_id == node_id
+        )
+
     @property
     def title(self) -> str:
         """A noun phrase, such as "move of shop_data to w2"."""

@@ -9,6 +9,7 @@ from skep.domain.messages.peers import peer_port
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskRole, Volume, VolumeLocation
+from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
 from skep.explain.copies import advise_unknown, describe_unknown
@@ -29,6 +30,7 @@ from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.volumes.copies import with_moved_copy
 from skep.manager.orchestration.volumes.restores import unusable_reason
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.holds import find_users
 from skep.manager.workloads.resources.core.retained import why_cannot_retain
 
 
@@ -120,11 +122,23 @@ def find_node_problem(view: View, move: VolumeMove) -> str:
             return f"node {node.name} does not run tasks"
         if role == "target" and node.availability is not Availability.ACTIVE:
             return f"the availability of node {node.name} is {node.availability.value}"
+        if role == "source" and move.is_shipped_only and node.availability is Availability.ACTIVE:
+            return f"node {node.name} is active again"
         if node.availability is Availability.PAUSE:
             return f"node {node.name} is paused, so tasks could not restart there after a failure"
         if peer_port(node.description) is None:
             return f"node {node.name} does not accept transfers from other nodes"
     return ""
+
+
+def find_eviction_wait(view: View, move: VolumeMove) -> OperationWait | None:
+    """Make a drain's move wait for its tasks, which may write or delete files as they exit."""
+    for volume in list_volumes(view, move) if move.is_shipped_only else ():
+        for task in find_users(view, volume, move.source_id):
+            if task.node_id is not None:
+                wait = OperationWait(reason=WaitReason.TASK_EXIT, subject=task.name)
+                return replace(wait, is_preemptible=True)
+    return None
 
 
 def find_problem(view: View, move: VolumeMove) -> str:

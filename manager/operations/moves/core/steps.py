@@ -177,6 +177,9 @@ def _wait(step: Step[VolumeMove], wait: OperationWait, limit_ns: int) -> None:
 
 def _dequeue(step: Step[VolumeMove]) -> None:
     """Start a move once its nodes are idle, so that the check for free space is accurate."""
+    if wait := planning.find_eviction_wait(step.tx, step.state):
+        step.wait(wait)
+        return
     own, nodes = step.operation, {step.state.source_id, step.state.target_id}
     started = 0
     for other, move in list_states(step.tx, VolumeMove):
@@ -359,6 +362,12 @@ def _await_start(step: Step[VolumeMove]) -> None:
         _revert(step, tasks, problem)
     elif problem or not starting:
         step.update(is_committed=True)
+        # An old copy would keep the services off the node, and holds no application data.
+        for volume in (
+            planning.list_volumes(tx, move) if move.is_shipped_only and not problem else ()
+        ):
+            if (copy := volume.old_copy_on(move.source_id)) is not None:
+                delete_old_copy(tx, volume, copy)
         step.finish(problem and "the data was moved, but " + problem)
     else:
         step.wait(OperationWait(reason=WaitReason.TASK_HEALTH, subject=min(starting)))

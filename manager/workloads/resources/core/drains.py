@@ -8,7 +8,7 @@ from skep.domain.base import replace
 from skep.domain.ingress import survives_drain
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Service, Task, Volume
-from skep.domain.rows.operations import OperationWait, WaitReason
+from skep.domain.rows.operations import Operation, OperationWait, WaitReason
 from skep.explain.drains import jobs_text
 from skep.explain.storage import drain_notes, sleeper_drain_note
 from skep.explain.text import join_names
@@ -84,4 +84,11 @@ def find_drain_wait(view: View, node: Node) -> OperationWait | None:
     names = join_names(sorted({task.name for task in remaining}))
     if jobs := jobs_text(node, remaining):
         return OperationWait(reason=WaitReason.RUN, subject=names, detail=jobs)
-    return OperationWait(reason=WaitReason.TASK_EXIT, subject=names) if remaining else None
+    if remaining:
+        return OperationWait(reason=WaitReason.TASK_EXIT, subject=names)
+    for row in view.all(Operation):
+        if row.is_part_of_drain(node.id) and not row.is_finished:
+            return OperationWait(
+                reason=WaitReason.OPERATION, subject=row.title, operation_id=row.id
+            )
+    return None
