@@ -89,7 +89,8 @@ def test_project_directory_on_a_node_is_used_in_place(cluster: Cluster) -> None:
     assert "in place" not in laptop.skep("plan", "-p", "hpi", codes=range(1, 10))
     assert "used in place, so the service runs on node n1" in server.skep("deploy", "-p", "hpi")
     laptop.write(stack(service("db", "echo 3 >>/data/rows", "./pg:/data")))
-    laptop.skep("deploy", "-p", "hpi")
+    assert "edits are not deployed" not in server.skep("plan", "-p", "hpi")
+    assert "edits are not deployed" in laptop.skep("deploy", "-p", "hpi")
     assert (server.path / "pg/rows").read_text() == "1\n2\n3\n"
     assert (decoy.path / "pg/rows").read_text() == "1\n"
     server.skep("stack", "rm", "hpi")

@@ -98,6 +98,6 @@ def test_read_only_makes_a_copy_only_of_a_mount_without_data(cluster: Cluster) -
     assert "without its data" not in output
     found = shell(project, "released_web", "cat /conf; ls -1 /data | cat").split()
     assert found == ["two", "seed", "written"]
-    project.skep("stack", "rollback", "--force", "released")
+    project.skep("rollback", "--force")
     assert shell(project, "released_web", "echo x >>/conf; cat /conf").split() == ["one", "x"]
     project.skep("stack", "rm", "--volumes", "--force", "released")

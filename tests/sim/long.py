@@ -56,6 +56,7 @@ SCENARIOS = {
     "files": "tests.sim.scenarios.files:files",
     "teardown": "tests.sim.scenarios.teardown:teardown",
     "shipped-files": "tests.sim.scenarios.shipped_files:shipped_files",
+    "shipped-moves": "tests.sim.scenarios.shipped_moves:shipped_moves",
     "project-mounts": "tests.sim.scenarios.project_mounts:project_mounts",
     "lost-volumes": "tests.sim.scenarios.files:lost_volumes",
     "removed-volumes": "tests.sim.scenarios.files:removed_volumes",

@@ -244,6 +244,7 @@ STEPS = (
     "previews",
     "project-mounts",
     "shipped-files",
+    "shipped-moves",
     "teardown",
     "rare-tests",
     "repaired-jobs",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import posixpath
 from collections.abc import Callable
 from functools import partial
 
@@ -18,7 +19,7 @@ from skep.domain.messages.execution import (
     VolumeJob,
     VolumeTransfer,
 )
-from skep.domain.messages.paths import FileComparison, FileQuery, PathRequest
+from skep.domain.messages.paths import FileComparison, FileQuery, MountState, PathRequest
 from skep.domain.project import display
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node
@@ -100,7 +101,7 @@ class Transfer:
         request = PathRequest(
             request_id=execs.env.ids.new_id(),
             principal=self._principal,
-            comparisons=tuple(FileQuery(volume=volume.name) for volume in volumes),
+            comparisons=tuple(map(_query_whole, volumes)),
         )
         results: tuple[FileComparison, ...] = ()
         with contextlib.suppress(Retryable, TimeoutError):
@@ -111,9 +112,10 @@ class Transfer:
             raise CallError(Code.UNAVAILABLE, f"node {node.name} could not compare the files")
         for volume, result in zip(volumes, results, strict=True):
             if not result.is_pristine:
+                verb = "has" if result.state is MountState.RECORDED else "may have"
                 raise CallError(
                     Code.FAILED_PRECONDITION,
-                    f"{display(volume.project_path)} has changed since it was shipped, so its "
+                    f"{display(volume.project_path)} {verb} changed since it was shipped, so its "
                     f"services wait until {node.name} is active again; to move it anyway, run "
                     f"'skep node update {node.name} --availability drain --move-volumes'",
                 )
@@ -194,3 +196,9 @@ class Transfer:
         if reports.exit_code != 0:
             raise CallError(Code.UNKNOWN, f"{subject} did not confirm the transfer")
         return reports.size_bytes
+
+
+def _query_whole(volume: Volume) -> FileQuery:
+    """Return the query for everything in a project path's volume that tasks can mount."""
+    subpath = posixpath.basename(volume.project_path) if volume.is_file else ""
+    return FileQuery(volume=volume.name, subpath=subpath)

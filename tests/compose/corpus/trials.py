@@ -97,7 +97,7 @@ def _roll_back(cluster: Cluster, stack: Stack, originals: Mapping[Path, bytes]) 
     """Roll the second deploy back, if it has edited any files."""
     if not originals:
         return []
-    result = stack.project.run("stack", "rollback", "--force", stack.name)
+    result = stack.project.run("rollback", "--force", "-p", stack.name)
     if result.returncode != 0:
         return [f"the rollback exited with code {result.returncode}:\n{result.stdout}"]
     # The checks compare the tasks' files with the client's.

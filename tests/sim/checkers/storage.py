@@ -11,6 +11,7 @@ import msgspec
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.control import WatchAction
 from skep.domain.messages.files import VolumeView
+from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node, RemovedVolume
 from skep.domain.rows.objects import (
     Config,
@@ -23,6 +24,7 @@ from skep.domain.rows.objects import (
     Volume,
     revision_id,
 )
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.spec.storage import Mount
@@ -82,6 +84,8 @@ class StorageChecker:
                     self._renewed(msgspec.msgpack.decode(row.response, type=VolumeView))
                 case Service() if row.heirs != getattr(change.old, "heirs", ()):
                     self._renamed(row)
+                case Operation() if row.move and row.phase is OperationPhase.STARTING:
+                    self._moved(row.move)
                 case Node() if is_gone:
                     self._node_removed(row.id, tables)
                 case Task():
@@ -119,6 +123,13 @@ class StorageChecker:
                     f"{task.name} is placed on {node_id}, but {volume} is on {sorted(allowed)}"
                 )
             homes[slot] = node_id
+
+    def _moved(self, move: VolumeMove) -> None:
+        """Let slots follow the files that a move has copied."""
+        for homes in (self._homes.get(name, {}) for name in move.names):
+            homes.update(
+                {slot: move.target_id for slot, at in homes.items() if at == move.source_id}
+            )
 
     def _renewed(self, view: VolumeView) -> None:
         """Let slots follow an operator's choice of another copy."""

@@ -47,7 +47,11 @@ class SimShippedFiles:
             if (paths := differences.select(verdict))
         )
         at_ns = tree.written_at_ns
-        return FileComparison(state=MountState.RECORDED, written_at_ns=at_ns, groups=groups)
+        found = {path: tree.read(path) for path in tree.files}
+        is_pristine = found == {path: file.digest for path, file in tree.shipped.items()}
+        return FileComparison(
+            state=MountState.RECORDED, is_pristine=is_pristine, written_at_ns=at_ns, groups=groups
+        )
 
     async def write(self, project: ProjectMount, shipment: Shipment) -> Sequence[bytes]:
         tree = self.find(shipment.volume)

@@ -44,7 +44,7 @@ APP = ServiceSpec(
 )
 
 
-class _Shop:
+class Shop:
     def __init__(self, cluster: SimCluster, client: Cluster) -> None:
         self.cluster = cluster
         self.client = client
@@ -90,7 +90,7 @@ async def shipped_files(world: World) -> None:
     """Deploy edits that succeed, fail, are aborted, conflict, and cannot be compared."""
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
-        shop = _Shop(cluster, await start_cluster(cluster))
+        shop = Shop(cluster, await start_cluster(cluster))
         await shop.release(b"one", APP)
         await shop.release(b"two", APP)
         await shop.expect(b"two", "an edit is written")

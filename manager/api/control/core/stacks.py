@@ -138,7 +138,7 @@ def deploy_stack(
     stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs, {network.name for network in request.spec.networks})
-    data_notes = list_abandoned_data(tx, written.values(), removed)
+    data_notes = list_abandoned_data(tx, written.values(), removed, files.released)
     mounts = _ship_files(tx, request, files, written.values(), survey, new_id, is_plan=is_plan)
     writer = _ServiceWriter(tx, stack, request, new_id)
     # Later checks rely on the rows, for example to authorize the caller.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.service import ServiceSpec
@@ -16,12 +17,16 @@ _NOTES_LIMIT = 50
 
 
 def list_abandoned_data(
-    view: View, specs: Collection[ServiceSpec], removed: Collection[str]
+    view: View,
+    specs: Collection[ServiceSpec],
+    removed: Collection[str],
+    released: Collection[str] = (),
 ) -> tuple[str, ...]:
     """Return warnings about the data that `specs` no longer mount. Call it before writing them.
 
     A new service is compared with the `removed` service that it replaces or that has a mount at the
-    same target, because a file can rename a service and its volume at once.
+    same target, because a file can rename a service and its volume at once. The `released` project
+    paths are known to have no data.
     """
     volumes: dict[str, list[Volume]] = {}
     for volume in view.all(Volume):
@@ -38,8 +43,15 @@ def list_abandoned_data(
         if len(notes) >= _NOTES_LIMIT or (old and _list_mounts(old.spec) == _list_mounts(spec)):
             continue
         rows = volumes.get(old.name if old else spec.name, [])
-        notes += describe_abandoned_data(old.spec if old else None, spec, rows, nodes)
+        notes += describe_abandoned_data(
+            _omit(old.spec, released) if old else None, spec, rows, nodes
+        )
     return tuple(notes[:_NOTES_LIMIT])
+
+
+def _omit(spec: ServiceSpec, paths: Collection[str]) -> ServiceSpec:
+    mounts = (m for m in spec.task.run.mounts if not (m.project and m.project.path in paths))
+    return with_value(spec, "task.run.mounts", tuple(mounts)) if paths else spec
 
 
 def _list_mounts(spec: ServiceSpec) -> object:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import cached_property
 
 from skep.domain.base import replace
@@ -20,12 +20,14 @@ from skep.domain.spec.storage import (
     MountKind,
     TrackedFiles,
 )
+from skep.domain.storage import normalize_path
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core import stored_content
-from skep.manager.workloads.stacks.core.project_layout import Layout, locate
-from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
+from skep.manager.workloads.stacks.core.stored_content import Digests
 
 _UNAVAILABLE = {
     LocalPathState.MISSING: "does not exist, and is named like a file, so it is not replaced "
@@ -40,8 +42,7 @@ _UNAVAILABLE = {
 class Contents:
     """The content of the project paths in one deploy request.
 
-    Methods raise CallError if content is needed but unavailable. `verified` holds the results of
-    `stored_content.verify` that are already known.
+    Methods raise CallError if content is needed but unavailable.
     """
 
     def __init__(
@@ -49,11 +50,12 @@ class Contents:
         view: View,
         spec: StackSpec,
         layout: Layout,
-        verified: Mapping[PartIds, Digests | None],
+        survey: PathSurvey,
         *,
         is_plan: bool,
     ) -> None:
-        self._verified = dict(verified)
+        self._survey = survey
+        self._verified = dict(survey.bundles)
         self._view = view
         self._spec = spec
         self._layout = layout
@@ -191,7 +193,7 @@ class Contents:
             summary, warning = self._describe_copy(path)
         elif root.kind is MountKind.BIND:
             kind, source = root.kind, locate(root, path)
-            summary, warning = self._describe_bind(path, source)
+            summary, warning = self._describe_bind(path, root)
         else:
             kind, source = root.kind, root.source
             summary, warning = describe_volume(path)
@@ -220,16 +222,16 @@ class Contents:
                 return summary, f"was not uploaded, so it keeps the content from deployer {owner}"
         return summary, ""
 
-    def _describe_bind(self, path: str, source: str) -> tuple[str, str]:
+    def _describe_bind(self, path: str, root: Root) -> tuple[str, str]:
+        local, source = self._locals[path], locate(root, path)
         summary = f"host path {source}, used in place"
-        local = self._locals[path]
-        if (
-            source != self._layout.requested[path][0].source
-            and local.state is LocalPathState.CONTENT
-        ):
+        # A laptop, or another node, can have a checkout at the same path.
+        nodes = self._layout.list_homes(root) or self._survey.statuses
+        found = {self._survey.status(node, normalize_path(source)).identity for node in nodes}
+        if local.state is LocalPathState.CONTENT and local.identity not in found - {""}:
             return summary, (
-                f"is not shipped, because it was deployed as the host path {source} and remains "
-                "a bind mount; change the files on the node, or rename the path to ship it"
+                f"is used in place at {source} on its node, which Skep never writes to, so local "
+                "edits are not deployed; change the files there, or rename the path to ship it"
             )
         return summary, ""
 

@@ -11,6 +11,7 @@ import posixpath
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from skep.domain.base import NodeId
 from skep.domain.project import below, lineage, toward_project
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
@@ -39,6 +40,7 @@ class Layout:
         requested: The mounts in `spec` that are not resolved yet, by project path.
         roots: The roots, by project path. The caller adds new roots.
         shipped: The paths that are deployed as read-only copies.
+        released: The paths that leave their volumes to become copies. The caller adds them.
     """
 
     def __init__(self, view: View, spec: StackSpec) -> None:
@@ -54,6 +56,7 @@ class Layout:
         self.services = self._list_services()
         deployed = [mount for old in self.services.values() for mount in old.task.run.mounts]
         self.shipped = {m.project.path for m in deployed if m.project and m.kind is MountKind.TMPFS}
+        self.released: set[str] = set()
         self._stored = {
             m.project.path for m in deployed if m.project and m.kind is not MountKind.TMPFS
         }
@@ -70,12 +73,26 @@ class Layout:
         """Return whether a service mounts exactly this path with write access."""
         return any(not mount.is_read_only for mount in self.requested[path])
 
+    def is_copy(self, path: str) -> bool:
+        """Return whether a requested path is a read-only copy, whether or not it has a root."""
+        # A copy stays a copy even if an earlier release left a volume for its path.
+        is_shipped = path in self.shipped and path not in self._stored and path in self.requested
+        return path in self.released or (is_shipped and not self.is_writable(path))
+
     def find_root(self, path: str) -> Root | None:
         """Return the root that stores a path, or None if it has none."""
-        # A copy stays a copy even if a release that was rolled back left a volume for its path.
-        if path in self.shipped and path not in self._stored and not self.is_writable(path):
+        if self.is_copy(path):
             return None
         return next((self.roots[item] for item in lineage(path) if item in self.roots), None)
+
+    def list_homes(self, root: Root) -> set[NodeId]:
+        """Return the nodes on which a bind mount is known to be used."""
+        row = self._view.named(Volume, root.source)
+        paths = () if self._stack is None else self._stack.host_paths
+        nodes = {
+            node for at in paths if at.is_in_place and at.path == root.source for node in at.nodes
+        }
+        return nodes or {place.node_id for place in (row.locations if row else ())}
 
     def iter_history(self) -> Iterator[Mount]:
         """Yield the project mounts of the stack's services and then of its revisions."""

@@ -6,6 +6,8 @@ This is the only place that makes this decision. In order of precedence, a path 
 2. A bind mount, if it is used in place or a link leads out of the checkout.
 3. A new volume, if a service writes to it.
 4. A read-only copy.
+
+The only exception is a volume that is no longer needed; see `read_only`.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from skep.manager.workloads.stacks.core.project_content import Contents
 from skep.manager.workloads.stacks.core.project_files import VolumeFiles
 from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
 from skep.manager.workloads.stacks.core.project_support import check_support
+from skep.manager.workloads.stacks.core.read_only import ReadOnlyPaths
 
 
 def find_undecided(view: View, spec: StackSpec) -> list[Mount]:
@@ -62,6 +65,8 @@ class Resolution(NamedTuple):
     outcomes: tuple[MountOutcome, ...]
     deliveries: Mapping[tuple[str, str], Delivery]
     """The files to ship, by volume and subpath."""
+    released: Collection[str] = ()
+    """The paths that become read-only copies, and leave no data behind in their volumes."""
 
 
 def resolve_mounts(
@@ -97,7 +102,7 @@ def resolve_mounts(
     check_support(view, spec)
     check_chosen_paths(request.choices, spec.services)
     outcomes = () if rejections.count(view) else resolver.describe()
-    return Resolution(spec, outcomes, resolver.list_deliveries())
+    return Resolution(spec, outcomes, resolver.list_deliveries(), resolver.released)
 
 
 class _Resolver:
@@ -115,7 +120,7 @@ class _Resolver:
         self._view, spec = view, request.spec
         self._layout = layout = Layout(view, spec)
         self._locals = {local.path: local for local in spec.local_paths}
-        self._contents = Contents(view, spec, layout, survey.bundles, is_plan=is_plan)
+        self._contents = Contents(view, spec, layout, survey, is_plan=is_plan)
         self._files = VolumeFiles(view, layout, self._contents, survey, request.choices)
         # Ancestors come first, so that their descendants join them.
         for path in sorted(layout.requested, key=lambda path: len(list(lineage(path)))):
@@ -128,6 +133,8 @@ class _Resolver:
                 is_read = local.state in (LocalPathState.CONTENT, LocalPathState.EMPTY)
                 is_file = local.is_file if is_read else self._contents.is_file(path)
                 layout.roots[path] = Root(path, MountKind.VOLUME, name, is_file)
+        self._read_only = ReadOnlyPaths(view, spec, layout, survey)
+        self.released = layout.released = self._read_only.list_copies()
 
     def resolve(self, spec: ServiceSpec) -> ServiceSpec:
         """Return a service's spec with its project mounts resolved."""
@@ -180,7 +187,11 @@ class _Resolver:
         base = normalize_path(parent.target)
         covered = [target for target in targets if target.startswith(f"{base}/")]
         for root in sorted(self._layout.roots.values(), key=lambda root: root.path):
-            if root.path == path or not contains(path, root.path):
+            if (
+                root.path == path
+                or not contains(path, root.path)
+                or self._layout.is_copy(root.path)
+            ):
                 continue
             rest = below(path, root.path)
             target = posixpath.join(base, rest)
@@ -195,7 +206,8 @@ class _Resolver:
     def describe(self) -> tuple[MountOutcome, ...]:
         """Return the outcome for each path, after all services have been resolved."""
         paths = sorted(self._layout.requested)
-        return tuple(self._contents.describe(path, self._files.describe) for path in paths)
+        outcomes = (self._contents.describe(path, self._files.describe) for path in paths)
+        return tuple(map(self._read_only.annotate, outcomes))
 
     def list_deliveries(self) -> dict[tuple[str, str], Delivery]:
         """Return the files to ship, after all services have been resolved."""

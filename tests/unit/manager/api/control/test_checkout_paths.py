@@ -8,13 +8,18 @@ from pathlib import Path
 import pytest
 
 from skep.client.adapters.stackfiles import Sources, load, read
+from skep.domain.base import NodeId, VolumeId
 from skep.domain.bundles import Entry
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.messages.paths import HostPathState, PathStatus
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.project import contains
-from skep.domain.spec.storage import MountKind
+from skep.domain.rows.objects import Volume, VolumeLocation
+from skep.domain.spec.storage import BIND, MountKind
 from skep.errors import CallError
 from skep.manager.api.control.core.planning import plan_stack
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.stacks.core.project_mounts import resolve_mounts
 from skep.stackfile import ParsedStack
 from skep.worker.engine.docker.core.project import as_read_only, as_seed
 from tests.unit.manager.api.control.deployers import World
@@ -101,6 +106,23 @@ def test_host_path_in_the_checkout_stays_one(project: Path, source: str, written
         assert {(m.kind, m.source.removesuffix(m.target[2:])) for m in found} == {
             (MountKind.BIND, source)
         }
+
+
+@pytest.mark.parametrize(("client", "is_warned"), [("home", False), ("other", True), ("", True)])
+def test_only_the_files_that_are_used_in_place_get_no_warning(
+    project: Path, client: str, is_warned: bool
+) -> None:
+    world, source = World(), str(project / "own")
+    deploy(world, parse(project, f"{source}:/x"))
+    place = VolumeLocation(node_id=NodeId("home"), service_name="app_web", slot=1)
+    row = Volume(id=VolumeId("v"), name=source, driver=BIND, locations=(place,))
+    world.transact(lambda tx: tx.create(row))
+    spec = parse(project, "./own:/x")
+    status = PathStatus(state=HostPathState.CONTENT, identity=spec.local_paths[0].identity)
+    survey = PathSurvey({NodeId(client): {source: status}})
+    request = DeployStackRequest(request_id="r", spec=spec)
+    (outcome,) = world.transact(lambda tx: resolve_mounts(tx, request, survey)).outcomes
+    assert (outcome.kind, "not deployed" in outcome.warning) == (MountKind.BIND, is_warned)
 
 
 def test_missing_directory_is_empty_unless_it_had_content(tmp_path: Path) -> None:

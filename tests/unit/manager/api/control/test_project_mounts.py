@@ -172,8 +172,6 @@ def test_copy_made_writable_elsewhere_is_the_seed_and_a_rollback_restores_it(
     assert mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro"))) == mounts(first)
     # The volume's data is still there for the next release that writes.
     assert mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini")))[0].source == volume.source
-    (read_only,) = mounts(deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro")))
-    assert (read_only.kind, read_only.source) == (MountKind.VOLUME, volume.source)
 
 
 def test_steps_with_absolute_bind_mounts_do_not_run_again(tmp_path: Path) -> None:

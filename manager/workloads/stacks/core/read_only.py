@@ -1,0 +1,77 @@
+"""Turns a project path in a volume into a shipped copy again, once no service writes to it.
+
+This requires that the nodes report the files as they were shipped. The volume is never removed, so
+whatever a task writes between that report and its exit is not lost.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.messages.control import MountOutcome
+from skep.domain.project import contains, display
+from skep.domain.spec.service import StackSpec
+from skep.domain.spec.storage import LocalPathState, MountKind
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.stacks.core.file_reports import Report, read_report
+from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
+
+
+class ReadOnlyPaths:
+    """The paths of one deploy that are in volumes, but have local content to ship as a copy."""
+
+    def __init__(self, view: View, spec: StackSpec, layout: Layout, survey: PathSurvey) -> None:
+        self._layout = layout
+        self._found: dict[str, tuple[Root, Report]] = {}
+        for local in (local for local in spec.local_paths if local.path in layout.requested):
+            root = layout.find_root(path := local.path)
+            can_ship = local.state is LocalPathState.CONTENT and not local.problem
+            if root is not None and root.kind is MountKind.VOLUME and can_ship:
+                report = read_report(view, survey, root.source, locate(root, path), path)
+                self._found[path] = root, report
+        names = {service.name for service in spec.services}
+        others = (old for name, old in layout.services.items() if name not in names)
+        # This includes the mounts that a partial deploy leaves alone.
+        self._in_use = {
+            mount.project.path
+            for service in (*spec.services, *others)
+            for mount in service.task.run.mounts
+            if mount.project and (mount.kind is MountKind.VOLUME or not mount.is_read_only)
+        }
+
+    def _is_in_use(self, path: str) -> bool:
+        return any(contains(path, other) or contains(other, path) for other in self._in_use)
+
+    def list_copies(self) -> set[str]:
+        """Return the paths that leave their volumes."""
+        return {
+            path
+            for path, (_, report) in self._found.items()
+            if is_as_shipped(report) and not self._is_in_use(path)
+        }
+
+    def annotate(self, outcome: MountOutcome) -> MountOutcome:
+        """Add to an outcome what `:ro` has done for its path, or would do."""
+        if (path := outcome.path) not in self._found:
+            return outcome
+        (root, report), summary = self._found[path], outcome.summary
+        if outcome.kind is MountKind.TMPFS:
+            summary += f", instead of the unchanged files in volume {root.source}, which is kept"
+        elif self._layout.is_writable(path) and is_as_shipped(report):
+            summary += "; if it is never written to, add ':ro' so that tasks can run on any node"
+        elif outcome.kind is MountKind.VOLUME and not self._is_in_use(path):
+            reason = report.unknown or "it has data that was not shipped"
+            if self._was_writable(path):
+                warning = f"{display(path)} stays in volume {root.source}, because {reason}"
+                return replace(outcome, warning="; ".join(filter(None, (warning, outcome.warning))))
+        return replace(outcome, summary=summary)
+
+    def _was_writable(self, path: str) -> bool:
+        mounts = (mount for old in self._layout.services.values() for mount in old.task.run.mounts)
+        return any(m.project and m.project.path == path and not m.is_read_only for m in mounts)
+
+
+def is_as_shipped(report: Report) -> bool:
+    """Return whether a path is known to have no files other than the shipped ones."""
+    found = report.comparisons.values()
+    return report.is_new or (bool(found) and all(item.is_pristine for item in found))
