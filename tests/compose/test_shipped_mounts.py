@@ -17,6 +17,7 @@ def find_node(project: Project, service: str) -> str:
 def test_files_from_the_checkout_are_as_usable_as_in_a_bind_mount(cluster: Cluster) -> None:
     mounts = '"../common:/ro:ro", "../data:/rw", "./missing:/missing:ro", "..:/repo:ro"'
     stack = f"""
+name: usable
 services:
   root: {{{SERVICE}, volumes: [{mounts}], configs: [script], secrets: [empty]}}
   user: {{{SERVICE}, user: nobody, volumes: ["../common:/ro:ro"]}}

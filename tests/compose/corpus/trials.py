@@ -80,9 +80,11 @@ def _redeploy(
         # A comment, because a mount can include the stack's own files.
         file.write_bytes(content + b"\n# Edited for the second deploy.\n")
     services = {name: {"environment": {"STANDIN_RELEASE": "2"}} for name in stack.services}
-    stack.project.write({"release2.json": json.dumps({"services": services})})
+    # It is outside the project, which a service may mount.
+    override = f"/srv/{stack.name}-release2.json"
+    stack.project.machine.path(override).write_text(json.dumps({"services": services}))
     defaults = [name for name in _DEFAULT_FILES if (stack.project.path / name).exists()]
-    code, output = deploy(stack, *(stack.application.files or defaults), "release2.json")
+    code, output = deploy(stack, *(stack.application.files or defaults), override)
     if code != 0:
         return [f"the second skep deploy exited with code {code}:\n{output}"]
     second = Deployment(cluster, stack)
