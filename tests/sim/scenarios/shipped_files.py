@@ -130,7 +130,7 @@ async def shipped_files(world: World) -> None:
         await shop.expect_rejection(b"four", "its node could not be reached")
 
 
-async def _take_down(shop: _Shop) -> None:
+async def _take_down(shop: Shop) -> None:
     """Check that the deploy after `down` is a first deploy only if the volume has been deleted."""
     await shop.down()
     await shop.release(b"edited", APP)
