@@ -11,9 +11,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import ServiceSpec, UpdateOrder, UpdatePolicy
 from skep.domain.updates import find_obstacle, has_state, resolve_policy
-
-# Maximum number of services to list in a warning.
-NAMED_LIMIT = 5
+from skep.explain.text import join_names
 
 
 def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence[Node]) -> str:
@@ -22,7 +20,7 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
     These services stop all of their tasks before starting replacements. Services with an explicit
     update order are ignored, and so are services for which downtime is the only safe choice.
     """
-    affected = []
+    affected: dict[str, list[str]] = {}
     for view in views:
         spec = view.service.spec
         service_tasks = [task for task in tasks if task.service_id == view.service.id]
@@ -33,11 +31,12 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
         )
         is_avoidable = blocker and blocker.remedy and not has_state(spec, service_tasks)
         if blocker and is_avoidable and may_interrupt(spec) and _is_all_at_once(view):
-            affected.append(f"{spec.name} (it has {blocker.what}; {blocker.remedy})")
-    if not affected:
-        return ""
-    more = f" and {len(affected) - NAMED_LIMIT} more" if len(affected) > NAMED_LIMIT else ""
-    return f"updates cause downtime for {', '.join(affected[:NAMED_LIMIT])}{more}"
+            affected.setdefault(f"{blocker.what}; {blocker.remedy}", []).append(spec.name)
+    groups = [
+        f"{join_names(names)} ({'each' if len(names) > 1 else 'it'} has {reason})"
+        for reason, names in affected.items()
+    ]
+    return f"updates cause downtime for {', '.join(groups)}" if groups else ""
 
 
 def may_interrupt(spec: ServiceSpec) -> bool:

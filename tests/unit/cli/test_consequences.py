@@ -42,10 +42,10 @@ def test_start_first_is_never_suggested_for_a_database(shell: Shell) -> None:
     path = shell.file(
         "x-engine: docker\nvolumes: {data: }\n"
         "services: {db: {image: db, volumes: ['data:/data'], restart: always},"
-        " bare: {image: db, restart: always}}"
+        " bare: {image: db, restart: always}, plain: {image: db, restart: always}}"
     )
     assert shell.skep(f"up -p shop -f {path}") == 0, shell.err
-    assert "updates cause downtime for shop_bare (" in shell.err
+    assert "updates cause downtime for shop_bare, shop_plain (each has no health check" in shell.err
     assert "shop_db (" not in shell.err
     assert "start-first" not in shell.err
     assert shell.skep("service scale shop_db=2") == 5
