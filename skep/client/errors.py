@@ -20,6 +20,8 @@ class ClientError(Exception):
         self.details = dict(details or {})
         self.others: tuple[ClientError, ...] = ()
         """For a plan or a deploy of a stack, the other errors that were found."""
+        self.warnings: tuple[str, ...] = ()
+        """For a plan or a deploy of a stack, what would not work even without the errors."""
 
     @property
     def is_rejection(self) -> bool:

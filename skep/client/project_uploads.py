@@ -35,7 +35,7 @@ async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackRe
         from_call(CallError(Code[error.code], error.message, dict(error.details)))
         for error in response.errors
     )
-    first.others = tuple(others)
+    first.others, first.warnings = tuple(others), response.spec_notes
     raise first
 
 
@@ -54,6 +54,7 @@ async def reporting_all_errors(caller: Caller, plan: PlanStackRequest) -> AsyncI
             found = (planned, *planned.others)
             if any(item.message == error.message for item in found):
                 error.others = tuple(item for item in found if item.message != error.message)
+                error.warnings = planned.warnings
         raise
 
 

@@ -98,4 +98,4 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     spec_notes: tuple[str, ...] = ()
     """Warnings and notes about settings that work differently than on a single machine."""
     errors: tuple[PlanError, ...] = ()
-    """With `all_errors`, the errors in the order of the checks. All other fields are then empty."""
+    """With `all_errors`, the errors in the order of the checks. Only `spec_notes` is then set."""

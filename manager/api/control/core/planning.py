@@ -37,6 +37,7 @@ from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.authorization.core import node_costs
 from skep.manager.workloads.authorization.core.permissions import limited_user
+from skep.manager.workloads.resources.core.consequences import list_warnings
 from skep.manager.workloads.resources.core.files import create_config, create_secret
 from skep.manager.workloads.stacks.core.partial_rollback import with_rollback_notes
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
@@ -62,7 +63,7 @@ def plan_stack(
     response = deploy_stack(tx, deploy, new_id, survey, is_plan=True)
     authorize()
     if rejections.count(tx):
-        return PlanStackResponse()
+        return PlanStackResponse(spec_notes=list_warnings(tx, deploy.spec.services))
     _check_uploads(tx, deploy.spec, response.mounts)
     written = [rows for rows in tx.rows() if not _only_records_paths(*rows)]
     update = None if not written else response.stack.update
@@ -106,11 +107,13 @@ def plan_stack(
 
 def with_all_errors(tx: Transaction, plan: Callable[[], PlanStackResponse]) -> PlanStackResponse:
     """Return the result of `plan` or, if any of its checks fail, all of their errors."""
+    response = PlanStackResponse()
     with rejections.collect(tx) as errors:
         response = plan()
     if not errors:
         return response
-    return PlanStackResponse(errors=tuple(dict.fromkeys(map(_describe_error, errors))))
+    described = tuple(dict.fromkeys(map(_describe_error, errors)))
+    return PlanStackResponse(errors=described, spec_notes=response.spec_notes)
 
 
 def _describe_error(error: rejections.Rejection) -> PlanError:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 
 from skep.domain.address import is_loopback
@@ -53,14 +53,18 @@ def list_consequences(view: View, before: Mapping[str, ServiceSpec | None]) -> t
     """
     services = (view.named(Service, name) for name in before)
     specs = [service.spec for service in services if service is not None]
-    cluster = _Cluster(view)
+    notes = _describe_addresses(_Cluster(view), specs, before)
+    return (*list_warnings(view, specs), *(f"note: {line}" for line in notes))
+
+
+def list_warnings(view: View, specs: Sequence[ServiceSpec]) -> tuple[str, ...]:
+    """Return the warnings about valid specs, which do not have to be stored."""
     warnings = (
-        *_list_unrouted(cluster, specs),
+        *_list_unrouted(_Cluster(view), specs),
         *_list_socket_users(specs),
         *filter(None, map(predict_repeats, specs)),
     )
-    notes = _describe_addresses(cluster, specs, before)
-    return (*(f"warning: {line}" for line in warnings), *(f"note: {line}" for line in notes))
+    return tuple(f"warning: {line}" for line in warnings)
 
 
 class _Cluster:
@@ -72,6 +76,14 @@ class _Cluster:
     @cached_property
     def has_router(self) -> bool:
         return any(is_router(row.spec) and not row.is_removing for row in self._view.all(Service))
+
+    @cached_property
+    def may_have_other_proxy(self) -> bool:
+        """Whether some service could be a proxy that reads the labels of the others."""
+        specs = [row.spec for row in self._view.all(Service)]
+        return any("traefik" in spec.task.run.image for spec in specs) or any(
+            _SOCKET.fullmatch(use.path) for spec in specs for use in find_path_uses(spec)
+        )
 
     @cached_property
     def has_remote_clients(self) -> bool:
@@ -91,8 +103,13 @@ class _Cluster:
 
 
 def _list_unrouted(cluster: _Cluster, specs: Iterable[ServiceSpec]) -> Iterator[str]:
-    # Without the built-in router, Traefik labels may be meant for another proxy.
-    names = [spec.name for spec in specs if spec.routes]
+    # Traefik labels may be meant for another proxy, or be an optional addition to published ports.
+    names = [
+        spec.name
+        for spec in specs
+        if spec.routes
+        or (routing_of(spec).ports and not spec.ports and not cluster.may_have_other_proxy)
+    ]
     if names and not cluster.has_router:
         yield (
             f"no request reaches the HTTP routes of {join_names(names)}, because ingress is not "

@@ -14,6 +14,7 @@ from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node
 from tests.unit.stackfile.files import container, load
 
+LABELS = "labels: ['traefik.http.routers.a.rule=Host(`a.example.org`)']"
 PROXY = "ports: [{target: 80, published: 80, x-proxy-protocol: %s}]"
 
 
@@ -61,7 +62,7 @@ def test_engine_socket_causes_a_warning_on_every_deploy(source: str) -> None:
         ["command: sh -c 'sleep 2; seed'"],
         ["command: sh -c 'while true; do sleep 60; done'"],
         ["command: sleep 30", "restart: on-failure"],
-        ["labels: ['traefik.http.routers.a.rule=Host(`a.example.org`)']"],
+        [LABELS, "ports: ['192.0.2.1:80:80']"],
     ],
 )
 def test_harmless_settings_cause_nothing(lines: list[str]) -> None:
@@ -73,6 +74,14 @@ def test_routes_cause_a_warning_until_ingress_is_enabled() -> None:
     assert "because ingress is not enabled" in notes(store, new, new)
     router = with_value(spec("ingress_router"), "task.run.container.network_mode", "host")
     store.deploy(replace(router, labels=((ROUTER, "1"),)), name="ingress")
+    assert notes(store, new, new) == ""
+
+
+def test_traefik_labels_cause_a_warning_unless_a_proxy_may_read_them() -> None:
+    store, new = cluster(), read(LABELS)
+    assert "because ingress is not enabled" in notes(store, new, new)
+    proxy = read("volumes: ['/var/lib/skep-manager/docker.sock:/var/run/docker.sock']")
+    store.deploy(replace(proxy, name="edge_proxy"), name="edge")
     assert notes(store, new, new) == ""
 
 
