@@ -6,7 +6,7 @@ The CLI loads this module on every run, so it must not import anything slow.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -138,6 +138,14 @@ class CallError(Exception):
 def invalid_field(field: str, problem: str) -> Rejected:
     """Return a validation error for the spec field at the given path."""
     return Rejected(f"{field}: {problem}", field=field)
+
+
+def port_details(field: str, service: str, indexes: Iterable[int]) -> dict[str, str]:
+    """Return the details of an error about ports that a service cannot publish.
+
+    `indexes` are their positions in the service's `ports`.
+    """
+    return {"field": field, "service": service, "ports": " ".join(map(str, indexes))}
 
 
 def relabel_field(message: str, field: str, label: str) -> str:

@@ -14,7 +14,9 @@ from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
 from skep.domain.rows.shipments import NO_CHOICES, FileChoices
 from skep.domain.spec.preview import PreviewSpec
-from skep.errors import OperationError
+from skep.domain.spec.service import Port, ServiceSpec
+from skep.errors import OperationError, relabel_field
+from skep.explain.port_override import ANY_PROJECT, advise_override, can_override, is_http, is_web
 from skep.explain.stackerrors import locate
 from skep.stackfile import ErrorCategory, ParsedStack, ProjectError, rank_errors
 
@@ -28,15 +30,41 @@ _CATEGORIES: dict[type[ClientError], ErrorCategory] = {
 }
 
 
-def list_rejections(error: ClientError, stack: ParsedStack) -> list[ProjectError]:
-    """Return all errors of a rejected plan or deploy, with their locations in the files."""
-    return [
-        ProjectError(
-            _CATEGORIES.get(type(item), ErrorCategory.UNSATISFIED),
-            *locate(item.message, item.field, stack),
-        )
-        for item in (error, *error.others)
-    ]
+def list_rejections(
+    error: ClientError, stack: ParsedStack, usage: str = ANY_PROJECT
+) -> list[ProjectError]:
+    """Return all errors of a rejected plan or deploy, with their locations in the files.
+
+    If a service cannot have port 80, one error ends with an override file, and replaces the others
+    that the file resolves. `usage` says how to apply such a file.
+    """
+    specs = {spec.name: spec for spec in stack.spec.services}
+    items = [(item, specs.get(item.details.get("service", ""))) for item in (error, *error.others)]
+    advised: dict[str, ClientError] = {}
+    # An admin's permission does not help if the port is taken.
+    for item, spec in sorted(items, key=lambda pair: isinstance(pair[0], PermissionDenied)):
+        if spec and can_override(spec) and any(map(is_http, _list_ports(item, spec))):
+            advised.setdefault(spec.name, item)
+    errors = []
+    for item, spec in items:
+        text, location = locate(item.message, item.field, stack)
+        if spec is not None:
+            location = location or stack.locations.get(("service", spec.name), "")
+            text, ports = relabel_field(text, item.field, ""), _list_ports(item, spec)
+            if advised.get(spec.name) is item:
+                advice = advise_override(spec, stack.spec.name, usage)
+                text = "; ".join(filter(None, (text, advice)))
+            elif spec.name in advised and ports and all(map(is_web, ports)):
+                continue
+        category = _CATEGORIES.get(type(item), ErrorCategory.UNSATISFIED)
+        errors.append(ProjectError(category, text, location))
+    return errors
+
+
+def _list_ports(error: ClientError, spec: ServiceSpec) -> list[Port]:
+    """Return the ports of a service that an error rejects; see `port_details`."""
+    indexes = error.details.get("ports", "").split()
+    return [port for index, port in enumerate(spec.ports) if str(index) in indexes]
 
 
 def with_file_locations(error: ClientError, stack: ParsedStack) -> ClientError:
@@ -66,6 +94,7 @@ async def check_remainder(  # noqa: PLR0913 - the arguments of a plan
     keep_images: bool,
     preview: PreviewSpec | None,
     lifetime_s: float | None,
+    usage: str = ANY_PROJECT,
     choices: FileChoices = NO_CHOICES,
 ) -> list[ProjectError]:
     """Return the managers' errors for the valid part of a stack that will not be deployed.
@@ -90,5 +119,5 @@ async def check_remainder(  # noqa: PLR0913 - the arguments of a plan
             choices=choices,
         )
     except ClientError as error:
-        return list_rejections(error, stack) if error.is_rejection else []
+        return list_rejections(error, stack, usage) if error.is_rejection else []
     return []

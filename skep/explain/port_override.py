@@ -13,17 +13,27 @@ from skep.domain.spec.service import ExposedPort, Port, Protocol, ProxyProtocol,
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 _LABEL_LIMIT = 63
+ANY_PROJECT = (
+    "merge this into the project's override file (a new compose.override.yaml if it has none), or "
+    "into a last -f FILE"
+)
+"""How to apply the file if it is not known how the project's files are selected."""
 
 
-def advise_override(spec: ServiceSpec, stack: str) -> str:
+def can_override(spec: ServiceSpec) -> bool:
+    """Return whether a service publishes port 80, and a route could replace that."""
+    return any(map(is_http, spec.ports)) and not spec.task.run.container.network_mode
+
+
+def advise_override(spec: ServiceSpec, stack: str, usage: str = ANY_PROJECT) -> str:
     """Return advice that ends with an override file, or "" if routing cannot replace port 80.
 
     The file applies to the service's key in `stack`. It unpublishes ports 80 and 443, keeps the
-    other ports, and adds a route unless the service has one.
+    other ports, and adds a route unless the service has one. `usage` says how to apply it.
     """
-    web = next((port for port in spec.ports if is_http(port)), None)
-    if web is None or not spec.name.startswith(f"{stack}_") or spec.task.run.container.network_mode:
+    if not (can_override(spec) and spec.name.startswith(f"{stack}_")):
         return ""
+    web = next(filter(is_http, spec.ports))
     dropped = [port for port in spec.ports if is_web(port)]
     kept = [_write_port(port) for port in spec.ports if port not in dropped]
     lines = [f"ports: !override {_write(kept)}"]
@@ -31,11 +41,11 @@ def advise_override(spec: ServiceSpec, stack: str) -> str:
     targets = dict.fromkeys(ExposedPort(target=p.target, protocol=p.protocol) for p in dropped)
     if exposed := [format_exposed_port(port) for port in targets if port not in spec.exposed]:
         lines.append(f"expose: {_write(exposed)}")
-    intro = "to route requests by host name instead, add this to compose.override.yaml"
+    intro = "to route requests by host name instead"
     if not routing_of(spec).ports:
         label = re.sub(r"[^a-z0-9]+", "-", stack.lower())[:_LABEL_LIMIT].strip("-") or "app"
         lines.append(f"x-http: {{host: {label}.example.org, port: {web.target}}}")
-        intro += ", with your own host name"
+        intro += " (enter your own)"
     if any(port.published == HTTPS_PORT for port in dropped):
         lines += [
             f"# The router terminates TLS (add 'tls: auto'), so port {web.target} must serve",
@@ -48,7 +58,7 @@ def advise_override(spec: ServiceSpec, stack: str) -> str:
     key = spec.name.removeprefix(f"{stack}_")
     body = textwrap.indent("\n".join(lines), "    ")
     file = f"services:\n  {_write_key(key)}:\n{body}"
-    return f"{intro} (or to a last -f FILE):\n\n{textwrap.indent(file, '    ')}"
+    return f"{intro}, {usage}:\n\n{textwrap.indent(file, '    ')}"
 
 
 def is_http(port: Port) -> bool:

@@ -380,10 +380,6 @@ def find_publishers(
     return taken
 
 
-# A range of ports can have hundreds of conflicts.
-NAMED_PORTS_LIMIT = 10
-
-
 def list_port_conflicts(spec: ServiceSpec, taken: Publishers) -> Iterator[tuple[int, str]]:
     """Yield the index of each of the spec's conflicting ports, and an error message."""
     for index, port in enumerate(spec.ports if taken else ()):

@@ -69,7 +69,7 @@ def make_planner(
 
     async def plan(cluster: Cluster) -> PlanStackResponse:
         stack = await stack_errors.read_stack(
-            cluster, read, options, lambda whole: selection.select(whole, options)
+            cluster, read, sources, options, lambda whole: selection.select(whole, options)
         )
         if stack.builds and not options.keep_images:
             from skep.cli.cluster.image_progress import plan_images, prepare_images
@@ -92,7 +92,7 @@ def make_planner(
                 preview=preview.identify(stack.spec.name, options),
             )
         except ClientError as error:
-            raise stack_errors.describe_rejection(error, stack) from None
+            raise stack_errors.describe_rejection(error, stack, sources, options) from None
 
     return project.name, plan
 

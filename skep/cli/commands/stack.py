@@ -41,7 +41,7 @@ from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.cli.views.deploy import Changes, list_failing_routes, url_lines
 from skep.client import Cluster, conflicts
-from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
+from skep.client.adapters.git import NO_CHECKOUT, read_checkout
 from skep.domain.base import replace
 from skep.domain.messages.control import (
     DeployStackResponse,
@@ -77,7 +77,7 @@ def deploy(options: StackDeployOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         stack = await stack_errors.read_stack(
-            cluster, read, options, lambda whole: selection.select(whole, options)
+            cluster, read, sources, options, lambda whole: selection.select(whole, options)
         )
         if not options.preview:
             check_name(stack, sources)
@@ -88,8 +88,7 @@ def deploy(options: StackDeployOptions) -> None:
 
             await build_only(cluster, stack, quiet=options.quiet)
             return
-        checkout = read_checkout(sources.paths[0])
-        print_urls(await deploy_and_wait(cluster, stack, options, checkout))
+        print_urls(await deploy_and_wait(cluster, stack, options, sources))
 
     session.run(options, script)
 
@@ -130,11 +129,12 @@ async def deploy_and_wait(
     cluster: Cluster,
     stack: ParsedStack,
     options: StackDeployOptions,
-    checkout: Checkout = NO_CHECKOUT,
+    sources: Sources | None = None,
     *,
     promotion: Promotion | None = None,
 ) -> StackView:
     """Deploy a stack, wait for it to converge, and print the changes and the outcome."""
+    checkout = NO_CHECKOUT if sources is None else read_checkout(sources.paths[0])
     reuses_images = options.keep_images or promotion is not None
     if stack.builds and not reuses_images:
         from skep.cli.cluster.image_progress import prepare_images
@@ -164,7 +164,7 @@ async def deploy_and_wait(
             preview=preview.identify(spec.name, options),
         )
     except client.ClientError as error:
-        raise stack_errors.describe_rejection(error, stack) from None
+        raise stack_errors.describe_rejection(error, stack, sources, options) from None
     runs = ((item.name, item.task.run) for item in response.stack.spec.services if reuses_images)
     _note(f"image for {name}: {run.image}" for name, run in runs if run.image)
     _note(f"skep: warning: {note}" for note in (*response.image_notes, *response.backup_notes))

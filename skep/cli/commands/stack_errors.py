@@ -8,17 +8,25 @@ from collections.abc import Callable
 from skep.cli.cluster.file_choices import read_choices
 from skep.cli.commands import preview
 from skep.cli.errors import Exit, Failure, failure_with_message
-from skep.cli.files.stack_loading import InvalidStack
+from skep.cli.files.project import describe_override_usage
+from skep.cli.files.stack_loading import InvalidStack, Sources
 from skep.cli.parser.stack import StackChangeOptions
+from skep.cli.terminal import output
 from skep.client import ClientError, Cluster
 from skep.client.stack_errors import check_remainder, list_missing_contexts, list_rejections
 from skep.domain.spec.service import DOCKER
+from skep.explain.port_override import ANY_PROJECT
 from skep.stackfile import ParsedStack, ProjectError, rank_errors
 
 
-def describe_rejection(error: ClientError, stack: ParsedStack) -> Failure:
-    """Return the failure for a plan or a deploy that the managers did not accept."""
-    first, *others = rank_errors(list_rejections(error, stack))
+def describe_rejection(
+    error: ClientError, stack: ParsedStack, sources: Sources | None, options: StackChangeOptions
+) -> Failure:
+    """Print the warnings of a rejected plan or deploy, and return its failure."""
+    for warning in error.warnings:
+        output.note(f"skep: {warning}")
+    usage = ANY_PROJECT if sources is None else describe_override_usage(sources, options)
+    first, *others = rank_errors(list_rejections(error, stack, usage))
     failure = failure_with_message(error, first)
     failure.others = tuple(others)
     return failure
@@ -27,6 +35,7 @@ def describe_rejection(error: ClientError, stack: ParsedStack) -> Failure:
 async def read_stack(
     cluster: Cluster,
     read: Callable[[str, bool], ParsedStack],
+    sources: Sources,
     options: StackChangeOptions,
     select: Callable[[ParsedStack], ParsedStack] = lambda stack: stack,
 ) -> ParsedStack:
@@ -60,6 +69,7 @@ async def read_stack(
             choices=read_choices(options),
             preview=preview.identify(stack.spec.name, options),
             lifetime_s=preview.lifetime_s(options),
+            usage=describe_override_usage(sources, options),
         )
     first, *others = rank_errors(errors)
     raise Failure(first, Exit.USAGE, others=tuple(others))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import shlex
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -30,6 +31,7 @@ NO_FILES = f"no {NAMES[0]} found in this directory or any parent"
 # Low enough for two swapped letters in a name of three, such as "wbe".
 _SIMILARITY_CUTOFF = 0.6
 _NAME_LIMIT = 80
+_NEW_OVERRIDE, _LAST_FILE = "compose.override.yaml", "compose.routing.yaml"
 
 
 class Project(NamedTuple):
@@ -110,7 +112,24 @@ def find_sources(
         raise Failure(_no_files(options), Exit.USAGE)
     if not options.files and (len(sources.paths) > 1 or os.path.dirname(sources.paths[0])):
         note(f"reading {' and '.join(sources.paths)}")
+    for used in sources.paths[1:] if sources.is_discovered else ():
+        for path in (os.path.join(os.path.dirname(used), name) for name in OVERRIDES):
+            if os.path.isfile(path) and not os.path.samefile(path, used):
+                warn(f"{path} is ignored, because {used} takes precedence; merge the two files")
     return sources
+
+
+def describe_override_usage(sources: Sources, options: ProjectOptions) -> str:
+    """Return how to add the settings of an override file to a project, without losing any."""
+    base, *overrides = sources.paths
+    if sources.is_discovered and not overrides:
+        return f"save this as {os.path.join(os.path.dirname(base), _NEW_OVERRIDE)}"
+    flag = "-c" if options.is_docker_command else "-f"
+    flags = shlex.join(word for path in (*sources.paths, _LAST_FILE) for word in (flag, path))
+    usage = f"save this as {_LAST_FILE} and deploy with {flags}"
+    if sources.is_discovered:
+        return f"merge this into {overrides[0]}, or {usage}"
+    return usage if options.files else f"{usage}, or append that file to COMPOSE_FILE"
 
 
 def reject_service(word: str, project: str, services: Collection[str]) -> Failure:
@@ -174,7 +193,9 @@ def _find_sources(
         # Malformed lines are reported later, when the files are read for interpolation.
         inherited = {} if preview else os.environ
         variables = {**load_variables(local, env_files, inherited, lambda _: None), **os.environ}
-        paths = _list_compose_files(variables, start, preview) or _search(start, preview)
+        paths = _list_compose_files(variables, start, preview)
+    if is_discovered := not paths:
+        paths = _search(start, preview)
     directory = ""
     if paths and (options.project_directory or not (options.is_docker_command and options.files)):
         first = "." if paths[0] == STDIN else os.path.dirname(os.path.abspath(paths[0]))
@@ -185,6 +206,7 @@ def _find_sources(
     sources = Sources(paths, options.name, env_files, options.profiles, environ, preview)
     return sources._replace(
         directory=directory,
+        is_discovered=is_discovered,
         reads_default_env_file=reads_default,
         local_env_file=str(local[0]) if local and not preview else "",
         stdin=read_file(STDIN) if STDIN in paths else None,

@@ -53,6 +53,8 @@ class Sources(NamedTuple):
     """Another `.env`, which takes precedence: that of the directory where the command runs."""
     stdin: bytes | None = None
     """The content of the file "-", if it has been read already."""
+    is_discovered: bool = False
+    """Whether the files were found by their default names, so that an override file is too."""
 
 
 def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:

@@ -89,6 +89,26 @@ def test_all_errors_of_the_managers_are_reported_at_once(shell: Shell, rejected:
     assert [stack.revision for stack in shell.cluster.all(Stack)] == [1, 1]
 
 
+def test_errors_of_selected_services_name_those_services(shell: Shell) -> None:
+    assert shell.skep(f"up -p other -f {shell.file(OTHER, 'other.yml')}") == 0, shell.err
+    text = "x-engine: docker\nservices:\n  a: {image: a}\n  b: {image: b%s}\n  c: {image: c}\n"
+    assert shell.skep(f"up -p shop -f {shell.file(text % '')}") == 0, shell.err
+    path = shell.file(
+        text % ", ports: ['9000:1'], secrets: [key]" + "secrets: {key: {external: true}}"
+    )
+    for command in ("plan", "up"):
+        assert shell.skep(f"{command} -p shop -f {path} b c") != 0
+        expect_errors(shell, ["service 'shop_b': secret 'key'", "service 'shop_b': port 9000"])
+
+
+def test_errors_do_not_hide_what_would_not_work_anyway(shell: Shell) -> None:
+    assert shell.skep(f"up -p other -f {shell.file(OTHER, 'other.yml')}") == 0, shell.err
+    path = shell.file(OTHER.replace("ports", "volumes: ['/var/run/docker.sock:/s'], ports"))
+    for command in ("plan", "up"):
+        assert shell.skep(f"{command} -p shop -f {path}") == 5
+        assert "skep: warning: shop_proxy: the engine's socket" in shell.err
+
+
 def test_errors_in_the_files_do_not_hide_those_of_the_managers(shell: Shell, rejected: str) -> None:
     assert shell.skep(f"deploy -p shop -f {rejected} -f {shell.file(INVALID, 'more.yml')}") == 2
     expect_errors(

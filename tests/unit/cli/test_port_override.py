@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 
 import pytest
 
@@ -79,3 +80,57 @@ def test_conflicts_that_the_file_leaves_are_reported_with_it(shell: Shell) -> No
     assert shell.skep(f"stack deploy -d -c {blog} blog") == 0
     assert shell.skep(f"stack deploy -d -c {shop} shop") == 5
     assert sorted(re.findall(r"port (\d+)/tcp is already", shell.err)) == ["2222", "80"]
+
+
+KEPT = "services: {web: {environment: {KEPT: canary}}}"
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"compose.yaml": project("shop", more="environment: {KEPT: canary}")},
+        {"docker-compose.yml": project("shop"), "docker-compose.override.yml": KEPT},
+        {"a.yml": project("shop"), "b c.yml": KEPT, ".env": "COMPOSE_FILE='a.yml:b c.yml'"},
+    ],
+)
+def test_the_error_says_where_the_file_is_read_without_replacing_another(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, files: dict[str, str]
+) -> None:
+    assert shell.skep(ENABLE) == 0
+    monkeypatch.chdir(shell.directory)
+    for name, text in files.items():
+        shell.file(text, name)
+    assert shell.skep("up") == 5
+    usage = re.search(r"save this as ([\w.]+)(?: and deploy with ([^,:]+))?", shell.err)
+    assert usage is not None
+    shell.file(printed_file(shell.err), usage[1])
+    assert shell.skep("up", *shlex.split(usage[2] or "")) == 0, shell.err
+    assert shell.skep("service inspect shop_web") == 0
+    assert ("canary" in shell.out, "shop.example.org" in shell.out) == (True, True)
+
+
+def test_an_override_file_that_is_not_read_causes_a_warning(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(shell.directory)
+    shell.file(project("shop"), "docker-compose.yml")
+    shell.file(KEPT, "docker-compose.override.yml")
+    shell.skep("plan")
+    assert "is ignored" not in shell.err
+    shell.file("services: {}", "compose.override.yaml")
+    shell.skep("plan")
+    assert "warning: docker-compose.override.yml is ignored" in shell.err
+
+
+@pytest.mark.parametrize("has_router", [True, False])
+def test_a_deployer_gets_one_error_with_the_file(shell: Shell, has_router: bool) -> None:
+    assert not has_router or shell.skep(ENABLE) == 0
+    options = f"--role deployer --stack shop --file {shell.directory / 'anna'}"
+    assert shell.skep(f"user create anna {options}") == 0, shell.err
+    shell.cluster.act_as("anna")
+    text = project("shop", '["443:443", "80:80"]', more="image: web, x-engine: docker")
+    up = f"up -f {shell.file(text)}"
+    assert shell.skep(up) == 5
+    assert shell.err.count("skep: error: ") == shell.err.count("shop.yml:3:3: ") == 1
+    assert ("--ports-add" in shell.err) is not has_router
+    assert shell.skep(f"{up} -f {shell.file(printed_file(shell.err), 'more.yml')}") == 0, shell.err

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
 
 from skep.domain.base import ServiceId, StackId, TaskId, replace
 from skep.domain.checks.service import check_service
@@ -25,12 +24,12 @@ from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
-from skep.errors import CallError, Code, Rejected, invalid_field
+from skep.errors import CallError, Code, Rejected, invalid_field, port_details
 from skep.explain.mounts import mount_notes
-from skep.explain.port_override import advise_override, is_http, is_web
+from skep.explain.port_override import can_override, is_http
 from skep.manager.api.control.core import autoscale
 from skep.manager.api.control.core.backups import check_backups
-from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
@@ -408,7 +407,11 @@ def _ship_restored_files(
 
 
 def check_published(
-    tx: Transaction, specs: Mapping[str, ServiceSpec], ignored: Iterable[str] = (), stack: str = ""
+    tx: Transaction,
+    specs: Mapping[str, ServiceSpec],
+    ignored: Iterable[str] = (),
+    *,
+    has_files: bool = False,
 ) -> None:
     """Reject specs that publish a port that another service already uses.
 
@@ -418,7 +421,7 @@ def check_published(
         tx: The transaction to check against.
         specs: The specs, keyed by their field path in the request.
         ignored: Names of services whose ports count as free.
-        stack: The specs' stack, if they come from files that an override file can change.
+        has_files: Whether the specs come from files that an override file can change.
 
     Raises:
         CallError: A port is already in use.
@@ -426,19 +429,16 @@ def check_published(
     publishers = revisions.find_publishers(tx, specs.values(), ignored)
     for field, spec in specs.items():
         conflicts = dict(revisions.list_port_conflicts(spec, publishers))
-        web = next((index for index in conflicts if is_http(spec.ports[index])), None)
-        if web is not None and stack and (advice := _advise_routing(tx, spec, stack)):
-            # The override file also unpublishes the HTTPS port.
-            others = {at: text for at, text in conflicts.items() if not is_web(spec.ports[at])}
-            conflicts = {web: f"{conflicts[web]}; {advice}", **others}
-        for index, text in islice(conflicts.items(), _PORT_CONFLICTS_LIMIT):
+        # Port 80 comes first, because clients offer an alternative to it.
+        first = [index for index in conflicts if is_http(spec.ports[index])]
+        if first and has_files and can_override(spec) and not _has_router(tx):
+            conflicts[first[0]] += "; to share it, first run 'skep ingress enable'"
+        for index in [*dict.fromkeys((*first, *conflicts))][:_PORT_CONFLICTS_LIMIT]:
             path = f"{field}.ports[{index}].published"
-            rejections.reject(tx, already_exists(f"{path}: {text}", path))
+            details = port_details(path, spec.name, (index,))
+            message = f"{path}: {conflicts[index]}"
+            rejections.reject(tx, CallError(Code.ALREADY_EXISTS, message, details))
 
 
-def _advise_routing(tx: Transaction, spec: ServiceSpec, stack: str) -> str:
-    """Return how a service can do without port 80, or ""."""
-    advice = advise_override(spec, stack)
-    if not advice or any(is_router(service.spec) for service in tx.all(Service)):
-        return advice
-    return f"to share it, first run 'skep ingress enable'; then, {advice}"
+def _has_router(tx: Transaction) -> bool:
+    return any(is_router(service.spec) for service in tx.all(Service))

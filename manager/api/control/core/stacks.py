@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from contextlib import nullcontext
+from functools import partial
 
 from skep.domain.base import StackId, replace
 from skep.domain.checks.service import check_stack
@@ -63,6 +65,7 @@ from skep.manager.workloads.stacks.core import (
     adoption,
     docker_stacks,
     file_reports,
+    partial_deploy,
     partial_rollback,
     previews,
     project_mounts,
@@ -99,7 +102,22 @@ def deploy_stack(
 
     With `is_plan`, the content of the project directory does not have to be uploaded yet.
     """
-    paths, scope = request.spec.local_paths, find_scope(tx, request)
+    scope = find_scope(tx, request)
+    renumber = partial(partial_deploy.renumber, whole=scope.spec, part=request.spec)
+    with rejections.rewriting(tx, renumber) if request.partial else nullcontext():
+        return _deploy(tx, request, scope, new_id, survey, is_plan=is_plan)
+
+
+def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
+    tx: Transaction,
+    request: DeployStackRequest,
+    scope: DeployScope,
+    new_id: NewId,
+    survey: PathSurvey,
+    *,
+    is_plan: bool,
+) -> DeployStackResponse:
+    paths = request.spec.local_paths
     request = replace(request, spec=scope.spec)
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
@@ -121,7 +139,7 @@ def deploy_stack(
     pending = provenance.read_pending(tx, old)
     pruned = scope.list_pruned(names, pending, prune=request.prune)
     # Pruned services release their ports, for example to a renamed service.
-    check_published(tx, specs, ignored=pruned, stack="" if request.rollback else request.spec.name)
+    check_published(tx, specs, ignored=pruned, has_files=not request.rollback)
     removal.check_finished(old)
     removed = pruned if request.prune else tuple(sorted({*pruned, *_list_steps(old, names)}))
     written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import View
@@ -71,3 +71,18 @@ def raising(tx: Transaction) -> Iterator[None]:
         yield
     finally:
         tx.rejections = errors
+
+
+@contextlib.contextmanager
+def rewriting(tx: Transaction, rewrite: Callable[[Rejection], Rejection]) -> Iterator[None]:
+    """Apply `rewrite` to every error of a block, whether it is raised or recorded."""
+    start = count(tx)
+    try:
+        yield
+    except (CallError, Rejected) as error:
+        if (rewritten := rewrite(error)) is error:
+            raise
+        raise rewritten from None
+    finally:
+        if tx.rejections is not None:
+            tx.rejections[start:] = map(rewrite, tx.rejections[start:])

@@ -15,9 +15,12 @@ from skep.domain.rows.objects import Object, Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import Port, Protocol
-from skep.errors import CallError, Code, Rejected
+from skep.errors import CallError, Code, Rejected, port_details
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+# A range can have hundreds of ports, but the details of an error must be small.
+_DETAILED_PORTS_LIMIT = 20
 
 
 def check_ports(view: View, user: User, before: Object | None, after: Service) -> None:
@@ -68,10 +71,12 @@ def _explain_denial(user: User, service: str, denied: list[tuple[int, int, Proto
             f"skep user limit {user.id} --ports-add {missing}"
         )
     field = f"spec.ports[{index}].published"
+    # The web ports are the lowest that are commonly published.
+    named = sorted(denied, key=lambda port: port[1])[:_DETAILED_PORTS_LIMIT]
     return CallError(
         Code.PERMISSION_DENIED,
         f"{field}: service {service!r} cannot publish port {number}/{protocol.value}: {reason}",
-        {"field": field},
+        port_details(field, service, (index for index, _, _ in named)),
     )
 
 

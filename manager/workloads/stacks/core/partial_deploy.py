@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Set
 
 from skep.domain.hostpaths import find_path_uses
@@ -11,9 +12,13 @@ from skep.domain.project import contains, display
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import StackSpec
+from skep.errors import CallError, Rejected, relabel_field
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.rejections import Rejection
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core.project_mounts import find_undecided
+
+_ITEM = re.compile(r"spec\.(?P<kind>service|network)s\[(?P<index>[0-9]+)\]")
 
 
 def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
@@ -46,6 +51,21 @@ def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
     spec = merge_services(stack.spec, part, existing)
     _reject_split_paths(view, spec, names)
     return spec
+
+
+def renumber(error: Rejection, whole: StackSpec, part: StackSpec) -> Rejection:
+    """Make an error about a field of `whole` refer to the request, which has only `part`."""
+    field = error.details.get("field", "") if isinstance(error, CallError) else error.field
+    if (match := _ITEM.match(field)) is None:
+        return error
+    kind = match["kind"]
+    name = getattr(whole, f"{kind}s")[int(match["index"])].name
+    names = [item.name for item in getattr(part, f"{kind}s")]
+    new = f"spec.{kind}s[{names.index(name)}]{field[match.end() :]}" if name in names else ""
+    message = relabel_field(str(error), field, new or f"{kind} {name!r}")
+    if isinstance(error, CallError):
+        return CallError(error.code, message, {**error.details, "field": new})
+    return Rejected(message, field=new)
 
 
 def is_checked(view: View, stack: Stack | None, request: DeployStackRequest) -> bool:
