@@ -75,7 +75,7 @@ services:
 services:
   app: {{{SERVICE}, volumes: [".:/project:ro", "./data/logs:/logs"]}}
 """
-    other = cluster.project("seed-elsewhere", {"compose.yaml": stack, "app.ini": "local\n"})
+    other = cluster.project("elsewhere/seed", {"compose.yaml": stack, "app.ini": "local\n"})
     other.skep("deploy", "-p", "seed")
     script = "cat /project/data/seed /project/app.ini /logs/log"
     assert shell(other, "seed_app", script).split() == ["one", "two", "a", "b", "c"]
