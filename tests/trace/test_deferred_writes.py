@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.control import DeployStackRequest
+from skep.domain.messages.control import DeployStackRequest, StackServicesRequest
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
@@ -40,7 +40,6 @@ from skep.manager.workloads.stacks.core import stack_updates
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, run_sync
 from tests.trace.test_partial_rollback import CRASHING, run, shop
-from tests.trace.test_stack_lifecycle import request
 from tests.trace.test_stack_order import after, exists, service, update
 
 __all__ = ["stage"]
@@ -74,6 +73,11 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
         tx.merge(step)
 
     stage.store.commit(write)
+
+
+def take_down(stage: Stage) -> None:
+    request = StackServicesRequest(request_id="r", ref="shop")
+    stage.store.commit(lambda tx: take_down_stack(tx, request))
 
 
 def audited(stage: Stage) -> list[tuple[str, str, bool]]:
@@ -203,7 +207,7 @@ def test_taking_a_stack_down_frees_its_tasks_until_a_rollback(stage: Stage) -> N
     anna = replace(ANNA, quota=Quota(tasks=2))
     deploy(stage, anna, gated())
     run(stage)
-    request(stage, take_down_stack)
+    take_down(stage)
     run(stage)
     deploy(stage, anna, replace(shop(app("blog")), name="shop2"))
     with pytest.raises(CallError, match="but the limit is 2"):
@@ -213,7 +217,7 @@ def test_taking_a_stack_down_frees_its_tasks_until_a_rollback(stage: Stage) -> N
 def test_deployer_cannot_start_privileged_service_that_is_down(stage: Stage) -> None:
     deploy(stage, ROOT, gated(mounts=(HOST,)))
     run(stage)
-    request(stage, take_down_stack)
+    take_down(stage)
     run(stage)
     with pytest.raises(CallError, match="only admins"):
         deploy(stage, ANNA, stage.stack().spec, rollback=True)
