@@ -53,6 +53,7 @@ class Scope:
         is_needed = not self.words or not all(word.startswith(FULL_NAME) for word in self.words)
         self.project: Project | None = find_project(options) if is_needed else None
         self._flags = _format_flags(options)
+        self._cluster_flags = contextfile.cluster_flags(options)
         self._allow_stale = isinstance(options, StaleOptions) and options.stale
         if self.project is not None and isinstance(options, RolloutOptions):
             options.quiet = options.quiet or self.project.settings.quiet
@@ -79,9 +80,12 @@ class Scope:
         try:
             views = await cluster.services.list(stack=name, allow_stale=self._allow_stale)
         except NotFound:
+            remedy = f"deploy it with 'skep up{self._flags}'"
+            if self.require_project().sources is None:
+                remedy += " in its directory"
             raise NotDeployed(
-                f"project {printable(name)} is not deployed; deploy it with 'skep up', or select "
-                "another with -p NAME (see 'skep stack ls')"
+                f"project {printable(name)} is not deployed; {remedy}, or select another with "
+                f"-p NAME (see 'skep stack ls{self._cluster_flags}')"
             ) from None
         return {view.service.name.removeprefix(f"{name}_"): view.service for view in views}
 

@@ -42,16 +42,18 @@ async def find_running_tasks(cluster: Cluster, ref: str) -> list[Task]:
 async def explain_no_task(cluster: Cluster, ref: str) -> Failure:
     """Return the error for a service without a running task."""
     message = f"service {ref} has no running task"
+    steps: tuple[tuple[str, str], ...] = ()
     with contextlib.suppress(client.NotFound):
         if (service := (await cluster.services.get(ref)).service).is_sleeping:
-            message += (
-                f" because it is sleeping; to wake it, run: skep service scale {service.name}=1"
-            )
+            message += " because it is sleeping"
+            steps = ((f"skep service scale {service.name}=1", "wake it"),)
         elif service.is_stopped:
-            message += (
-                f" because it is stopped; to start it, run: skep start service/{service.name}"
-            )
-    return Failure(message, Exit.REFUSED)
+            message += " because it is stopped"
+            steps = ((f"skep start service/{service.name}", "start it"),)
+    failure = Failure(message, Exit.REFUSED)
+    # Steps get the flags that select the cluster.
+    failure.steps = steps
+    return failure
 
 
 def is_staying(task: Task) -> bool:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-
 import msgspec
 
 from skep.cli.cluster import project_cache, session
@@ -41,10 +39,13 @@ def ps(options: TaskListOptions) -> None:
 async def _tasks(cluster: Cluster, scope: Scope, options: TaskListOptions) -> list[Task]:
     tasks: dict[str, Task] = {}
     for word in scope.words:
-        with contextlib.suppress(NotDeployed):
+        try:
             service, task, _ = await scope.resolve_one(cluster, word)
-            rows = await cluster.tasks.list(service=service.id, all=True, allow_stale=options.stale)
-            tasks |= {row.id: row for row in rows if task is None or row.id == task.id}
+        except NotDeployed as error:
+            note(f"skep: note: {error}")
+            continue
+        rows = await cluster.tasks.list(service=service.id, all=True, allow_stale=options.stale)
+        tasks |= {row.id: row for row in rows if task is None or row.id == task.id}
     if scope.words:
         return [*tasks.values()]
     if scope.project is not None:

@@ -122,6 +122,15 @@ def test_flags_of_compose(project: Shell) -> None:
         assert re.search(r"error: -\S+ is not supported: ", project.err)
 
 
+def test_advice_selects_the_same_cluster_and_project(project: Shell) -> None:
+    assert project.skep("stop web") == 0
+    assert project.skep("exec --cluster default web true") == Exit.REFUSED
+    assert "skep start service/shop_web --cluster default" in project.err
+    for services_named in ("", "web"):
+        assert project.skep(f"ps -p blog --cluster default {services_named}") == 0
+        assert "'skep up -p blog --cluster default' in its directory" in project.err
+
+
 def test_plan_history_and_rollback_of_one_service(
     project: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
