@@ -112,9 +112,14 @@ async def _tasks_of_project(cluster: Cluster, request: GetTableRequest) -> Listi
 async def list_current(
     cluster: Cluster, candidates: Sequence[Task], request: GetTableRequest
 ) -> Listing:
-    """List the candidates that should be running, unless the request asks for others."""
+    """List the candidates that should be running, unless the request asks for others.
+
+    As in Compose, a status selects replicas as they are now, and published ports are shown.
+    """
     selected = [task for task in candidates if task.is_wanted or _includes_terminated(request)]
-    return await _tasks(cluster, selected, request)
+    if "status" in _filters(request):
+        selected = tasks.drop_replaced(selected)
+    return await _tasks(cluster, selected, request, all_ports=True)
 
 
 def _includes_terminated(request: GetTableRequest) -> bool:
@@ -134,11 +139,17 @@ async def _tasks_of_stack(cluster: Cluster, request: GetTableRequest) -> Listing
     return await _tasks(cluster, await cluster.tasks.list(stack=stack, all=True), request)
 
 
-async def _tasks(cluster: Cluster, candidates: Sequence[Task], request: GetTableRequest) -> Listing:
+async def _tasks(
+    cluster: Cluster,
+    candidates: Sequence[Task],
+    request: GetTableRequest,
+    *,
+    all_ports: bool = False,
+) -> Listing:
     allow_stale = request.allow_stale
     matching = await filters.tasks(cluster, candidates, _filters(request), allow_stale=allow_stale)
     return await tasks.build_listing(
-        cluster, matching, no_trunc=request.no_trunc, allow_stale=allow_stale
+        cluster, matching, no_trunc=request.no_trunc, allow_stale=allow_stale, all_ports=all_ports
     )
 
 

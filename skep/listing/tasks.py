@@ -35,11 +35,17 @@ Specs = Mapping[tuple[str, int], ServiceSpec]
 
 
 async def build_listing(
-    cluster: Cluster, tasks: Sequence[Task], *, no_trunc: bool, allow_stale: bool = False
+    cluster: Cluster,
+    tasks: Sequence[Task],
+    *,
+    no_trunc: bool,
+    allow_stale: bool = False,
+    all_ports: bool = False,
 ) -> Listing:
     """Return a listing of tasks with their nodes, specs and networks.
 
-    Errors are truncated unless `no_trunc` is set.
+    Errors are truncated unless `no_trunc` is set. As in Docker, only the ports that a task
+    publishes on its node are shown, unless `all_ports` is set.
     """
     nodes = await cluster.nodes.list(allow_stale=allow_stale)
     specs = await _specs(cluster, tasks, allow_stale=allow_stale)
@@ -48,7 +54,9 @@ async def build_listing(
         views = await cluster.networks.list(allow_stale=allow_stale)
         networks = {view.network.id: view.network.name for view in views}
     ordered = sort_tasks(tasks)
-    return listing(ordered, fields(ordered, nodes, specs, networks, no_trunc=no_trunc))
+    return listing(
+        ordered, fields(ordered, nodes, specs, networks, no_trunc=no_trunc, all_ports=all_ports)
+    )
 
 
 async def _specs(cluster: Cluster, tasks: Iterable[Task], *, allow_stale: bool) -> Specs:
@@ -91,13 +99,25 @@ def sort_tasks(tasks: Iterable[Task]) -> list[Task]:
     )
 
 
-def fields(
+def drop_replaced(tasks: Iterable[Task]) -> list[Task]:
+    """Return the tasks, without the terminated ones that are only the history of their slot."""
+    ordered = sort_tasks(tasks)
+    current = {_place(task): task.id for task in reversed(ordered)}
+    return [task for task in ordered if not task.is_terminal or current[_place(task)] == task.id]
+
+
+def _place(task: Task) -> tuple[str, int | str | None]:
+    return task.service_id, task.slot or task.node_id
+
+
+def fields(  # noqa: PLR0913 - two are options
     tasks: Sequence[Task],
     nodes: Collection[Node],
     specs: Specs | None = None,
     networks: Mapping[str, str] | None = None,
     *,
     no_trunc: bool = True,
+    all_ports: bool = False,
 ) -> Fields[Task]:
     """Return the fields for `tasks`, which must be sorted with `sort_tasks`.
 
@@ -111,6 +131,7 @@ def fields(
         networks=networks or {},
         current=frozenset(current.values()),
         leaders=_find_leaders(tasks),
+        all_ports=all_ports,
     )
     return (*_columns(tasks, context, no_trunc=no_trunc), *_details(context))
 
@@ -138,6 +159,7 @@ class _TaskContext:
     networks: Mapping[str, str]
     current: Collection[str]
     leaders: Collection[str]
+    all_ports: bool
 
     def spec(self, task: Task) -> ServiceSpec | None:
         return self.specs.get((task.service_id, task.revision))
@@ -151,9 +173,10 @@ class _TaskContext:
         return task.node_id if node is None else node.name
 
     def ports(self, task: Task) -> list[Port]:
-        """Return the ports that a task publishes on its node."""
+        """Return the ports that a task publishes on its node, or all of its published ports."""
         spec = None if task.is_terminal else self.spec(task)
-        return [] if spec is None else [p for p in spec.ports if p.mode is PortMode.HOST]
+        ports = () if spec is None else spec.ports
+        return [port for port in ports if self.all_ports or port.mode is PortMode.HOST]
 
     def is_in_kernel(self, task: Task) -> bool:
         node = self.nodes.get(task.node_id or "")

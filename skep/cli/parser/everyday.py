@@ -56,7 +56,7 @@ def ps(command: Parser) -> None:
     command.switch("-a --all", "include terminated tasks")
     text = "only display the names of the listed tasks' services"
     command.add_argument("--services", action="store_true", dest="list_services", help=text)
-    text = "only list tasks with this status; can be repeated"
+    text = "only list replicas that now have this status; can be repeated"
     command.values("--status", _STATUSES, text, choices=_STATUSES.split("|"))
     keys = f"name= id= node= status={_STATUSES} desired-state=ready|running|shutdown|remove"
     project_flags(stale(filtered(listing(command), keys, names="--filter")))

@@ -131,6 +131,15 @@ def test_advice_selects_the_same_cluster_and_project(project: Shell) -> None:
         assert "'skep up -p blog --cluster default' in its directory" in project.err
 
 
+def test_ps_shows_replicas_as_they_are_now(project: Shell) -> None:
+    project.file(FILE.replace("web: {", "web: {ports: ['8080:80'], "), "compose.yaml")
+    assert project.skep("up") == project.skep("restart") == project.skep("ps") == 0, project.err
+    assert "*:8080->80/tcp" in project.out
+    assert project.rows("ps --status exited") == project.rows("ps -a --status exited web") == []
+    assert project.skep("stop web") == 0
+    assert [row["name"] for row in project.rows("ps --status exited")] == ["shop_web.1"]
+
+
 def test_plan_history_and_rollback_of_one_service(
     project: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
