@@ -132,6 +132,14 @@ async def _print_notes(
     for line in warning_lines(view):
         output.warn(printable(line))
     if deploy is not None:
+        for service in (item.service for item in view.select(view.stack.spec.preserve_replicas)):
+            if service.name in deploy.unchanged + deploy.updated and convergence.is_scaled_to_zero(
+                service
+            ):
+                output.warn(
+                    f"{service.name} is not running: it was scaled to 0, and a deploy keeps the "
+                    "count unless the file sets one; to start it, use 'skep scale'"
+                )
         await print_retention_notes(cluster, deploy)
 
 

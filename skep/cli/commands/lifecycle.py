@@ -7,7 +7,8 @@ from skep.cli.cluster.project import Scope, Target
 from skep.cli.commands import service as service_commands
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.everyday import LifecycleOptions
-from skep.cli.terminal.output import note
+from skep.cli.terminal.output import note, warn
+from skep.cli.views.convergence import is_scaled_to_zero
 from skep.client import Cluster
 from skep.domain.messages.control import OverrideScope, StackServicesResponse
 
@@ -102,6 +103,9 @@ async def _finish(
         for view in await cluster.services.list(stack=stack)
         if view.service.name in names and not view.service.spec.mode.is_job
     ]
+    for service in services if options.services else ():
+        if is_scaled_to_zero(service) and not service.is_stopped:
+            warn(f"{service.name} is not running: it is scaled to 0; to start it, use 'skep scale'")
     if services:
         specs = [service.spec for service in services]
         limits = await service_wait.compute_limits(cluster, options.timeout, specs)

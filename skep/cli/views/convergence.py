@@ -141,6 +141,12 @@ def is_done(view: ServiceView) -> bool:
     return view.phase is Phase.COMPLETED and view.service.spec.may_complete
 
 
+def is_scaled_to_zero(service: Service) -> bool:
+    """Return whether a service has no replicas, and gets none until a user scales it."""
+    spec = service.spec
+    return spec.mode.is_counted and not (spec.replicas or spec.mode.is_job or spec.autoscale)
+
+
 def runs_nowhere(view: ServiceView) -> bool:
     """Return whether a global service has no tasks because no node is eligible."""
     return view.is_converged and not view.desired and is_unschedulable(view)

@@ -140,6 +140,16 @@ def test_ps_shows_replicas_as_they_are_now(project: Shell) -> None:
     assert [row["name"] for row in project.rows("ps --status exited")] == ["shop_web.1"]
 
 
+def test_a_service_that_stays_scaled_to_zero_is_named(project: Shell) -> None:
+    assert project.skep("scale web=0") == 0
+    for line in ("up", "start web", "restart web"):
+        assert project.skep(line) == 0, project.err
+        assert "warning: shop_web is not running" in project.err, line
+    project.file(FILE.replace("web: {", "web: {scale: 0, "), "compose.yaml")
+    assert project.skep("up") == 0, project.err
+    assert "not running" not in project.err
+
+
 def test_plan_history_and_rollback_of_one_service(
     project: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
