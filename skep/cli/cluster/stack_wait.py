@@ -90,7 +90,7 @@ async def _conclude(
             f"revision {view.stack.revision} has been deployed since"
         )
         return
-    await _print_notes(cluster, view, deploy)
+    await _print_notes(cluster, view, deploy, changes)
     # The failures from before a change may have ended, although they are still reported.
     for line in list_failing_routes(view, stack.updated_at_ns if changes.finished else 0):
         output.warn(line)
@@ -114,7 +114,7 @@ async def _conclude(
 
 
 async def _print_notes(
-    cluster: Cluster, view: StackView, deploy: DeployStackResponse | None
+    cluster: Cluster, view: StackView, deploy: DeployStackResponse | None, changes: Changes
 ) -> None:
     """Print the warnings and notes that precede the outcome."""
     excluded = {warning.service for warning in view.warnings} | set(view.waiting)
@@ -126,8 +126,10 @@ async def _print_notes(
         and item.service.name not in excluded
         and (deploy is None or item.service.name in declared)
     ]
-    unchanged = () if deploy is None else deploy.unchanged
-    changed = [item for item in view.services if item.service.name not in unchanged]
+    changed = view.services
+    if deploy is not None:
+        # Services that the deploy did not select are not listed as unchanged.
+        changed = view.select({*changes.pending, *changes.finished} - {*deploy.unchanged})
     await print_warnings(cluster, converged, changed)
     for line in warning_lines(view):
         output.warn(printable(line))
