@@ -39,10 +39,11 @@ def run(options: RunOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         nonlocal code
-        if scope.project is not None and scope.project.services.get(options.service):
-            from skep.cli.commands.run_profiles import check_deployed
+        if scope.project is not None and options.service in scope.project.services:
+            from skep.cli.commands.run_profiles import check_deployed, warn_if_changed
 
-            await check_deployed(cluster, scope, options)
+            has_profile = bool(scope.project.services[options.service])
+            await (check_deployed if has_profile else warn_if_changed)(cluster, scope, options)
         ((service, _, _),) = await scope.resolve(cluster, accepts_tasks=False)
         options.service = service.name
         if not options.no_deps:

@@ -1,4 +1,4 @@
-"""Checks that `skep run` uses the current definition of a service or job that has a profile.
+"""Checks that `skep run` uses the current definition of a service or job.
 
 A run uses the deployed definition, but a deploy skips inactive profiles. Without this check,
 `skep up && skep run migrate` would succeed with the migrations of an earlier release. A run does
@@ -7,13 +7,18 @@ not deploy the definition itself, because that would be the release that `skep r
 
 from __future__ import annotations
 
+import contextlib
+import io
+
 from skep.cli.cluster.project import FULL_NAME, Scope
 from skep.cli.commands.plan import make_planner
 from skep.cli.errors import Failure
 from skep.cli.parser.stack import StackChangeOptions
 from skep.cli.parser.tasks import RunOptions
 from skep.cli.terminal.output import warn
-from skep.client import Cluster
+from skep.client import ClientError, Cluster
+from skep.domain.messages.control import ResolveImage
+from skep.domain.messages.planning import PlannedService
 from skep.domain.options.option import with_value
 from skep.domain.spec.service import ServiceSpec
 
@@ -24,17 +29,8 @@ async def check_deployed(cluster: Cluster, scope: Scope, options: RunOptions) ->
     This also applies to the dependencies that have a profile.
     """
     project, word = scope.require_project(), options.service
-    selection = StackChangeOptions(
-        name=options.name,
-        files=options.files,
-        profiles=options.profiles,
-        env_files=options.env_files,
-        project_directory=options.project_directory,
-        services=[word],
-        no_deps=options.no_deps,
-    )
     try:
-        _, plan = make_planner(selection)
+        _, plan = make_planner(_select(options))
         services = (await plan(cluster)).services
     except Failure as error:
         warn(f"cannot check that {word} is deployed as the files define it: {error}")
@@ -56,6 +52,35 @@ async def check_deployed(cluster: Cluster, scope: Scope, options: RunOptions) ->
             f"{key} has changed since it was deployed, and {cause}; to run the earlier version, "
             f"use {FULL_NAME}{project.name}_{word} instead of {word}; {remedy}"
         )
+
+
+async def warn_if_changed(cluster: Cluster, scope: Scope, options: RunOptions) -> None:
+    """Warn if a service without a profile has changed in the files, which Compose would run."""
+    name, word = scope.require_project().name, options.service
+    selection = _select(options)
+    selection.no_deps, selection.resolve_image = True, ResolveImage.CHANGED.value
+    planned: dict[str, PlannedService] = {}
+    # A run needs neither the variables nor the rights of a deploy, nor its warnings.
+    with contextlib.suppress(Failure, ClientError), contextlib.redirect_stderr(io.StringIO()):
+        planned = {row.name: row for row in (await make_planner(selection)[1](cluster)).services}
+    row = planned.get(f"{name}_{word}")
+    if row and row.old and row.new and row.old.task != row.new.task:
+        warn(
+            f"{word} runs as it was last deployed, without the changes in the project's files; to "
+            f"deploy them, run: {scope.format_deploy(word)}"
+        )
+
+
+def _select(options: RunOptions) -> StackChangeOptions:
+    return StackChangeOptions(
+        name=options.name,
+        files=options.files,
+        profiles=options.profiles,
+        env_files=options.env_files,
+        project_directory=options.project_directory,
+        services=[options.service],
+        no_deps=options.no_deps,
+    )
 
 
 def _describe_remedy(spec: ServiceSpec, command: str) -> str:

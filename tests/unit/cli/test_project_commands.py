@@ -150,6 +150,18 @@ def test_a_service_that_stays_scaled_to_zero_is_named(project: Shell) -> None:
     assert "not running" not in project.err
 
 
+def test_run_warns_that_it_ignores_changes_in_the_files(
+    project: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for release, is_changed in (("1", False), ("2", True)):
+        monkeypatch.setenv("RELEASE", release)
+        assert project.skep("run -d web migrate") == 0, project.err
+        assert ("web runs as it was last deployed" in project.err) == is_changed
+    project.file(FILE.replace("serve $RELEASE", "'${UNSET:?}'"), "compose.yaml")
+    assert project.skep("run -d web migrate") == 0, project.err
+    assert not project.err
+
+
 def test_plan_history_and_rollback_of_one_service(
     project: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
