@@ -73,7 +73,11 @@ def find_project(options: ProjectOptions) -> Project | None:
     except Rejected as error:
         raise Failure(str(error), Exit.USAGE) from None
     if sources.paths:
-        return _read_project(sources)
+        try:
+            return _read_project(sources)
+        except Failure as failure:
+            failure.evidence += ("to select a project without reading its files, use only -p NAME",)
+            raise
     if options.profiles or options.project_directory:
         flag = "--profile" if options.profiles else "--project-directory"
         raise Failure(f"{flag} requires the project's files, but {_no_files(options)}", Exit.USAGE)

@@ -182,7 +182,7 @@ _COMPOSE_COMMANDS = {
 }
 
 
-def _reject_compose_command(words: Sequence[str]) -> None:
+def _reject_compose_command(words: Sequence[str], flags: Sequence[str]) -> None:
     """In a project directory, reject a command that was probably meant for Compose."""
     name, *arguments = words or [""]
     if name not in _COMPOSE_COMMANDS:
@@ -191,7 +191,7 @@ def _reject_compose_command(words: Sequence[str]) -> None:
         return
     if name == "config" and arguments and not arguments[0].startswith("-"):
         return
-    if is_in_project():
+    if flags or is_in_project():
         root_parser().error(f"unlike in Compose, 'skep {name}' {_COMPOSE_COMMANDS[name]}")
 
 
@@ -204,7 +204,7 @@ def _normalize(words: list[str]) -> list[str]:
         flags, words = project.split_leading_flags(root_parser(), words)
     if message := find_removed(words):
         root_parser().error(message)
-    _reject_compose_command(words)
+    _reject_compose_command(words, flags)
     return project.move_leading_flags(root_parser(), flags, words) if flags else words
 
 

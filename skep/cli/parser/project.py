@@ -7,10 +7,13 @@ from collections.abc import Sequence
 
 from skep.cli.parser.options import Parser, nonempty, target
 
+# As in `docker --context prod compose ps`.
+_CLUSTER_FLAGS = ("--context", "--cluster", "--managers-address")
 # The long spelling of each flag that may precede the command.
 _LEADING = {
     **{name: name for name in ("--project-name", "--file", "--profile", "--env-file")},
     **{"-p": "--project-name", "-f": "--file", "--project-directory": "--project-directory"},
+    **{name: name for name in _CLUSTER_FLAGS},
 }
 _UNSUPPORTED = {
     "--ansi --no-ansi": "set COMPOSE_ANSI=never or NO_COLOR=1 to disable colors",
@@ -36,6 +39,9 @@ def project_flags(command: Parser, *, file_flags: str = "-f --file") -> Parser:
     file_context_flags(command)
     for names, reason in _UNSUPPORTED.items():
         command.reject(names, reason)
+    command.reject(
+        "--preview", "a preview is a project of its own; select it with -p STACK-PREVIEW"
+    )
     return target(command)
 
 
@@ -78,6 +84,6 @@ def move_leading_flags(root: Parser, flags: Sequence[str], words: Sequence[str])
         return list(words)
     names = parser.complete()._option_string_actions
     for name in (flag.partition("=")[0] for flag in flags):
-        if name not in names or "--project-directory" not in names:
+        if name not in names or not (name in _CLUSTER_FLAGS or "--project-directory" in names):
             parser.error(f"{name} does not apply to '{parser.prog}'")
     return [*words[:length], *flags, *words[length:]]

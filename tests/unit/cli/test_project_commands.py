@@ -70,6 +70,7 @@ def test_suggested_commands_work_in_any_directory(
     assert project.skep("service scale web=2") == project.skep("scale web=3") == 0
     project.file("services: [", "compose.yaml")
     assert project.skep("ps") == Exit.USAGE
+    assert "use only -p NAME" in project.err
     for directory in (project.directory, Path("/")):
         monkeypatch.chdir(directory)
         assert len(project.rows("ps service/web")) == 2
