@@ -126,7 +126,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         *_data_findings(inputs),
         *_hold_findings(inputs),
         *_budget_findings(inputs),
-        *_slot_findings(inputs),
+        *(of_slots := _slot_findings(inputs)),
         *_update_findings(inputs),
         *_autoscale_problems(inputs),
         *_port_findings(inputs),
@@ -143,7 +143,9 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         findings.append(Observation(subject="ports", message=unused, advice=listening.ADVICE))
     if repeats := oneshots.describe_repeats(inputs.view):
         findings.append(Observation(subject="restart", message=repeats, advice=oneshots.ADVICE))
-    is_healthy = inputs.view.is_converged and not findings
+    # A one-shot service that has completed is explained, but is not a problem.
+    is_done = inputs.view.phase is Phase.COMPLETED and service.spec.may_complete
+    is_healthy = inputs.view.is_converged and (not findings or (is_done and findings == of_slots))
     summary = _summary(inputs, is_healthy=is_healthy)
     if (leader := find_leader(inputs.tasks)) is not None:
         summary += f"; {leader.name} is the leader"

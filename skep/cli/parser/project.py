@@ -39,9 +39,7 @@ def project_flags(command: Parser, *, file_flags: str = "-f --file") -> Parser:
     file_context_flags(command)
     for names, reason in _UNSUPPORTED.items():
         command.reject(names, reason)
-    command.reject(
-        "--preview", "a preview is a project of its own; select it with -p STACK-PREVIEW"
-    )
+    command.reject("--preview", "a preview is a separate project; select it with -p STACK-PREVIEW")
     return target(command)
 
 

@@ -16,6 +16,8 @@ from skep.cli.parser import command_line
 from skep.cli.parser.removed import REMOVED
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
+from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 
 FILE = """
@@ -124,12 +126,13 @@ def test_flags_of_compose(project: Shell) -> None:
 
 
 def test_advice_selects_the_same_cluster_and_project(project: Shell) -> None:
+    flag = f"--managers-address {ADDRESSES[0]}"
     assert project.skep("stop web") == 0
-    assert project.skep("exec --cluster default web true") == Exit.REFUSED
-    assert "skep start service/shop_web --cluster default" in project.err
-    for services_named in ("", "web"):
-        assert project.skep(f"ps -p blog --cluster default {services_named}") == 0
-        assert "'skep up -p blog --cluster default' in its directory" in project.err
+    assert project.skep(f"{flag} exec web true") == Exit.REFUSED
+    assert f"skep start service/shop_web {flag}" in project.err
+    for line in ("ps -p blog", "ps -p blog web"):
+        assert project.skep(f"{line} {flag}") == 0
+        assert f"'skep up -p blog {flag}' in its directory" in project.err
 
 
 def test_ps_shows_replicas_as_they_are_now(project: Shell) -> None:
@@ -161,6 +164,18 @@ def test_run_warns_that_it_ignores_changes_in_the_files(
     project.file(FILE.replace("serve $RELEASE", "'${UNSET:?}'"), "compose.yaml")
     assert project.skep("run -d web migrate") == 0, project.err
     assert not project.err
+
+
+def test_a_completed_one_shot_service_is_not_brought_up_again(project: Shell) -> None:
+    assert project.skep("up debug") == 0, project.err
+    project.cluster.report(project.cluster.task("shop_debug.1"), TaskState.COMPLETE, exit_code=0)
+    project.cluster.settle()
+    assert project.skep("why debug") == 0
+    assert "one-shot" in project.out
+    assert "with warnings" not in project.out
+    for line in ("why", "up"):
+        assert project.skep(line) == 0
+        assert "shop_debug" not in project.out + project.err, line
 
 
 def test_plan_history_and_rollback_of_one_service(
