@@ -144,7 +144,7 @@ def test_generated_file_with_pull_interval_and_uncached_stage(cluster: Cluster) 
         project.write({".env": f"POLICY={policy}"})
         project.skep("deploy")
         output = project.skep("exec", "web", "--", "sh", "-c", "echo $RELEASE $GREETING")
-        return output.strip(), version(project, "built")
+        return output.strip(), version(project, "generated_built")
 
     with contextlib.ExitStack() as resources:
         registry: Registry = cluster.manager.call(resources.enter_context, served(Registry()))
