@@ -12,7 +12,6 @@ from skep.cli.options import (
     LogOptions,
     Options,
     ProjectCommandOptions,
-    ProjectOptions,
     RolloutOptions,
     ServiceRefOptions,
     StaleOptions,
@@ -69,7 +68,7 @@ class ServiceScaleOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
     targets: list[str]
 
 
-class ServiceWaitOptions(ServiceRefOptions, ProjectOptions, RolloutOptions):
+class ServiceWaitOptions(ServiceRefOptions, ProjectCommandOptions, RolloutOptions):
     """Options for `skep service wait`."""
 
     refs: list[str]
