@@ -81,7 +81,7 @@ def test_killed_leader_machine_with_services(nodes: Sequence[Machine]) -> None:
         expect(servers, f"Manager {name} is down")
         victim.start("manager")
         expect(servers, f"Manager {name} has recovered")
-        assert len(admin.rows("notify", "ls")[0]["notifications"]) == 4
+        assert sorted(len(row["notifications"]) for row in admin.rows("notify", "ls")) == [0, 4, 4]
         assert "canary" not in admin.skep("audit") + "".join(n.log("manager") for n in nodes)
         admin.skep("service", "rm", "db", "web")
 

@@ -182,7 +182,9 @@ class Cluster:
         volumes = {"local": {}, "shared": {"driver": "shared"}, "fenced": {"driver": "shared"}}
         file = self.directory / "compose.yaml"
         file.write_text(json.dumps({"name": STACK, "services": services, "volumes": volumes}))
-        return self.skep("deploy", "-c", str(file), "--resolve-image=never", *options, codes=codes)
+        return self.skep(
+            "stack", "deploy", "-c", str(file), "--resolve-image=never", *options, codes=codes
+        )
 
     def service(self, database: Database) -> str:
         """Return the name of a database's service."""

@@ -74,7 +74,7 @@ class Scenarios:
                 deployment.wait_for_status(lost, "down")
                 deployment.check_writes()
                 deployment.change()
-                deployment.deploy("--detach")
+                deployment.project.skep("stack", "deploy", "--detach")
                 _wait_until_blocked(deployment, lost)
                 deployment.set_availability(drained, "drain")
                 deployment.wait_for_writes(BLOCKED_WRITES)

@@ -78,7 +78,8 @@ class Site:
         """Run `skep deploy` on a file with these services, regardless of the exit code."""
         path = self._directory / f"{stack}.yaml"
         path.write_text(json.dumps({"name": stack, "x-engine": "process", "services": services}))
-        return self.cluster.run("deploy", *flags, "-c", str(path), within_s=WAIT_S)
+        command = ("stack", "deploy") if "--detach" in flags else ("deploy",)
+        return self.cluster.run(*command, *flags, "-c", str(path), within_s=WAIT_S)
 
 
 @contextlib.contextmanager

@@ -249,7 +249,7 @@ def test_releases_previews_and_stops_of_a_sleeping_stack(site: Sleepers, tmp_pat
             "deploy": {"update_config": update},
         }
         file.write_text(json.dumps({"name": "shop", "services": {"web": service}}))
-        result = cluster.run("deploy", "-c", str(file), *flags, within_s=WITHIN_S)
+        result = cluster.run("stack", "deploy", "-c", str(file), *flags, within_s=WITHIN_S)
         print(result.stdout, result.stderr)
         return result.returncode
 
