@@ -23,6 +23,26 @@ class VolumeSelection:
     """Why each of the other volumes is kept."""
 
 
+@dataclass(frozen=True)
+class FileScope:
+    """The full names of the services in a project's files, whether or not they are deployed."""
+
+    selected: frozenset[str]
+    spared: frozenset[str]
+    """The others, such as those of inactive profiles."""
+    has_orphans: bool
+    """Whether the services that are not in the files are selected too."""
+    is_whole: bool
+    """Whether the command names no services."""
+
+    def covers(self, former_users: Collection[str]) -> bool:
+        """Return whether a volume that no service uses any longer is selected."""
+        if not former_users:
+            return self.is_whole and not self.spared
+        is_selected = self.has_orphans or not self.selected.isdisjoint(former_users)
+        return is_selected and self.spared.isdisjoint(former_users)
+
+
 def list_names(view: StackView, services: Sequence[str] = ()) -> set[str]:
     """Return the full names of some or all services of a stack, including those that are down."""
     specs = (*view.stack.spec.services, *(item.service.spec for item in view.services))
@@ -34,11 +54,15 @@ def list_names(view: StackView, services: Sequence[str] = ()) -> set[str]:
 
 
 def select_volumes(
-    volumes: Iterable[VolumeView], stacks: Sequence[StackView], services: Sequence[str] = ()
+    volumes: Iterable[VolumeView],
+    stacks: Sequence[StackView],
+    services: Sequence[str] = (),
+    files: FileScope | None = None,
 ) -> VolumeSelection:
     """Select among the cluster's volumes those to delete with `stacks`, or with their `services`.
 
-    A service that is down still uses the volumes of its spec.
+    A service that is down still uses the volumes of its spec. With `files`, a volume that has no
+    user left belongs to the services that used it last.
     """
     owners = {view.stack.name for view in stacks}
     removed = {name for view in stacks for name in list_names(view, services)}
@@ -47,13 +71,26 @@ def select_volumes(
     for view in (view for view in volumes if not view.volume.is_bind):
         volume = view.volume
         users = {*view.services, *(spec.name for spec in specs if _may_use(spec, volume))}
-        if users.isdisjoint(removed) and (services or volume.stack not in owners):
+        if files is not None and not users and volume.stack in owners:
+            former = _list_former_users(volume)
+            if not files.covers(former):
+                user = ", ".join(sorted(former)) or "a service that is not selected"
+                remedy = f"to delete it: skep volume rm {volume.name}"
+                notes.append(f"kept volume {volume.name}, which may have data of {user}; {remedy}")
+                continue
+        elif users.isdisjoint(removed) and (services or volume.stack not in owners):
             continue
         if reason := _find_reason_to_keep(volume, users - removed, owners):
             notes.append(f"kept volume {volume.name}{reason}")
         else:
             deleted.append(volume)
     return VolumeSelection(tuple(deleted), tuple(notes))
+
+
+def _list_former_users(volume: Volume) -> set[str]:
+    if volume.anonymous is not None:
+        return set(volume.anonymous.services)
+    return {place.service_name for place in (*volume.locations, *volume.former_locations)} - {""}
 
 
 def _may_use(spec: ServiceSpec, volume: Volume) -> bool:

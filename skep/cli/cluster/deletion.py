@@ -35,10 +35,13 @@ def confirm(question: str, declined: str = "nothing was deleted", *, flag: str =
 
 
 async def select_volumes(
-    cluster: Cluster, stacks: Sequence[StackView], services: Sequence[str] = ()
+    cluster: Cluster,
+    stacks: Sequence[StackView],
+    services: Sequence[str] = (),
+    files: teardown.FileScope | None = None,
 ) -> tuple[Volume, ...]:
     """Return the volumes to delete with stacks or their services, and say why others are kept."""
-    selection = teardown.select_volumes(await cluster.volumes.list(), stacks, services)
+    selection = teardown.select_volumes(await cluster.volumes.list(), stacks, services, files)
     for note in selection.notes:
         output.note(note)
     return selection.deleted

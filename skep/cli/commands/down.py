@@ -36,9 +36,7 @@ async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -
     selected = _select_services(project, view, options)
     names = set() if selected == () else teardown.list_names(view, selected or ())
     live = [item.service for item in view.services if item.service.name in names]
-    volumes: Sequence[Volume] = ()
-    if options.volumes and selected != ():
-        volumes = await deletion.select_volumes(cluster, [view], selected or ())
+    volumes = await _select_volumes(cluster, project, view, selected, options)
     is_all = len(live) == len(view.services) and not options.services
     is_deployed = bool(view.stack.id) and not (view.stack.is_down and not view.services)
     if not (volumes or live or (is_deployed and is_all)):
@@ -86,7 +84,7 @@ def _select_services(
     if words:
         return tuple(keys[word] for word in words if word in keys)
     # As in Compose, the services of inactive profiles and of other files stay.
-    has_orphans = options.remove_orphans or project.settings.remove_orphans
+    has_orphans = _has_orphans(project, options)
     enabled = [
         key
         for key in keys
@@ -104,6 +102,32 @@ def _select_services(
                 f"kept {key}, which is not in the files; to remove it, add --remove-orphans"
             )
     return None if selected == known else tuple(sorted(selected))
+
+
+async def _select_volumes(
+    cluster: Cluster,
+    project: Project,
+    view: StackView,
+    selected: tuple[str, ...] | None,
+    options: DownOptions,
+) -> Sequence[Volume]:
+    """Return the volumes to delete with the `selected` services, or with all of them."""
+    prefix, words = f"{project.name}_", options.services
+    named = tuple(prefix + word for word in words)
+    if not options.volumes or (selected == () and not words):
+        return ()
+    chosen = {prefix + key for key in words or filter(project.is_enabled, project.services)}
+    files = teardown.FileScope(
+        selected=frozenset(chosen),
+        spared=frozenset({prefix + key for key in project.services} - chosen),
+        has_orphans=not words and (project.sources is None or _has_orphans(project, options)),
+        is_whole=not words,
+    )
+    return await deletion.select_volumes(cluster, [view], selected or named, files)
+
+
+def _has_orphans(project: Project, options: DownOptions) -> bool:
+    return options.remove_orphans or project.settings.remove_orphans
 
 
 def _warn_of_dependents(view: StackView, removed: Collection[str]) -> None:

@@ -143,3 +143,21 @@ def test_volumes_of_a_service_that_is_down_are_not_deleted_with_another(project:
     assert names(project, Volume) == ["media"]
     assert project.skep("stack rm shop") == project.skep("down -y -v") == 0, project.err
     assert names(project, Volume) == []
+
+
+def test_an_unused_volume_stays_with_the_service_that_used_it_last(project: Shell) -> None:
+    text = FILE.replace("[tools]", '[tools], volumes: ["dumps:/dumps"]')
+    text = text.replace("volumes: {", "volumes: {dumps: {}, old: {}, ")
+    project.file(
+        text.replace("  db:", '  old: {image: old, volumes: ["old:/old"]}\n  db:'), "a.yml"
+    )
+    project.file(text, "compose.yaml")
+    assert project.skep("up -f a.yml --profile tools") == 0, project.err
+    assert project.skep("down -y debug") == project.skep("up --remove-orphans") == 0, project.err
+    assert project.skep("down -y -v") == 0, project.err
+    assert "kept volume shop_dumps, which may have data of shop_debug" in project.err
+    assert names(project, Volume) == ["dumps", "old"]
+    assert project.skep("down -y -v --remove-orphans") == 0, project.err
+    assert names(project, Volume) == ["dumps"]
+    assert project.skep("down -y -v debug") == 0, project.err
+    assert names(project, Volume) == []
