@@ -72,6 +72,7 @@ def explain(
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     waiting = sorted(waiting_reasons(view).items())
     findings += [Observation(subject=name, message=what) for name, what in waiting]
+    findings += _absent_findings(view)
     failing_names = {item.service.name for item in view.services if item.service.failing_routes}
     unhealthy = [
         diagnosis
@@ -99,6 +100,20 @@ def explain(
         findings=render_findings(findings, cli_flags),
         services=tuple(unhealthy),
     )
+
+
+def _absent_findings(view: StackView) -> list[Observation]:
+    """Return a finding for each long-running service of the stack that has been removed."""
+    stack = view.stack
+    if stack.is_removing or (stack.update is not None and stack.update.state.is_on_trial):
+        return []
+    known = {*(item.service.name for item in view.services), *view.waiting}
+    advice = as_advice("to deploy it again, run 'skep up' in its project directory")
+    return [
+        Observation(subject=spec.name, message="it is not deployed", advice=advice)
+        for spec in stack.spec.services
+        if spec.name not in known and not spec.mode.is_job
+    ]
 
 
 def stack_lines(diagnosis: StackDiagnosis) -> list[str]:

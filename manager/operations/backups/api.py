@@ -138,6 +138,11 @@ def _select_volumes(view: View, ref: str, user: User | None) -> list[Volume]:
         return volumes
     services = [row for row in view.all(Service) if ref in (row.name, stack_name(view, row))]
     if not services and ref != CLUSTER_SERIES:
+        if any(row.stack == ref for row in volumes):
+            raise failed_precondition(
+                f"stack {ref!r} has no services, and only volumes in use are backed up; deploy it "
+                "first, or save a volume with 'skep volume export VOLUME FILE'"
+            )
         raise CallError(Code.NOT_FOUND, f"volume, service or stack {ref[:100]!r} not found")
     return [
         row

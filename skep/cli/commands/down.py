@@ -15,7 +15,7 @@ from skep.client import Cluster, NotFound, teardown
 from skep.domain.base import SECOND_NS, StackId
 from skep.domain.messages.control import StackStatus, StackVerdict, StackView
 from skep.domain.releases import step_jobs
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import StackSpec
 from skep.explain.text import join_names
@@ -44,13 +44,15 @@ async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -
         output.note(f"nothing of project {project.name} to remove on {where}")
         return
     _warn_of_dependents(view, names)
+    _warn_of_paused_schedules(live)
     await _confirm(cluster, view, [service.name for service in live], volumes, options)
-    await _warn_of_lost_nodes(cluster, {service.id for service in live})
+    tasks = [task for row in live for task in await cluster.tasks.list(service=row.id, all=True)]
     grace_s = sum(service.spec.task.run.stop_grace_ns for service in live) / SECOND_NS
     timeout_s = options.timeout or TIMEOUT_S + grace_s
     if is_deployed and (is_all or selected):
         await cluster.stacks.down(view.stack.id, () if is_all else selected or ())
         await _wait(cluster, view.stack, names, timeout_s)
+        await _warn_of_lost_nodes(cluster, [task for task in tasks if not task.is_terminal])
     for service in live:
         print(service.name)
     for volume in volumes:
@@ -137,6 +139,11 @@ def _warn_of_dependents(view: StackView, removed: Collection[str]) -> None:
             output.warn(f"{item.service} depends on {item.on}, and is not removed with it")
 
 
+def _warn_of_paused_schedules(services: Sequence[Service]) -> None:
+    for name in (row.name for row in services if row.job is not None and row.job.is_paused):
+        output.warn(f"the schedule of {name} is paused, but will start again with the next deploy")
+
+
 async def _describe_cluster(cluster: Cluster, options: DownOptions) -> str:
     target = contextfile.target(options)
     if target.managers is None:
@@ -163,16 +170,16 @@ async def _confirm(
         actions = [*(actions if services else ()), f"delete all data in volumes {data}"]
     where = await _describe_cluster(cluster, options)
     if options.yes:
-        output.note(f"taking {view.stack.name} down on {where}")
+        output.note(f"on {where}: {', and '.join(actions)}")
     else:
         question = f"On {where}, {', and '.join(actions)}?"
         deletion.confirm(question, "nothing was removed", flag="--yes")
 
 
-async def _warn_of_lost_nodes(cluster: Cluster, service_ids: Collection[str]) -> None:
-    for node in await cluster.nodes.list() if service_ids else ():
-        tasks = () if node.is_responsive else await cluster.tasks.list(node=node.id, all=True)
-        names = {t.name for t in tasks if t.service_id in service_ids and not t.is_terminal}
+async def _warn_of_lost_nodes(cluster: Cluster, tasks: Sequence[Task]) -> None:
+    """Call this after the wait, which also ends if a node that has just failed is declared down."""
+    for node in await cluster.nodes.list() if tasks else ():
+        names = {task.name for task in tasks if task.node_id == node.id and not node.is_responsive}
         if names:
             output.warn(
                 f"node {node.name} is not responding; {join_names(sorted(names))} may keep running "

@@ -11,6 +11,7 @@ from skep.cli.context import contextfile
 from skep.cli.errors import Exit
 from skep.discovery.contexts import Target
 from skep.discovery.resolve import Access
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess import ADDRESSES
@@ -161,3 +162,28 @@ def test_an_unused_volume_stays_with_the_service_that_used_it_last(project: Shel
     assert names(project, Volume) == ["dumps"]
     assert project.skep("down -y -v debug") == 0, project.err
     assert names(project, Volume) == []
+
+
+def test_down_names_the_tasks_of_a_node_that_has_just_failed(project: Shell) -> None:
+    (task,) = project.cluster.tasks("shop_db")
+    name = next(node.name for node in project.cluster.all(Node) if node.id == task.node_id)
+    project.cluster.kill_node(name, wait=False)
+    assert project.skep("down -y") == 0, project.err
+    assert f"node {name} is not responding; shop_db.1" in project.err
+
+
+def test_down_warns_that_a_paused_schedule_will_start_again(project: Shell) -> None:
+    job = 'jobs: {purge: {image: purge, triggers: {schedule: ["0 3 * * *"]}}}'
+    project.file(FILE + job, "compose.yaml")
+    assert project.skep("up") == project.skep("job pause purge") == project.skep("down -y") == 0
+    assert "the schedule of shop_purge is paused, but will start again" in project.err
+
+
+def test_other_commands_say_what_is_down(project: Shell) -> None:
+    assert project.skep("down -y db") == 0
+    assert "(managers: m1): remove shop_db\n" in project.err
+    project.skep("why")
+    assert "shop_db  it is not deployed" in project.out
+    assert project.skep("down -y") == project.skep("stop") == 0, project.err
+    assert project.skep("backup run shop") == Exit.REFUSED
+    assert "has no services" in project.err

@@ -36,6 +36,8 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
         CallError: A service does not exist or is being updated, or a run that must not be
             interrupted is active in a job that the request does not name.
     """
+    if _find_stack(tx, request).is_down and not request.services:
+        return StackServicesResponse()
     _pause_blocked_updates(tx, *_select(tx, request, allow_update=True))
     _, services = _select(tx, request)
     changed = []
