@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 
 from skep.cli.cluster import service_wait, session, stack_wait
+from skep.cli.errors import Exit, Failure
 from skep.cli.options import RolloutOptions
 from skep.cli.parser.canary import ApproveOptions
+from skep.cli.parser.service import ServiceRollbackOptions
 from skep.cli.terminal import output
 from skep.cli.views.deploy import Changes, url_lines
 from skep.client import Cluster, RolledBack
@@ -31,6 +33,17 @@ async def approve(cluster: Cluster, options: ApproveOptions) -> None:
     view = await stack_wait.wait(cluster, stack, limits, stable_s=0.0, quiet=options.quiet)
     for line in () if options.quiet else url_lines(view):
         output.note(line)  # Stdout has only the service's name.
+
+
+async def abort(cluster: Cluster, options: ServiceRollbackOptions) -> None:
+    """Abort the release of `options.revision`. Without one, nothing else is rolled back."""
+    if options.to is not None or options.use_local or options.use_node:
+        raise Failure("--revision cannot be used with --to, --use-local or --use-node", Exit.USAGE)
+    stack = await find_deploying_stack(cluster, options.ref)
+    service = await cluster.services.abort(options.ref, revision=options.revision)
+    print(service.name, flush=True)
+    if not options.detach:
+        await follow_abort(cluster, service, stack, options)
 
 
 async def follow_abort(

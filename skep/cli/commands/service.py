@@ -436,6 +436,11 @@ async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId])
 @session.on_cluster
 async def rollback(cluster: Cluster, options: ServiceRollbackOptions) -> None:
     """Roll a service back to an earlier spec, and wait for it to converge."""
+    if options.revision is not None:
+        from skep.cli.commands import canary
+
+        await canary.abort(cluster, options)
+        return
     await roll_back(cluster, options.ref, options.to, options, read_choices(options))
 
 

@@ -62,7 +62,7 @@ REMOVED: dict[str, str] = {
     "cluster restore --recovery-key-file": "--key-file",
     "unlock --unlock-key-file": "--key-file",
     "service promote": "'skep service approve'",
-    "service abort": "'skep service rollback'",
+    "service abort": "'skep service rollback', in scripts with '--revision N'",
     "stack promote": "'skep stack release'",
     "stack wait": "'skep service wait -p STACK'",
     "operation inspect": "'skep operation ls OPERATION --format json'",

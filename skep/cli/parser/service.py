@@ -189,6 +189,7 @@ class ServiceRollbackOptions(ServiceRefOptions, RolloutOptions):
 
     ref: str
     to: int | None
+    revision: int | None
     use_local: Sequence[str] = ()
     use_node: Sequence[str] = ()
 
@@ -218,6 +219,8 @@ def _add_history_commands(service: Subparsers) -> None:
     rollback.argument("ref", "SERVICE")
     text = "revision to roll back to (default: the last released one before the last update)"
     rollback.value("--to", "REVISION", text, type=count)
+    text = "only abort the canary or blue-green release of this revision, and fail if there is none"
+    rollback.value("--revision", "REVISION", text, type=count)
     text = "display current and historical resource usage of services"
     stats = command(
         service, "stats", "stats.stats", ServiceStatsOptions, text, listing, target, stale
