@@ -25,6 +25,8 @@ def join_token(options: JoinTokenOptions) -> None:
     role, is_cloud_init = NodeRole(options.role), options.format == "cloud-init"
     if options.package and not is_cloud_init:
         raise Failure("--package requires --format cloud-init", Exit.USAGE)
+    if options.quiet and is_cloud_init:
+        raise Failure("--quiet cannot be used with --format cloud-init", Exit.USAGE)
     source = cloudinit.parse_source(options.package) if options.package else None
     location = mesh.parse_location(options.public_addr, options.site)
 

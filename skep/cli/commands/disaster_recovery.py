@@ -178,7 +178,11 @@ def print_notices(*, is_paused: bool) -> None:
 async def retry(cluster: Cluster, nodes: int | None, *, detach: bool) -> None:
     """Retry the failed steps of a recovery, and follow it."""
     _check_node_count(nodes)
-    await cluster.recovery.retry(nodes=nodes or 0)
+    recovery = await cluster.recovery.retry(nodes=nodes or 0)
+    if recovery.is_finished and not (await cluster.info()).is_paused:
+        raise Failure(
+            "no restore is in progress; specify the backup to restore: a file or a URL", Exit.USAGE
+        )
     await follow(cluster, detach=detach)
 
 

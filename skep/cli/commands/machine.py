@@ -168,6 +168,8 @@ def _load_backup(options: InitOptions) -> ClusterBackup | None:
     """Return the database to restore, or None without --restore. Raises Failure."""
     if options.restore is None:
         disaster_recovery.reject_destination_flags(options)
+        if options.key_file is not None:
+            raise Failure("--key-file requires --restore", Exit.USAGE)
         return None
     if options.default_addr_pool or options.default_addr_pool_mask_length:
         raise Failure(

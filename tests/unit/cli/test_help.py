@@ -57,6 +57,7 @@ def test_removed_spellings_name_their_replacements(capsys: pytest.CaptureFixture
         ("backup policy --schedule off --keep 3", "takes no settings"),
         ("backup destination set s3 s3:https://example.org/b --limit 1G", "only to"),
         ("join-token worker --package https://example.org/skep.deb", "requires --format"),
+        ("join-token worker -q --format cloud-init", "cannot be used with"),
         ("node resolve-duplicate w1", "required: --keep"),
         ("node setup --engine podman --no-reload", "require --engine docker"),
     ],

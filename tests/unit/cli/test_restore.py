@@ -7,11 +7,13 @@ import json
 import os
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from skep.client.backupfile import BackupWriter
+from skep.client.recovery import Recovery
 from skep.domain.base import ClusterId, ConfigId, NodeId, VolumeId
 from skep.domain.identity import Role
 from skep.domain.messages.managers import BackupChunk, BackupHeader
@@ -156,3 +158,14 @@ def test_only_root_or_the_owner_can_modify_a_manager_disk(
     assert shell.skep(f"cluster {line.format(file=file)} --config {write_config(shell)}") == 5
     assert "run this command as that user: sudo -u daemon" in shell.err
     assert not list(data_dir.iterdir())
+
+
+def test_restore_without_a_backup_does_not_report_an_old_restore(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def retry(_: object, *, nodes: int) -> SimpleNamespace:
+        return SimpleNamespace(is_finished=True)
+
+    monkeypatch.setattr(Recovery, "retry", retry)
+    assert shell.skep("cluster restore") == 2
+    assert "no restore is in progress" in shell.err
