@@ -59,7 +59,7 @@ def test_example_commands_are_valid(document: Path) -> None:
     for line in re.findall(r"^    +(?:\$ |[A-Z_]+=\S+ )*(skep [a-z].*)$", text, re.MULTILINE):
         command = re.split(r"\s{3,}|\s+#|;\s|\s(?:\||&&|<|>)\s", line)[0]
         try:
-            command_line.parse(shlex.split(command)[1:])
+            command_line.parse(shlex.split(command.replace('"$revision"', "1"))[1:])
         except SystemExit:
             pytest.fail(f"invalid command: {command}")
 

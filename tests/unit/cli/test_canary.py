@@ -40,8 +40,8 @@ def test_abort_succeeds_but_fails_the_release(awaiting: Shell) -> None:
 
 
 def test_rollback_of_a_revision_only_aborts_its_release(awaiting: Shell) -> None:
-    assert awaiting.skep("service inspect web --format {{.Revision}}") == 0
-    assert awaiting.out.strip() == "2"
+    assert awaiting.skep("history service/web --quiet") == 0
+    assert awaiting.out.splitlines()[0] == "2"
     assert awaiting.skep("service approve web --revision 2") == 0
     assert awaiting.skep("service rollback web --revision 2") == Exit.REFUSED
     assert awaiting.skep("service update --image v3 web") == 0
