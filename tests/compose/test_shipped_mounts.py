@@ -6,6 +6,7 @@ import os
 
 from tests.compose.cluster import Cluster, Project
 from tests.compose.test_project_mounts import SERVICE, shell
+from tests.support.dockerd import BUSYBOX
 
 
 def find_node(project: Project, service: str) -> str:
@@ -84,6 +85,32 @@ services:
     project.skep("deploy")
     assert shell(project, "drained_web", "cat /conf").split() == ["two", "exit"]
     project.skep("stack", "rm", "--volumes", "--force", "drained")
+
+
+def test_edit_that_no_task_has_written_survives_drains(cluster: Cluster) -> None:
+    stack = f"""
+jobs:
+  report:
+    image: {BUSYBOX}
+    command: cat /conf
+    volumes: ["./conf:/conf"]
+    triggers: {{schedule: [{{cron: "0 0 1 1 *"}}]}}
+"""
+    project = cluster.project("overtaken", {"compose.yaml": stack, "conf": "canary-one"})
+    project.skep("deploy")
+    assert "canary-one" in project.skep("run", "report")
+    project.write({"conf": "canary-two"})
+    project.skep("deploy")
+    # The volume ends up on n3, and then leaves it, without any task in between.
+    for node in ("n1", "n2", "n3"):
+        output = project.skep("node", "update", node, "--availability", "drain", "--wait")
+        assert "not moved" not in output
+        if node == "n2":
+            for name in ("n1", "n2"):
+                project.skep("node", "update", name, "--availability", "active")
+    project.skep("node", "update", "n3", "--availability", "active")
+    assert "canary-two" in project.skep("run", "report")
+    project.skep("stack", "rm", "--volumes", "--force", "overtaken")
 
 
 def test_read_only_makes_a_copy_only_of_a_mount_without_data(cluster: Cluster) -> None:

@@ -2,6 +2,8 @@
 
 The agents relay rsync's protocol over a peer stream. Each side builds its own command line, and
 confines it to the volume, without a network. On the source, the volume is read-only.
+
+Each pass starts with the volume's record of shipped files, which ends with an empty frame.
 """
 
 from __future__ import annotations
@@ -53,6 +55,7 @@ Report = Callable[[int], None]
 
 PROGRESS_S = 0.5
 ERROR_BYTES = 500
+RECORD_LIMIT_BYTES = 32 * 1024 * 1024
 # rsync's exit codes for files that changed or vanished while they were read.
 _CHANGED = (23, 24)
 # rsync's exit codes for a broken connection.
@@ -191,12 +194,18 @@ class VolumeTransfers:
         assert transfer.link is not None
         script = _SEND.format(checksum="--checksum" if transfer.is_final else "")
         connected, disconnected = asyncio.Event(), asyncio.Event()
-        async with self._spawn(await self._locate(job), script, _SEND_GRANT) as process:
+        directory, record = await self._locate(job), b""
+        if transfer.is_final:
+            record = await self._work.in_thread(shipped_record.export, Path(directory))
+        async with self._spawn(directory, script, _SEND_GRANT) as process:
 
             async def serve(stream: Stream) -> None:
                 if not connected.is_set():
                     connected.set()
                     try:
+                        # If this fails, so does the relay, and the process reports it.
+                        with contextlib.suppress(StreamBroken, CallError):
+                            await _send_record(stream, record)
                         await process.relay(stream)
                     finally:
                         disconnected.set()
@@ -215,6 +224,7 @@ class VolumeTransfers:
         async with contextlib.AsyncExitStack() as stack:
             stream = await self._peers.connect(transfer.link)
             stack.push_async_callback(stream.close)
+            record = await _receive_record(stream)
             process = await stack.enter_async_context(
                 self._spawn(directory, script, _RECEIVE_GRANT)
             )
@@ -226,6 +236,7 @@ class VolumeTransfers:
                     report(process.copied_bytes)
             await process.check_result(is_final=transfer.is_final)
             await relaying
+        await self._work.in_thread(shipped_record.receive, Path(directory), record)
 
     async def _read_size(self, directory: str) -> int:
         async with self._spawn(directory, _MEASURE, Grant(reads_volume=True)) as process:
@@ -280,6 +291,23 @@ class VolumeTransfers:
             yield await asyncio.shield(launching)
         finally:
             launching.add_done_callback(_kill_launched)
+
+
+async def _send_record(stream: Stream, record: bytes) -> None:
+    for offset in range(0, len(record) if len(record) <= RECORD_LIMIT_BYTES else 0, CHUNK_BYTES):
+        await stream.send(record[offset : offset + CHUNK_BYTES])
+    await stream.send(b"")
+
+
+async def _receive_record(stream: Stream) -> bytes:
+    record = bytearray()
+    while frame := await stream.receive():
+        record += frame
+        if len(record) > RECORD_LIMIT_BYTES:
+            raise Rejected("its record of shipped files is too large")
+    if frame is None:
+        raise StreamBroken("the peer closed the connection")
+    return bytes(record)
 
 
 def _create_guard(transfer: VolumeTransfer, directory: str) -> SpaceGuard:

@@ -64,7 +64,7 @@ class MountState(enum.Enum):
     NEW = "new"
     """The path has no files yet, so its next task seeds it."""
     UNRECORDED = "unrecorded"
-    """The files came from a move or a restore, and no task has used them since."""
+    """The files came from a restore, and no task has used them since."""
     RECORDED = "recorded"
 
 

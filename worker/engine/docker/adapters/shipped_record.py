@@ -1,8 +1,8 @@
 """A volume's record of the project files that were shipped to it.
 
 It is next to the volume's data directory, so tasks cannot reach it, and it lasts exactly as long as
-the volume. Files that arrive by a move or a restore have no record; a task or a deploy then
-rebuilds it from the release. Paths are relative to the volume.
+the volume. A move takes it along. Restored files have no record; a task or a deploy then rebuilds
+it from the release. Paths are relative to the volume.
 
 All functions block, and raise OSError on failure.
 """
@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from skep.domain.shipping import ShippedFile, covers, join
+from skep.domain.shipping import ShippedFile, covers, is_relative, join
 from skep.domain.three_way import DIRECTORY, MISSING
 from skep.runtime.diskwork import sync_directory
 from skep.worker.engine.docker.adapters.mount_tree import MountTree
@@ -109,6 +109,26 @@ def forget(data: Path) -> None:
         if data.name == "_data":
             data.with_name(_RECORD).unlink()
             sync_directory(data.parent)
+
+
+def export(data: Path) -> bytes:
+    """Return a volume's record for `receive`, or b"" if it has none."""
+    if data.name != "_data" or not data.with_name(_RECORD).exists():
+        return b""
+    with open_record(data) as record:
+        return msgspec.msgpack.encode(record)
+
+
+def receive(data: Path, exported: bytes) -> None:
+    """Store the record of files that have arrived from another node, unless it is invalid."""
+    try:
+        record = msgspec.msgpack.decode(exported, type=Record)
+    except msgspec.DecodeError:
+        return
+    paths = (*record.files, *record.mounts, *record.mount_points, *record.seeding)
+    if data.name == "_data" and not record.pending and all(map(is_relative, paths)):
+        with open_record(data):
+            record.save(data)
 
 
 def resolve(data: Path, subpath: str) -> bytes:

@@ -16,7 +16,7 @@ from skep.domain.bundles import Entry
 from skep.domain.messages.paths import FileQuery
 from skep.domain.rows.shipments import Shipment
 from skep.errors import Retryable
-from skep.worker.engine.docker.adapters import mount_writer, shipped, trees
+from skep.worker.engine.docker.adapters import mount_writer, shipped, shipped_record, trees
 from skep.worker.engine.docker.adapters.mount_tree import MountTree
 from skep.worker.engine.docker.core.project import DIRECTORY
 from tests.unit.manager.api.control.shipping import read_files
@@ -169,3 +169,17 @@ def test_any_write_but_a_mount_point_counts(data: Path) -> None:
     for name, is_pristine in (("secret", True), ("other", False)):
         (data / name).touch()
         assert shipped.compare(data, FileQuery(volume="v")).is_pristine is is_pristine
+
+
+@pytest.mark.parametrize("is_forged", [False, True])
+def test_record_moves_with_its_files(data: Path, tmp_path: Path, is_forged: bool) -> None:
+    seed(data, "", tree(OLD))
+    target = shutil.copytree(data, tmp_path / "target/_data")
+    with shipped_record.open_record(data) as record:
+        record.files |= {b"../outside": record.files[b"a"]} if is_forged else {}
+        record.save(data)
+    shipped_record.receive(target, shipped_record.export(data))
+    assert shipped.compare(target, FileQuery(volume="v")).is_pristine is not is_forged
+    if not is_forged:
+        shipped.seed(target, "", lambda: tree(NEW), 2, is_file=False)
+        assert (write(target, NEW, 2), read_files(target)) == ([], NEW)
