@@ -1,7 +1,8 @@
 """Rejects a deploy that would replace the previous release's content with nothing.
 
 Compose accepts a missing read-only directory and an empty secret, and so does Skep. If there was
-content before, the likely cause is an incomplete checkout, a typo, or a script that failed.
+content before, the likely cause is an incomplete checkout, a typo, a script that failed, or a
+file system that is not mounted, which leaves an empty directory.
 """
 
 from __future__ import annotations
@@ -22,29 +23,33 @@ from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core import stored_content
 
+_EMPTY = {LocalPathState.MISSING: "does not exist", LocalPathState.EMPTY: "is empty"}
+
 
 def reject_emptied(
     view: View, stack: Stack | None, specs: Mapping[str, ServiceSpec], paths: Sequence[LocalPath]
 ) -> None:
-    """Raise CallError if a missing directory or an empty config or secret would replace content.
+    """Raise CallError if an empty or missing directory, config or secret would replace content.
 
     `stack` is None if there is no release to compare with. `specs` is keyed by field path in the
     request. Call this before they are written.
     """
     if stack is None:
         return
-    missing = {local.path for local in paths if local.state is LocalPathState.MISSING}
+    emptied = {local.path: local.state for local in paths if local.state in _EMPTY}
     for field, spec in specs.items():
         for index, mount in enumerate(spec.task.run.mounts):
             path = mount.project.path if mount.project and mount.kind is MountKind.TMPFS else ""
-            if path in missing and _had_content(view, stack, spec.name, mount):
+            if emptied.get(path) is LocalPathState.EMPTY and _has_nested_mount(spec, mount):
+                continue  # What that mount covers is not shipped, and may be all that there is.
+            if path in emptied and _had_content(view, stack, spec.name, mount):
                 at = f"{field}.task.run.mounts[{index}]"
                 rejections.reject(
                     view,
                     failed_precondition(
-                        f"{at}: {display(path)} does not exist, but the previous release has "
-                        f"content at {mount.target}; restore it or, to deploy it empty, create "
-                        "the directory",
+                        f"{at}: {display(path)} {_EMPTY[emptied[path]]}, but the previous release "
+                        f"has content at {mount.target}; restore it or, to deploy it without that "
+                        "content, make it a directory with an empty file such as .gitkeep",
                         at,
                     ),
                 )
@@ -61,11 +66,17 @@ def reject_emptied(
                 )
 
 
+def _has_nested_mount(spec: ServiceSpec, mount: Mount) -> bool:
+    prefix = f"{normalize_path(mount.target)}/"
+    return any(normalize_path(other.target).startswith(prefix) for other in spec.task.run.mounts)
+
+
 def _list_previous(view: View, stack: Stack) -> Sequence[ServiceSpec]:
-    """Return the specs of a stack's services or, if it has none left, of its last release."""
+    """Return the specs of a stack's services, including those that are down."""
     rows = (row for row in view.all(Service) if row.stack_id == stack.id and not row.is_removing)
+    specs = {spec.name: spec for spec in (*stack.spec.services, *(row.spec for row in rows))}
     releases = (row.spec.services for row in revisions_of(view, stack))
-    return [row.spec for row in rows] or next(filter(None, releases), ())
+    return [*specs.values()] or next(filter(None, releases), ())
 
 
 def _had_content(view: View, stack: Stack, service: str, mount: Mount) -> bool:

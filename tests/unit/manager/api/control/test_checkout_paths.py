@@ -14,15 +14,17 @@ from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.paths import HostPathState, PathStatus
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.project import contains
-from skep.domain.rows.objects import Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Volume, VolumeLocation
 from skep.domain.spec.storage import BIND, MountKind
 from skep.errors import CallError
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 from skep.manager.workloads.stacks.core.project_mounts import resolve_mounts
+from skep.manager.workloads.stacks.core.teardown import take_down
 from skep.stackfile import ParsedStack
 from skep.worker.engine.docker.core.project import as_read_only, as_seed
 from tests.unit.manager.api.control.deployers import World
+from tests.unit.manager.api.control.shipping import Site
 from tests.unit.manager.api.control.test_project_mounts import deploy, mounts, parse, unpack
 
 
@@ -141,6 +143,22 @@ def test_missing_directory_is_empty_unless_it_had_content(tmp_path: Path) -> Non
     (tmp_path / "b/conf").mkdir()
     deploy(world, parse(tmp_path / "b", "./conf:/conf:ro"))
     deploy(world, parse(tmp_path, "./other:/conf:ro"))
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_unmounted_directory_does_not_replace_content(tmp_path: Path, is_down: bool) -> None:
+    site = Site(tmp_path, is_in_git=False, db=["./keys:/keys:ro"], web=[])
+    site.edit({"keys/a": "canary"})
+    site.deploy()
+    if is_down:
+        (db,) = (row for row in site.store.tables.all(Service) if row.name == "app_db")
+        site.store.transact(lambda tx: take_down(tx, site.stack(), [db], is_all=False))
+        site.store.transact(lambda tx: tx.remove(Service, db.id))
+    site.edit({"keys/a": None})
+    with pytest.raises(CallError, match=r"\./keys is empty, but the previous release has content"):
+        site.deploy()
+    site.edit({"keys/.gitkeep": ""})
+    site.deploy()
 
 
 @pytest.mark.parametrize("kind", ["secrets", "configs"])
