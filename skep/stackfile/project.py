@@ -55,9 +55,10 @@ class ProjectPaths:
         """
         if written.startswith("/") and not _is_pwd_relative(cursor.node):
             return mount
-        # An included file may have a separate project directory.
+        # An included file may have a separate project directory, with its own `.git` to omit.
         main, source = cursor.source.directory, mount.source
-        directories = (item for item in (self._checkout, main, cursor.directory) if item and main)
+        own = cursor.directory if source == cursor.directory != main else ""
+        directories = (d for d in (own, self._checkout, main, cursor.directory) if d and main)
         directory = next((d for d in directories if contains(".", _relative(source, d))), "")
         path = _relative(source, main) if directory else ""
         if written.startswith("~") or "{{" in source or not is_project_path(path):

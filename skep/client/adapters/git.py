@@ -42,6 +42,18 @@ def find_checkout(directory: str) -> str:
     return ""
 
 
+def find_project_checkout(directory: str) -> str:
+    """Return the root of the checkout that a project directory belongs to, or "".
+
+    A checkout that contains the home directory, as for dotfiles, counts only if it tracks the
+    project. Otherwise, `../.ssh` would be shipped.
+    """
+    root, home = find_checkout(directory), Path(os.path.realpath(os.path.expanduser("~")))
+    if root and home.is_relative_to(os.path.realpath(root)):
+        return root if _run_git(Path(directory), (), "ls-files", "-z") else ""
+    return root
+
+
 def read_checkout(stack_file: str) -> Checkout:
     """Return the state of a stack file's directory. It is empty if Git cannot report it."""
     directory = Path(os.path.abspath(stack_file)).parent

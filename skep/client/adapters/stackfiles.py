@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from skep import stackfile
-from skep.client.adapters.git import find_checkout
+from skep.client.adapters.git import find_project_checkout
 from skep.client.adapters.project import Project
 from skep.client.adapters.scanning import scan
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
@@ -94,7 +94,7 @@ def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
         name=sources.name or variables.get(stackfile.NAME_VARIABLE, ""),
         fallback_name=_name_after(directory) if sources.directory else _default_stack_name(first),
         directory=directory,
-        checkout=find_checkout(directory) if project is None else "",
+        checkout=find_project_checkout(directory) if project is None else "",
         warn=warn,
         open=_read_referenced_file if project is None else project.read,
         is_executable=_is_executable,

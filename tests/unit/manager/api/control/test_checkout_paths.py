@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from skep.client.adapters.stackfiles import Sources, load, read
+from skep.domain import bundles
 from skep.domain.base import NodeId, VolumeId
 from skep.domain.bundles import Entry
 from skep.domain.messages.control import DeployStackRequest
@@ -65,6 +66,28 @@ def test_preview_ships_nothing_from_the_rest_of_the_checkout(project: Path) -> N
     stack, warnings = read_project(project, preview="pr")
     assert [(local.path, local.bundle) for local in stack.spec.local_paths] == [("link", b"")]
     assert "common/conf is not shipped" in warnings
+
+
+def test_home_directory_is_a_checkout_only_if_it_tracks_the_project(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = Site(tmp_path, is_in_git=True)
+    monkeypatch.setenv("HOME", str(home.checkout))
+    home.edit({".profile": "", "ignored-key": "canary"})
+    assert not parse(home.checkout / "app", "../ignored-key:/key:ro").local_paths
+    home.git("add", "app")
+    assert parse(home.checkout / "app", "../.profile:/profile:ro").local_paths
+
+
+def test_included_project_omits_its_own_git(project: Path) -> None:
+    files = {
+        "other/.git/config": "canary",
+        "other/compose.yaml": "services: {other: {image: a, volumes: ['.:/app:ro']}}",
+        "deploy/compose.yaml": "x-engine: docker\ninclude: [../other/compose.yaml]",
+    }
+    write(project.parent, files)
+    (local,) = read_project(project)[0].spec.local_paths
+    assert [entry.path for entry in bundles.unpack(local.bundle)] == [b"", b"compose.yaml"]
 
 
 def test_other_kinds_of_paths_can_be_in_the_checkout(project: Path) -> None:
