@@ -65,7 +65,7 @@ def _depth(path: str) -> int:
 
 
 def query_deploy(view: View, spec: StackSpec, choices: FileChoices) -> Iterator[PathQuery]:
-    """Yield a query for each of a deploy's local paths that is in a volume."""
+    """Yield a query for each of a deploy's local paths that is in a volume, or encloses one."""
     layout = Layout(view, spec)
     for local in (local for local in spec.local_paths if local.path in layout.requested):
         root = layout.find_root(local.path)
@@ -75,6 +75,10 @@ def query_deploy(view: View, spec: StackSpec, choices: FileChoices) -> Iterator[
             query = _describe_local(local, narrow_choices(choices, local.path))
             query = replace(query, volume=volume.name, subpath=locate(root, local.path))
             yield PathQuery(local.path, volume, query)
+    for root in layout.list_enclosed():
+        if (volume := view.named(Volume, root.source)) is not None:
+            query = FileQuery(volume=volume.name, subpath=locate(root, root.path))
+            yield PathQuery(root.path, volume, query)
 
 
 def _describe_local(local: LocalPath, choices: FileChoices) -> FileQuery:

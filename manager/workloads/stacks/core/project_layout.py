@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from skep.domain.base import NodeId
-from skep.domain.project import below, lineage, toward_project
+from skep.domain.project import below, contains, lineage, toward_project
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -74,10 +74,25 @@ class Layout:
         return any(not mount.is_read_only for mount in self.requested[path])
 
     def is_copy(self, path: str) -> bool:
-        """Return whether a requested path is a read-only copy, whether or not it has a root."""
+        """Return whether a path is a read-only copy or part of one, even if it has a root."""
         # A copy stays a copy even if an earlier release left a volume for its path.
-        is_shipped = path in self.shipped and path not in self._stored and path in self.requested
-        return path in self.released or (is_shipped and not self.is_writable(path))
+        if path in self.released:
+            return True
+        if path in self.requested:
+            return path in self.shipped and path not in self._stored and not self.is_writable(path)
+        is_stored = any(contains(path, other) for other in self._stored)
+        return not is_stored and any(contains(copy, path) for copy in self.shipped)
+
+    def list_enclosed(self) -> list[Root]:
+        """Return the roots in volumes that services mount only as part of a requested ancestor."""
+        mounts = (mount for service in self._spec.services for mount in service.task.run.mounts)
+        named = {m.project.path for m in mounts if m.project and not m.project.is_implied}
+        return [
+            root
+            for path, root in self.roots.items()
+            if root.kind is MountKind.VOLUME and path not in named and path not in self.requested
+            if not self.is_copy(path) and any(contains(at, path) for at in self.requested)
+        ]
 
     def find_root(self, path: str) -> Root | None:
         """Return the root that stores a path, or None if it has none."""

@@ -207,7 +207,7 @@ class _Resolver:
         """Return the outcome for each path, after all services have been resolved."""
         paths = sorted(self._layout.requested)
         outcomes = (self._contents.describe(path, self._files.describe) for path in paths)
-        return tuple(map(self._read_only.annotate, outcomes))
+        return tuple(map(self._read_only.warn_of_hidden, map(self._read_only.annotate, outcomes)))
 
     def list_deliveries(self) -> dict[tuple[str, str], Delivery]:
         """Return the files to ship, after all services have been resolved."""

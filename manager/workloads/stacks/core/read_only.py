@@ -6,8 +6,11 @@ whatever a task writes between that report and its exit is not lost.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from skep.domain.base import replace
 from skep.domain.messages.control import MountOutcome
+from skep.domain.messages.paths import FileVerdict
 from skep.domain.project import contains, display
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import LocalPathState, MountKind
@@ -29,6 +32,13 @@ class ReadOnlyPaths:
             if root is not None and root.kind is MountKind.VOLUME and can_ship:
                 report = read_report(view, survey, root.source, locate(root, path), path)
                 self._found[path] = root, report
+        self._enclosed = {
+            root: read_report(view, survey, root.source, locate(root, root.path), root.path)
+            for root in layout.list_enclosed()
+        }
+        self._has_content = {
+            local.path for local in spec.local_paths if local.state is LocalPathState.CONTENT
+        }
         names = {service.name for service in spec.services}
         others = (old for name, old in layout.services.items() if name not in names)
         # This includes the mounts that a partial deploy leaves alone.
@@ -44,11 +54,32 @@ class ReadOnlyPaths:
 
     def list_copies(self) -> set[str]:
         """Return the paths that leave their volumes."""
-        return {
-            path
-            for path, (_, report) in self._found.items()
-            if is_as_shipped(report) and not self._is_in_use(path)
-        }
+        reports = {path: report for path, (_, report) in self._found.items()}
+        copies = self._select_unused(reports)
+        # The volume of `./conf/app.yml` would hide the local file in a copy of `./conf`.
+        parents = {p for p in self._has_content if p in copies or not self._layout.find_root(p)}
+        return copies | self._select_unused(
+            {
+                root.path: report
+                for root, report in self._enclosed.items()
+                if all(at in parents for at in self._layout.requested if contains(at, root.path))
+            }
+        )
+
+    def _select_unused(self, reports: Mapping[str, Report]) -> set[str]:
+        unchanged = (path for path, report in reports.items() if is_as_shipped(report))
+        return {path for path in unchanged if not self._is_in_use(path)}
+
+    def warn_of_hidden(self, outcome: MountOutcome) -> MountOutcome:
+        """Add to an outcome the volumes below its path that hide local files."""
+        warnings = [
+            f"{display(root.path)} stays in volume {root.source}, so local edits to it are not "
+            "deployed; to deploy them, also mount it by itself"
+            for root, report in self._enclosed.items()
+            if root.path not in self._layout.released and contains(outcome.path, root.path)
+            if outcome.path in self._has_content and _has_shipped_files(report)
+        ]
+        return replace(outcome, warning="; ".join(filter(None, (outcome.warning, *warnings))))
 
     def annotate(self, outcome: MountOutcome) -> MountOutcome:
         """Add to an outcome what `:ro` has done for its path, or would do."""
@@ -69,6 +100,12 @@ class ReadOnlyPaths:
     def _was_writable(self, path: str) -> bool:
         mounts = (mount for old in self._layout.services.values() for mount in old.task.run.mounts)
         return any(m.project and m.project.path == path and not m.is_read_only for m in mounts)
+
+
+def _has_shipped_files(report: Report) -> bool:
+    """Return whether files may have been shipped to a path that was compared with no files."""
+    verdicts = (verdict for verdict in FileVerdict if verdict is not FileVerdict.KEPT)
+    return bool(report.unknown) or any(map(report.find, verdicts))
 
 
 def is_as_shipped(report: Report) -> bool:

@@ -69,3 +69,34 @@ def test_path_stays_while_another_service_can_write_to_it(tmp_path: Path, other:
     site.services = {"web": ["./conf:/z:ro"]}
     site.deploy()
     assert list_kinds(site) == [VOLUME]
+
+
+@pytest.mark.parametrize("steps", [["./conf:/x:ro"], ["./conf/a:/x/a:ro", "./conf:/x:ro"]])
+def test_unchanged_file_becomes_part_of_its_directory(tmp_path: Path, steps: list[str]) -> None:
+    site = Site(tmp_path, is_in_git=True, web=["./conf/a:/x/a"])
+    site.edit({"conf/a": "one"})
+    site.deploy()
+    for mount in steps:
+        site.services = {"web": [mount]}
+        response = site.deploy()
+        assert (list_kinds(site), response.data_notes) == ([COPY], ())
+        assert not response.mounts[0].warning
+        site.is_reachable = False
+    assert site.deploy().unchanged == ("app_web",)
+
+
+@pytest.mark.parametrize(("mount", "text"), [("./conf:/x:ro", "data"), ("./conf:/x", "one")])
+def test_volume_that_hides_a_local_file_is_named(tmp_path: Path, mount: str, text: str) -> None:
+    site = Site(tmp_path, is_in_git=True, web=["./conf/a:/x/a", "./conf/logs:/x/logs"])
+    site.edit({"conf/a": "one"})
+    site.deploy()
+    write_files(site.data("conf/a"), {"a": text})
+    write_files(site.data("conf/logs"), {"log": "data"})
+    site.services = {"web": [mount]}
+    site.edit({"conf/a": "two"})
+    for _ in range(2):
+        warning = site.deploy().mounts[0].warning
+        assert ("./conf/a stays in volume" in warning, "logs" in warning) == (True, False)
+    site.services["web"] = [mount, "./conf/a:/x/a"]
+    site.deploy(use_local=["conf/a"])
+    assert read_files(site.data("conf/a")) == {"a": "two"}
