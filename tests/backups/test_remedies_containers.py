@@ -29,7 +29,7 @@ def shell(project: Project, script: str) -> str:
     return project.skep("exec", f"{project.path.name}_app.1", "--", "sh", "-ec", script).strip()
 
 
-def test_local_content_is_chosen_and_a_mounted_file_is_seeded_again(machines: Cluster) -> None:
+def test_local_content_is_chosen_or_copied(machines: Cluster) -> None:
     project = machines.project("seed", {"data/file": "first"})
     declare(project, "./data:/data", "./data/file:/file")
     project.skep("deploy")
@@ -42,6 +42,10 @@ def test_local_content_is_chosen_and_a_mounted_file_is_seeded_again(machines: Cl
     shell(project, "rm /data/file")
     project.skep("restart")
     assert shell(project, "cat /data/file /data/other") == "secondwritten"
+
+    project.skep("cp", "data/file", "app:/data/copied")
+    project.skep("restart")
+    assert shell(project, "cat /data/copied") == "second"
 
 
 def test_an_anonymous_volume_is_mounted_again_or_deleted(machines: Cluster) -> None:

@@ -89,7 +89,9 @@ def stack_files(document: Path) -> list[tuple[int, str]]:
         else (text.count("\n", 0, block.start(1)) + 1, block[1])
         for block in matches
     ]
-    return [(line, block) for line, block in blocks if re.search("^services:", block, re.MULTILINE)]
+    # A block with '!override' is valid only together with another file.
+    complete = ((line, block) for line, block in blocks if "!override" not in block)
+    return [(line, text) for line, text in complete if re.search("^services:", text, re.MULTILINE)]
 
 
 SITE_START = ROOT / "deploy/site/index.md"

@@ -32,7 +32,7 @@ REMEDIES = {
         "service scale",
         "volume export --raw",
     ),
-    "backups/test_remedies_containers.py::test_local_content_is_copied_or_seeded_again": ("cp",),
+    "backups/test_remedies_containers.py::test_local_content_is_chosen_or_copied": ("cp",),
     "backups/test_remedies_missing.py::test_a_removed_stack_is_deployed_again_or_discarded": (
         "service recover",
         "volume rm",
@@ -72,6 +72,7 @@ REMEDIES = {
         "leave --force",
         "volume recover --existing --node",
     ),
+    "compose/test_edited_files.py::test_table_in_git": ("backup restore --retained",),
     "compose/test_existing_volumes.py::test_volumes_on_the_wrong_nodes_are_brought_together": (
         "volume create",
         "volume move",

@@ -352,7 +352,7 @@ def test_no_healthcheck_disables_the_health_check() -> None:
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("--publish 0:80", "--publish: port 0 is out of range"),
+        ("--publish 80:0", "--publish: port 0 is out of range"),
         ("--publish 53/sctp", "--publish: protocol 'sctp' is not supported yet; use 'tcp' or"),
         ("--expose 80:80", "--expose: '80:80' is a port mapping"),
         (

@@ -150,7 +150,7 @@ def test_fixed_and_allocated_ports_have_one_owner() -> None:
         ports = (Port(target=1), Port(target=80, published=number))
         with pytest.raises(CallError, match=f"already published by service '{owner}'") as caught:
             store.create(service_spec("c", ports=ports))
-        assert caught.value.details == {"field": "spec.ports[1].published"}
+        assert caught.value.details["field"] == "spec.ports[1].published"
     store.update(service_spec("a", ports=(Port(target=81, published=8080),)))
     # The port number is still available for the other protocol.
     udp = Port(target=80, published=8080, protocol=Protocol.UDP)

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from skep.domain import bundles
-from skep.domain.base import replace
+from skep.domain.base import NodeId, replace
 from skep.domain.options.option import with_value
-from skep.domain.rows.objects import Secret
+from skep.domain.rows.objects import Secret, Volume, VolumeLocation
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import MountKind
 from skep.errors import CallError
@@ -68,6 +68,10 @@ def test_admins_service_does_not_get_a_volume_in_place_of_local_files(tmp_path: 
     world = World()
     world.transact(lambda tx: tx.create(ANNA))
     deploy(world, project(tmp_path, "./run.sh:/run.sh"))
+    # Its node does not confirm that the file is unchanged, so the path stays in the volume.
+    [volume] = world.tables.all(Volume)
+    place = VolumeLocation(service_name="shop1_web", slot=1, node_id=NodeId("n1"))
+    world.transact(lambda tx: tx.update(replace(volume, locations=(place,))))
     reader = project(tmp_path, "./run.sh:/run.sh:ro")
     assert mounts(deploy(world, reader))[0].kind is MountKind.VOLUME
 
