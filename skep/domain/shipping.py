@@ -50,6 +50,10 @@ class ShippedFile(NamedTuple):
     digest: bytes
     is_executable: bool = False
     is_tracked: bool = False
+    is_adopted: bool = False
+    """In a record, whether the application wrote the file, and an untracked copy of it was shipped.
+    It remains the application's data.
+    """
 
 
 Manifest = Mapping[bytes, ShippedFile]

@@ -96,9 +96,17 @@ class _Comparison:
         if verdict is not None:
             self.result.verdicts[path] = verdict
         if is_included and verdict not in (FileVerdict.CONFLICT, FileVerdict.UNDECIDED):
-            self.result.records[path] = new
+            self.result.records[path] = self._describe(path, old, new)
         if new is None and verdict in _LEAVING:
             self._leaving.add(path)
+
+    def _describe(
+        self, path: bytes, old: ShippedFile | None, new: ShippedFile | None
+    ) -> ShippedFile | None:
+        """Return the record of a file. A developer may have copied it from the node."""
+        if new is None or new.is_tracked or self._tree.read(path) != new.digest:
+            return new
+        return new._replace(is_adopted=old is None or old.is_adopted or old.digest != new.digest)
 
     def _judge(
         self,
@@ -149,7 +157,7 @@ class _Comparison:
     def _is_unchanged(self, path: bytes, old: ShippedFile | None, found: bytes) -> bool:
         """Return whether the node has what was shipped, and nothing else in a new file's way."""
         if old is not None:
-            return found == old.digest
+            return found == old.digest and not old.is_adopted
         if found == DIRECTORY:
             return all(child in self._leaving for child in self._tree.list_files(path))
         return found == MISSING and all(

@@ -161,7 +161,8 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
         is_pristine = state is MountState.RECORDED and _is_pristine(record, subpath, tree)
         rules = Rules(query.scopes, query.choices)
         if query.is_outside_git:
-            rules = Rules(("",), query.choices, may_edit=is_pristine, may_add=False)
+            may_edit = is_pristine and not any(file.is_adopted for file in shipped.values())
+            rules = Rules(("",), query.choices, may_edit=may_edit, may_add=False)
             local = {path: file._replace(is_tracked=False) for path, file in local.items()}
         elif query.is_tracked_only:
             shipped = _select_shipped(record, subpath, query.scopes, local)

@@ -36,6 +36,7 @@ from skep.manager.orchestration.services import shipments
 from skep.manager.workloads.resources.core.files import create_secret
 from skep.manager.workloads.stacks.core import file_queries
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.stacks.core.stack_rollback import fail_update
 from skep.worker.backups.adapters import overwritten
 from skep.worker.engine.docker.adapters import shipped
 from skep.worker.engine.docker.adapters.project import list_entries
@@ -163,6 +164,13 @@ class Site:
             if self.stack().unfinished_update is not None:
                 self.store.complete("app")
         return response
+
+    def fail(self, name: str) -> None:
+        """Fail the unfinished deploy because of a service, which rolls it back."""
+        stack = self.stack()
+        assert stack.update is not None
+        update = stack.update
+        self.store.transact(lambda tx: fail_update(tx, stack, update, f"app_{name}", "unhealthy"))
 
     def stack(self) -> Stack:
         stack = self.store.tables.named(Stack, "app")

@@ -14,7 +14,6 @@ from skep.domain.rows.objects import Network, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.errors import CallError
 from skep.manager.orchestration.services import revisions
-from skep.manager.workloads.stacks.core.stack_rollback import fail_update
 from skep.worker.backups.adapters import overwritten
 from skep.worker.engine.docker.adapters import shipped_record
 from tests.unit.manager.api.control.shipping import Site, read_files, write_files
@@ -82,7 +81,7 @@ def test_conflict_stops_until_a_side_is_chosen(tmp_path: Path, is_in_git: bool) 
     site.edit({"app.ini": "same"})
     site.deploy()
     site.edit({"app.ini": "5"})
-    site.deploy()
+    site.deploy(use_local=[] if is_in_git else ["app.ini"])
     assert file.read_text() == "5"
 
 
@@ -221,10 +220,7 @@ def test_rollbacks_follow_the_table(tmp_path: Path) -> None:
         with pytest.raises(CallError, match=r"\./conf/b changed both"):
             roll_back()
     # Nobody can be asked during an automatic rollback, so the conflict remains for the next deploy.
-    stack = site.stack()
-    assert stack.update is not None
-    update = stack.update
-    site.store.transact(lambda tx: fail_update(tx, stack, update, "app_web", "unhealthy"))
+    site.fail("web")
     assert (site.start(), read_files(data)) == ([b"b"], FIRST | {"b": "app"})
     site.edit({"conf/a": "1", "conf/b": "1"})
     with pytest.raises(CallError, match=r"\./conf/b changed both"):
