@@ -47,6 +47,19 @@ ListEntries = Callable[[], Sequence[Entry]]
 """Returns the entries of a mount. It is called only if they are needed."""
 
 
+class _ReadOnce(MountTree):
+    """The files for one comparison, which has a deadline and looks at each file several times."""
+
+    def __init__(self, data: Path, subpath: bytes) -> None:
+        super().__init__(data, subpath)
+        self._digests: dict[bytes, bytes] = {}
+
+    def read(self, path: bytes) -> bytes:
+        if path not in self._digests:
+            self._digests[path] = super().read(path)
+        return self._digests[path]
+
+
 def _classify(data: Path, record: Record, subpath: bytes) -> MountState:
     if subpath in record.seeding:
         return MountState.NEW
@@ -150,7 +163,7 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
     local = unpack_manifest(query.manifest)
     with open_record(data) as record:
         subpath = resolve(data, query.subpath)
-        state, tree = _classify(data, record, subpath), MountTree(data, subpath)
+        state, tree = _classify(data, record, subpath), _ReadOnce(data, subpath)
         if state is MountState.UNRECORDED and query.record is None:
             return FileComparison(state=state)
         if state is MountState.UNRECORDED:
@@ -282,7 +295,7 @@ def _compare_shipment(
             shipped.pop(path, None)
             local.pop(path, None)
     rules = Rules(("",), shipment.choices)
-    differences = three_way.compare(shipped, local, MountTree(data, subpath), rules)
+    differences = three_way.compare(shipped, local, _ReadOnce(data, subpath), rules)
     for path in () if shipment.retained_id else differences.select(FileVerdict.OVERWRITTEN):
         differences.verdicts[path] = FileVerdict.CONFLICT
         del differences.records[path]
