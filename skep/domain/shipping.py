@@ -96,6 +96,19 @@ def unpack_manifest(data: bytes) -> dict[bytes, ShippedFile]:
     return manifest
 
 
+def mark_absent(data: bytes, paths: Sequence[bytes]) -> bytes:
+    """Add the paths that are not checked out to a packed manifest, as files without a digest."""
+    # A sparse checkout can omit any number of files.
+    marks = dict.fromkeys(paths if len(paths) <= ENTRIES_LIMIT else (b"",), ShippedFile(b""))
+    return pack_manifest(marks | unpack_manifest(data))
+
+
+def split_absent(manifest: Manifest) -> tuple[dict[bytes, ShippedFile], frozenset[bytes]]:
+    """Return the files of a manifest, and the paths that `mark_absent` has added."""
+    files = {path: file for path, file in manifest.items() if file.digest}
+    return files, frozenset(manifest.keys() - files.keys())
+
+
 def describe(path: str, entries: Sequence[Entry]) -> LocalPath:
     """Return the description, bundle and manifest of a project path with these entries."""
     local = bundles.describe(path, entries)

@@ -44,6 +44,8 @@ class Rules:
     """Whether a shipped file may be edited without a choice."""
     may_add: bool = True
     """Whether a file may be added or deleted without a choice."""
+    absent: frozenset[bytes] = frozenset()
+    """The paths that are not checked out, so that deleting their files needs a choice."""
 
 
 @dataclass
@@ -95,7 +97,7 @@ class _Comparison:
             verdict = self._judge_untracked(path, old, new, prefers_local)
         if verdict is not None:
             self.result.verdicts[path] = verdict
-        if is_included and verdict not in (FileVerdict.CONFLICT, FileVerdict.UNDECIDED):
+        if is_included and verdict not in _OPEN:
             self.result.records[path] = self._describe(path, old, new)
         if new is None and verdict in _LEAVING:
             self._leaving.add(path)
@@ -133,6 +135,8 @@ class _Comparison:
             return _CONFLICTS[prefers_local]
         if prefers_local is not None:
             return FileVerdict.DEPLOYED if prefers_local else FileVerdict.DECLINED
+        if new is None and not self._rules.absent.isdisjoint((path, *list_parents(path))):
+            return FileVerdict.ABSENT
         is_allowed = self._rules.may_edit if old and new else self._rules.may_add
         return FileVerdict.DEPLOYED if is_allowed else FileVerdict.UNDECIDED
 
@@ -171,6 +175,7 @@ _CONFLICTS = {
     True: FileVerdict.OVERWRITTEN,
     False: FileVerdict.DECLINED,
 }
+_OPEN = (FileVerdict.CONFLICT, FileVerdict.UNDECIDED, FileVerdict.ABSENT)
 _LEAVING = (FileVerdict.DEPLOYED, FileVerdict.OVERWRITTEN, FileVerdict.UNDECIDED)
 
 

@@ -22,6 +22,11 @@ _SUMMARIES = {
     FileVerdict.KEPT: "keeps {}, changed on the node",
     FileVerdict.DECLINED: "keeps the node's {} as requested",
 }
+_STOPS = {
+    FileVerdict.CONFLICT: "changed both in the project and on the node",
+    FileVerdict.UNDECIDED: "changed locally and may be data, because Git does not track it",
+    FileVerdict.ABSENT: "would be deleted, because the checkout is sparse or lacks a submodule",
+}
 
 
 def _list_names(path: str, group: FileGroup, limit: int = _SUMMARY_NAMES) -> str:
@@ -53,15 +58,10 @@ def describe_groups(path: str, groups: Iterable[FileGroup]) -> str:
     return "; ".join(_SUMMARIES[g.verdict].format(_list_names(path, g)) for g in described)
 
 
-def describe_stop(path: str, conflicts: FileGroup | None, undecided: FileGroup | None) -> str:
+def describe_stop(path: str, found: Iterable[FileGroup]) -> str:
     """Return a complete error for the files that need a choice, or "" if there are none."""
-    groups, reasons = [group for group in (conflicts, undecided) if group], []
-    if conflicts:
-        names = _list_names(path, conflicts, len(conflicts.names))
-        reasons.append(f"{names} changed both in the project and on the node")
-    if undecided:
-        names = _list_names(path, undecided, len(undecided.names))
-        reasons.append(f"{names} changed locally and may be data, because Git does not track it")
+    groups = [group for group in found if group.verdict in _STOPS]
+    reasons = [f"{_list_names(path, g, len(g.names))} {_STOPS[g.verdict]}" for g in groups]
     if not groups:
         return ""
     return (
@@ -99,6 +99,15 @@ def describe_uncompared(local: LocalPath) -> str:
         "is too large or unreadable, or has special files, so it cannot be compared with the "
         "node's files, and the project is not in Git, which would tell data from configuration; to "
         f"keep the node's files, add '{_format_flags('--use-node', local.path)}'"
+    )
+
+
+def describe_git_failure(path: str) -> str:
+    """Return the error for local changes in a checkout that Git cannot read."""
+    return (
+        "has local changes, but 'git ls-files' fails there, so they cannot be told from data; "
+        "install Git, or run that command to see the problem. To leave the node's files as they "
+        f"are, add '{_format_flags('--use-node', path)}'"
     )
 
 

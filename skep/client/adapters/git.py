@@ -13,10 +13,16 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
+from skep.domain.shipping import covers
+
 # A deploy does not wait longer than this for each Git command.
 TIMEOUT_S = 10.0
 _SETTINGS = ("core.fsmonitor=", f"core.hooksPath={os.devnull}")
 _COMMIT = re.compile(rb"^# branch\.oid ([0-9a-f]{40,64})$", re.MULTILINE)
+
+
+class GitError(Exception):
+    """Git has failed in a checkout."""
 
 
 class Checkout(NamedTuple):
@@ -86,7 +92,10 @@ def list_tracked(source: Path, project_directory: str) -> list[bytes] | None:
             merely happens to be in it.
 
     Returns:
-        The files, or None if the path is not in a checkout or Git cannot report them.
+        The files, or None if the path is not in a checkout.
+
+    Raises:
+        GitError: Git is not installed, or cannot read the checkout.
     """
     directory = _find_accessible(source)
     if not find_checkout(str(directory)):
@@ -94,10 +103,38 @@ def list_tracked(source: Path, project_directory: str) -> list[bytes] | None:
     prefix = os.fsencode(source.relative_to(directory))
     options = ("ls-files", "-z", "--recurse-submodules", "--")
     listing = _run_git(directory, (), "--literal-pathspecs", *options, os.fsdecode(prefix))
-    if listing is None or not (listing or _run_git(Path(project_directory), (), "ls-files", "-z")):
+    if listing is None:
+        raise GitError
+    if not (listing or _run_git(Path(project_directory), (), "ls-files", "-z")):
         return None
     start = 0 if directory == source else len(prefix) + 1
     return [name[start:] for name in listing.split(b"\0") if name]
+
+
+def list_absent(source: Path) -> list[bytes]:
+    """Return what is not checked out at or below a path in a checkout, relative to the path.
+
+    These are submodules that have not been initialized, and the files that a sparse checkout omits.
+    Raises GitError if Git fails.
+    """
+    directory = _find_accessible(source)
+    prefix = b"/".join(map(os.fsencode, source.relative_to(directory).parts))
+    absent = set()
+    if (listing := _run_git(directory, (), "ls-files", "-z", "-t", "-s")) is None:
+        raise GitError
+    for line in listing.split(b"\0")[:-1]:
+        details, _, name = line.partition(b"\t")
+        is_submodule, name = details[2:].startswith(b"160000"), b"" if name == b"./" else name
+        if not (is_submodule or details.startswith(b"S")):
+            continue
+        path = directory / os.fsdecode(name)
+        if os.path.lexists(path / ".git" if is_submodule else path):
+            continue
+        if covers(name, prefix):
+            absent.add(b"")
+        elif covers(prefix, name):
+            absent.add(name[len(prefix) :].lstrip(b"/"))
+    return sorted(absent)
 
 
 def read_staged(source: Path, limit: int) -> list[tuple[bytes, int, bytes]] | None:

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from skep.client.adapters.git import list_tracked, read_staged
+from skep.client.adapters.git import GitError, list_absent, list_tracked, read_staged
 from skep.client.adapters.project import GIT, Project
 from skep.domain import bundles, shipping
 from skep.domain.base import replace
@@ -49,12 +49,16 @@ def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
         return replace(local, state=LocalPathState.OUTSIDE)
     excluded = {os.fsencode(path) for path in request.excluded}
     excluded |= {GIT.encode()} if str(source) == directory or request.path == "." else set()
-    names = list_tracked(source, _find_project_directory(request))
+    try:
+        names, has_failed = list_tracked(source, _find_project_directory(request)), False
+        absent = [] if names is None else list_absent(source)
+    except GitError:
+        names, absent, has_failed = None, [], True
     tracked = {at for name in names or () for at in (name, *shipping.list_parents(name))}
     walker = _Walker(source, directory, excluded, tracked, hides_git=confinement is not None)
     local, entries = walker.pack(local)
     if names is None:
-        return local
+        return replace(local, has_git_failed=has_failed)
     selected = [entry for entry in entries if entry.is_tracked]
     if local.problem and tracked:
         # A developer's data does not keep the other files from being deployed.
@@ -64,7 +68,8 @@ def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
         part = local
     else:
         part = bundles.describe(local.path, selected or [_NO_TRACKED_FILES])
-    return replace(local, tracked=_as_tracked(part))
+    manifest = shipping.mark_absent(local.manifest, absent) if absent else local.manifest
+    return replace(local, tracked=_as_tracked(part), manifest=manifest)
 
 
 def _find_project_directory(request: ScanRequest) -> str:

@@ -84,6 +84,8 @@ class FileVerdict(enum.Enum):
     """It has changed on both sides."""
     UNDECIDED = "undecided"
     """It has changed locally, and may be a developer's data."""
+    ABSENT = "absent"
+    """It is missing locally, because that part of the repository is not checked out."""
 
 
 class FileGroup(Struct, frozen=True, kw_only=True):

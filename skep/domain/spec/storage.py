@@ -182,6 +182,8 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     """Lists the files (see `skep.domain.shipping`). With a `problem`, only the tracked files."""
     private_digest: Confidential[bytes] = b""
     """The part of `seed_digest` that also applies to a read-only copy."""
+    has_git_failed: bool = False
+    """Whether `tracked` is unset although the path is in a checkout."""
 
     def __repr__(self) -> str:
         """Return the representation with the content redacted, so that it is safe to log."""

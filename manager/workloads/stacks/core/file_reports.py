@@ -66,9 +66,7 @@ class Report:
 
     def describe_stop(self, path: str) -> str:
         """Return why the files need a choice, or "" if they do not."""
-        return explain.describe_stop(
-            path, self.find(FileVerdict.CONFLICT), self.find(FileVerdict.UNDECIDED)
-        )
+        return explain.describe_stop(path, filter(None, map(self.find, FileVerdict)))
 
     def describe(self, path: str) -> str:
         """Return what becomes of the files that differ."""

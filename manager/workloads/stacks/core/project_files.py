@@ -207,6 +207,9 @@ class VolumeFiles:
             # The directory may be a developer's database, which must not even be uploaded.
             selection.report, selection.choices = Report(), FileChoices()
             return
+        is_changed = local.problem or report.has_writes or report.describe_stop(local.path)
+        if local.has_git_failed and is_changed:
+            raise self._contents.error(local.path, explain.describe_git_failure(local.path))
         if local.problem:
             raise self._contents.error(local.path, explain.describe_uncompared(local))
         layers = dict(list_layers(project.content))

@@ -31,6 +31,7 @@ from skep.domain.shipping import (
     join,
     list_parents,
     select_files,
+    split_absent,
     unpack_manifest,
 )
 from skep.domain.three_way import DIRECTORY, MISSING, Differences, Rules
@@ -160,7 +161,7 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
     Raises:
         Rejected: A manifest is corrupt.
     """
-    local = unpack_manifest(query.manifest)
+    local, absent = split_absent(unpack_manifest(query.manifest))
     with open_record(data) as record:
         subpath = resolve(data, query.subpath)
         state, tree = _classify(data, record, subpath), _ReadOnce(data, subpath)
@@ -172,7 +173,7 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
             state = MountState.RECORDED
         shipped = record.list_below(subpath)
         is_pristine = state is MountState.RECORDED and _is_pristine(record, subpath, tree)
-        rules = Rules(query.scopes, query.choices)
+        rules = Rules(query.scopes, query.choices, absent=absent)
         if query.is_outside_git:
             may_edit = is_pristine and not any(file.is_adopted for file in shipped.values())
             rules = Rules(("",), query.choices, may_edit=may_edit, may_add=False)

@@ -28,3 +28,35 @@ def test_data_that_a_developer_has_copied_remains_data(tmp_path: Path) -> None:
     site.fail("web")
     site.start()
     assert read_files(data) == FIRST | written
+
+
+def test_checkout_that_git_cannot_read_ships_no_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = deploy_directory(tmp_path, ignored_db="1")
+    site.is_in_git = False
+    monkeypatch.setenv("PATH", "/nonexistent")
+    site.deploy()
+    site.edit({"conf/ignored_db": "developer"})
+    with pytest.raises(CallError, match="'git ls-files' fails there"):
+        site.deploy()
+    site.deploy(use_node=["conf"])
+    assert read_files(site.data("conf")) == FIRST | {"ignored_db": "1"}
+
+
+@pytest.mark.parametrize("submodule", ["", "conf", "conf/sub", "conf/sub/deep"])
+def test_files_that_are_not_checked_out_are_not_deleted(tmp_path: Path, submodule: str) -> None:
+    site = Site(tmp_path, is_in_git=True, web=["./conf/sub:/conf"])
+    site.edit({"conf/sub/deep/a": "1"})
+    site.deploy()
+    if submodule:
+        site.git("rm", "-qrf", "conf")
+        site.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},{submodule}")
+        (site.checkout / submodule).mkdir(parents=True)
+    else:
+        site.git("update-index", "--skip-worktree", "conf/sub/deep/a")
+        shutil.rmtree(site.checkout / "conf")
+    with pytest.raises(CallError, match=r"\./conf/sub/deep/a would be deleted"):
+        site.deploy()
+    site.deploy(use_node=["conf/sub/deep/a"])
+    assert read_files(site.data("conf/sub")) == {"deep/a": "1"}
