@@ -93,6 +93,11 @@ def describe_unseeded(local: LocalPath) -> str:
     return f"{local.problem}. To ship only the files that Git tracks, add '{flags}'"
 
 
+def describe_unchosen(local: LocalPath) -> str:
+    """Return the error for untracked files that are chosen, but cannot be shipped."""
+    return f"{local.problem}. Until then, --use-local cannot ship files that Git does not track"
+
+
 def describe_uncompared(local: LocalPath) -> str:
     """Return the error for a path outside Git that cannot be compared."""
     return (

@@ -15,7 +15,7 @@ from skep.domain.messages.paths import FileVerdict, MountState
 from skep.domain.project import display
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.shipments import FileChoices, Shipment
-from skep.domain.shipping import LAYERED_PARTS_LIMIT, Content, covers, list_layers
+from skep.domain.shipping import LAYERED_PARTS_LIMIT, Content, covers, list_layers, unpack_manifest
 from skep.domain.spec.storage import LocalPath, LocalPathState, MountKind, ProjectMount
 from skep.explain import shipping as explain
 from skep.manager.database.store.core import rejections
@@ -160,6 +160,8 @@ class VolumeFiles:
     def _update_in_git(self, selection: Selection, local: LocalPath) -> None:
         report = selection.report
         self._stop_for_choice(selection, local)
+        if local.problem and _chooses_untracked(selection, local):
+            raise self._contents.error(local.path, explain.describe_unchosen(local))
         if any(comparison.writes_untracked for comparison in report.comparisons.values()):
             self._add_layers(selection, local)
         self._select_tracked(selection, local)
@@ -276,6 +278,17 @@ class VolumeFiles:
         )
         is_affected = names and selection.report.has_writes
         return [f"changes for {', '.join(names)} too, without a restart"] if is_affected else []
+
+
+def _chooses_untracked(selection: Selection, local: LocalPath) -> bool:
+    """Return whether a chosen path has no file that was compared, given only the tracked files."""
+    if not selection.choices.use_local:
+        return False
+    groups = (group for found in selection.report.comparisons.values() for group in found.groups)
+    known = {name.encode() for group in groups for name in group.names}
+    known.update(unpack_manifest(local.manifest))
+    chosen = map(str.encode, selection.choices.use_local)
+    return not all(any(covers(at, path) for path in known) for at in chosen)
 
 
 def _is_covered(path: str, scopes: tuple[str, ...]) -> bool:

@@ -60,3 +60,14 @@ def test_files_that_are_not_checked_out_are_not_deleted(tmp_path: Path, submodul
         site.deploy()
     site.deploy(use_node=["conf/sub/deep/a"])
     assert read_files(site.data("conf/sub")) == {"deep/a": "1"}
+
+
+def test_choice_that_cannot_be_shipped_is_rejected(tmp_path: Path) -> None:
+    site = deploy_directory(tmp_path)
+    os.mkfifo(site.checkout / "conf/ignored.sock")
+    write_files(site.data("conf"), {"a": "app", "b": "app"})
+    site.edit({"conf/ignored.env": "1", "conf/b": None})
+    with pytest.raises(CallError, match="cannot ship files that Git does not track"):
+        site.deploy(use_local=["conf/ignored.env", "conf/b"])
+    site.deploy(use_local=["conf/a", "conf/b"])
+    assert read_files(site.data("conf")) == {"a": "1", "sub/c": "1"}
