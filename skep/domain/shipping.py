@@ -139,7 +139,7 @@ def is_shipped(mount: Mount) -> bool:
 
 def compute_version(project: ProjectMount) -> str:
     """Return what identifies the files of a mount, once its secrets have their IDs."""
-    files = (project.content, project.tracked_content, project.rewrites)
+    files = (project.content, project.tracked_content, project.rewrites, project.is_unseeded)
     return hashlib.sha256(msgspec.msgpack.encode(files)).hexdigest()[:12]
 
 
@@ -159,7 +159,13 @@ def list_layers(content: Content) -> Iterator[tuple[str, Content]]:
 
 def list_scopes(project: ProjectMount) -> tuple[str, ...]:
     """Return the paths for which a mount has the files that Git does not track."""
-    return tuple(scope for scope, _ in list_layers(project.content))
+    scopes = tuple(scope for scope, _ in list_layers(project.content))
+    return ("",) if project.is_unseeded else scopes
+
+
+def knows_files(project: ProjectMount) -> bool:
+    """Return whether a mount says which files its volume should have, even if those are none."""
+    return bool(project.content or project.tracked_content or project.is_unseeded)
 
 
 def merge_layers(

@@ -10,6 +10,7 @@ from pathlib import Path
 from skep.domain.messages.paths import FileComparison, FileQuery, MountState
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.shipments import Shipment
+from skep.domain.shipping import knows_files
 from skep.domain.spec.storage import ProjectMount
 from skep.errors import Retryable
 from skep.runtime.env import Env
@@ -44,7 +45,8 @@ class DockerShipments:
 
     async def write(self, project: ProjectMount, shipment: Shipment) -> Sequence[bytes]:
         """Write a shipment unless that has been done, and return the files that conflict."""
-        if not (project.content or project.tracked_content):
+        # Only a rollback has anything to do for a mount without content.
+        if not (project.content or project.tracked_content or (knows_files(project) and shipment.scopes)):
             return ()
         data = await self._docker.get_volume_directory(shipment.volume)
         if not data or not await self._writing.in_thread(os.path.isdir, data):

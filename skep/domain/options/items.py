@@ -285,6 +285,7 @@ MOUNTS: Type = items(
         Option("project.is_implied", BOOLEAN).allow_deployers(),
         Option("project.tracked_content", _CONTENT).allow_deployers(),
         Option("project.rewrites", number(0)).allow_deployers(),
+        Option("project.is_unseeded", BOOLEAN).allow_deployers(),
     ),
     usual={"kind": MountKind.VOLUME},
     problem=_mount_problem,

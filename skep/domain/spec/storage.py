@@ -123,6 +123,8 @@ class ProjectMount(Struct, frozen=True, kw_only=True):
     """For a volume, the bundle of the files that Git tracks, if those in `content` are outdated."""
     rewrites: int = 0
     """Incremented to replace the tasks when a deploy writes files that the spec already has."""
+    is_unseeded: bool = False
+    """Whether the first deploy had no `content` for the volume, so a rollback knows all files."""
 
 
 class LocalPathState(enum.Enum):

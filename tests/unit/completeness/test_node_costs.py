@@ -103,7 +103,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     "ProjectMount": {
         B.MEMORY: "content",
         B.DISK: "tracked_content",
-        B.SPEC: "path root is_file is_implied rewrites",
+        B.SPEC: "path root is_file is_implied rewrites is_unseeded",
     },
     "FileReference": {B.SPEC: "name id target uid gid mode"},
     "ConfigSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},

@@ -16,6 +16,7 @@ from skep.domain.shipping import (
     MANIFEST_LIMIT_BYTES,
     Content,
     find_shipment,
+    knows_files,
     list_scopes,
     merge_layers,
     pack_manifest,
@@ -117,7 +118,7 @@ def list_restored(view: View, specs: Iterable[ServiceSpec]) -> list[Mount]:
     return [
         mount
         for mount in shipments.list_mounts(specs)
-        if content_of((mount,)) and shipments.find_current(view, mount) is None
+        if mount.project and knows_files(mount.project) and shipments.find_current(view, mount) is None
         if (volume := view.named(Volume, mount.source)) and volume.project_path
     ]
 

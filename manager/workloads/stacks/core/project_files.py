@@ -78,6 +78,9 @@ class VolumeFiles:
             if path in self._layout.requested:
                 with rejections.attempt(self._view):
                     self._choose(selection, self._contents.find_local(path))
+                if selection.report.is_new and path == root.path:
+                    is_unseeded = not (selection.project.content or is_file)
+                    selection.project = replace(selection.project, is_unseeded=is_unseeded)
         return self.selections[path].project
 
     def _start(self, root: Root, path: str, *, is_file: bool) -> Selection:

@@ -71,3 +71,15 @@ def test_choice_that_cannot_be_shipped_is_rejected(tmp_path: Path) -> None:
         site.deploy(use_local=["conf/ignored.env", "conf/b"])
     site.deploy(use_local=["conf/a", "conf/b"])
     assert read_files(site.data("conf")) == {"a": "1", "sub/c": "1"}
+
+
+@pytest.mark.parametrize("is_in_git", [True, False])
+def test_first_file_of_a_missing_directory_is_rolled_back(tmp_path: Path, is_in_git: bool) -> None:
+    site = Site(tmp_path, is_in_git=is_in_git, web=["./dags:/dags"])
+    first = site.deploy().stack.spec
+    write_files(site.data("dags"), {"cache": "app"})
+    assert site.deploy().unchanged == ("app_web",)
+    site.edit({"dags/a": "1"})
+    site.deploy(use_local=[] if is_in_git else ["dags/a"])
+    assert "updates ./dags/a" in site.roll_back(first).mounts[0].summary
+    assert read_files(site.data("dags")) == {"cache": "app"}
