@@ -120,6 +120,6 @@ def _describe_conflicts(project: ProjectMount, conflicts: Sequence[bytes]) -> st
     names = ", ".join(shlex.quote(display_below(project.path, path)) for path in paths)
     more = f" and {len(conflicts) - _NAMES_LIMIT} more" if len(conflicts) > _NAMES_LIMIT else ""
     return (
-        f"{names}{more} changed on the node after the deploy had compared the files, so none was "
+        f"{names}{more} changed on the node after the files had been compared, so none was "
         "written; deploy again to choose a version"
     )

@@ -151,7 +151,8 @@ def check_rollback(
             problem = f"{display(path)} {explain.describe_unknown(path, report.unknown)}"
         if problem:
             rejections.reject(view, failed_precondition(problem))
-        shipment = replace(shipments.describe(mount, is_rollback=True), choices=chosen)
+        # A later conflict must not be skipped, because the caller is told that files are restored.
+        shipment = replace(shipments.describe(mount, is_rollback=False), choices=chosen)
         deliveries[mount.source, mount.subpath] = Delivery(shipment, report)
     return deliveries
 

@@ -83,3 +83,13 @@ def test_first_file_of_a_missing_directory_is_rolled_back(tmp_path: Path, is_in_
     site.deploy(use_local=[] if is_in_git else ["dags/a"])
     assert "updates ./dags/a" in site.roll_back(first).mounts[0].summary
     assert read_files(site.data("dags")) == {"cache": "app"}
+
+
+def test_manual_rollback_does_not_skip_a_late_conflict(tmp_path: Path) -> None:
+    site = deploy_directory(tmp_path)
+    site.edit({"conf/a": "2", "conf/b": "2"})
+    site.deploy()
+    site.roll_back_service("web")
+    write_files(site.data("conf"), {"b": "app"})
+    assert site.start() == [b"b"]
+    assert read_files(site.data("conf")) == FIRST | {"a": "2", "b": "app"}
