@@ -580,7 +580,7 @@ def _add_revision(  # noqa: PLR0913 - the fields of the row
 ) -> None:
     if old is not None:
         is_restored = is_rollback or restored is not None
-        shipments.ship_changes(tx, old.spec, service.spec, is_rollback=is_restored)
+        shipments.ship_changes(tx, old, service.spec, is_rollback=is_restored)
     principal = derive_principal(tx, service, service.spec)
     spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
     tx.create(

@@ -6,14 +6,16 @@ its files along. Creating a service ships nothing, as a one-off run may copy an 
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 
 from skep.domain.base import replace
+from skep.domain.options.option import with_value
 from skep.domain.project import PATHS_LIMIT
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.shipments import Shipment
+from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.shipping import compute_version, find_shipment, is_shipped, list_scopes
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import Mount
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -36,6 +38,23 @@ def list_current(view: View, spec: ServiceSpec) -> tuple[Shipment, ...]:
     return tuple(filter(None, (find_current(view, mount) for mount in list_mounts((spec,)))))
 
 
+def list_versions(view: View, specs: Iterable[ServiceSpec]) -> tuple[str, ...]:
+    """Return the versions of these specs' project paths that their volumes should have."""
+    return tuple(sorted({found.version for spec in specs for found in list_current(view, spec)}))
+
+
+def align(specs: Sequence[ServiceSpec], revision: StackRevision | None) -> list[ServiceSpec]:
+    """Return specs for shipping only, in which a shared path has the files of a stack's revision."""
+    versions = () if revision is None else revision.file_versions
+    mounts = (mount for spec in specs for mount in list_mounts((spec,)))
+    chosen = {(m.source, m.subpath): m for m in mounts if _identify(m)[2] in versions}
+
+    def choose(spec: ServiceSpec) -> tuple[Mount, ...]:
+        return tuple(chosen.get((m.source, m.subpath), m) for m in list_mounts((spec,)))
+
+    return [with_value(spec, "task.run.mounts", choose(spec)) for spec in specs]
+
+
 def describe(mount: Mount, *, is_rollback: bool) -> Shipment:
     """Return the shipment that gives a volume all files of a mount."""
     assert mount.project is not None
@@ -56,24 +75,49 @@ def ship(tx: Transaction, mount: Mount, shipment: Shipment) -> None:
     tx.update(replace(volume, shipments=(*others, shipment)[-PATHS_LIMIT:]))
 
 
-def ship_changes(tx: Transaction, old: ServiceSpec, new: ServiceSpec, *, is_rollback: bool) -> None:
+def ship_changes(tx: Transaction, old: Service, new: ServiceSpec, *, is_rollback: bool) -> None:
     """Ship the project paths that a service's new spec has in another version than its old one."""
-    before = {_identify(mount) for mount in list_mounts((old,))}
+    before = {_identify(mount) for mount in list_mounts((old.spec,))}
     for mount in list_mounts((new,)):
-        if _identify(mount) not in before and find_current(tx, mount) is None:
+        is_changed = _identify(mount) not in before and find_current(tx, mount) is None
+        if is_changed and not _is_superseded(tx, old, mount):
             ship(tx, mount, describe(mount, is_rollback=is_rollback))
 
 
-def restore(tx: Transaction, specs: Iterable[ServiceSpec], retained: Container[str]) -> None:
-    """Ship the files of the specs that a stack is rolled back to.
+def _is_superseded(view: View, service: Service, mount: Mount) -> bool:
+    """Return whether a stack has this version of a path, but has shipped another service's."""
+    stack, wanted = view.get(Stack, service.stack_id or ""), _identify(mount)
+    uses = {
+        (spec.name, _identify(other)): other
+        for spec in (() if stack is None else stack.spec.services)
+        for other in list_mounts((spec,))
+        if (other.source, other.subpath) == wanted[:2]
+    }
+    return (service.name, wanted) in uses and any(find_current(view, m) for m in uses.values())
+
+
+def restore(
+    tx: Transaction,
+    failed: StackSpec,
+    restored: StackSpec,
+    base: StackRevision,
+    retained: Container[str],
+) -> None:
+    """Ship the files of the spec that a stack is rolled back to, if the failed one has others.
 
     A failed deploy may have written files through a job, or through a service that the rollback
     removes, while the other services never left their revision. Where specs disagree, the
-    `retained` services win, because they stay on their new version, and jobs lose.
+    `retained` services win, because they stay on their new version, and then the files of `base`.
     """
-    ranked = sorted(specs, key=lambda spec: (not spec.mode.is_job, spec.name in retained))
-    for mount in list_mounts(ranked):
-        if find_current(tx, mount) is None:
+
+    def list_uses(stack: StackSpec) -> set[tuple[str, tuple[str, str, str]]]:
+        return {(s.name, _identify(mount)) for s in stack.services for mount in list_mounts((s,))}
+
+    changed = {use[:2] for _, use in list_uses(failed) ^ list_uses(restored)}
+    ranked = sorted(restored.services, key=lambda spec: not spec.mode.is_job)
+    kept = (spec for spec in ranked if spec.name in retained)
+    for mount in list_mounts((*align(ranked, base), *kept)):
+        if (mount.source, mount.subpath) in changed and find_current(tx, mount) is None:
             ship(tx, mount, describe(mount, is_rollback=True))
 
 

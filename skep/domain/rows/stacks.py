@@ -214,6 +214,10 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """The services that its rollout has not changed or removed, although it was meant to."""
     is_from_docker_api: bool = False
     """Whether a Docker client deployed it, one service at a time."""
+    file_versions: tuple[str, ...] = ()
+    """The `Shipment.version` of each project path when the next revision came. After a deploy of
+    only some services, those that share a path have different versions.
+    """
 
     def list_specs(self) -> tuple[ServiceSpec, ...]:
         """Return the specs of its services, and those that undoing it restores."""

@@ -35,6 +35,6 @@ def list_queries(tx: Transaction, request: Struct) -> list[PathQuery]:
             return list(query_deploy(tx, request.spec, request.choices))
         if isinstance(request, DeployStackRequest) and request.rollback:
             scope = find_scope(tx, request)
-            written = (spec for spec in scope.spec.services if scope.is_written(spec.name))
+            written = scope.list_shipping(scope.spec)
             return list(query_rollback(tx, request.spec.name, written, request.choices))
     return []

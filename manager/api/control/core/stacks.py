@@ -157,7 +157,7 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs, {network.name for network in request.spec.networks})
     data_notes = list_abandoned_data(tx, written.values(), removed, files.released)
-    mounts = _ship_files(tx, request, files, written.values(), survey, new_id, is_plan=is_plan)
+    mounts = _ship_files(tx, request, files, scope, survey, new_id, is_plan=is_plan)
     writer = _ServiceWriter(tx, stack, request, new_id)
     # Later checks rely on the rows, for example to authorize the caller.
     written = {field: spec for field, spec in written.items() if writer.try_write(spec, field)}
@@ -203,7 +203,7 @@ def _ship_files(  # noqa: PLR0913 - independent inputs
     tx: Transaction,
     request: DeployStackRequest,
     files: project_mounts.Resolution,
-    specs: Collection[ServiceSpec],
+    scope: DeployScope,
     survey: PathSurvey,
     new_id: NewId,
     *,
@@ -211,6 +211,7 @@ def _ship_files(  # noqa: PLR0913 - independent inputs
 ) -> tuple[MountOutcome, ...]:
     """Record the files that the volumes should have, and return the outcome for each path."""
     outcomes, deliveries = files.outcomes, files.deliveries
+    specs = scope.list_shipping(request.spec)
     if request.rollback and not deliveries:
         deliveries = file_reports.check_rollback(tx, specs, request.choices, survey)
         outcomes += file_reports.describe_rollback(specs, deliveries)

@@ -23,6 +23,7 @@ from skep.errors import Rejected
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import shipments
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.orchestration.services.revisions import derive_principal, limit_by_stack_revision
 
@@ -74,6 +75,8 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     """
     previous = next(iter(revisions_of(tx, stack)), None)
     if previous is not None:
+        if versions := shipments.list_versions(tx.base, previous.spec.services):
+            tx.update(previous := replace(previous, file_versions=versions))
         _record_unfinished(tx, stack, previous)
     if removed is None:
         names = {spec.name for spec in stack.spec.services}

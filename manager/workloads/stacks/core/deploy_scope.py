@@ -23,6 +23,7 @@ from skep.explain.stacks import describe_inseparable, no_rollback_target
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import shipments
 from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
@@ -52,6 +53,11 @@ class DeployScope:
     def is_written(self, name: str) -> bool:
         """Return whether a service of `spec` is applied."""
         return self.written is None or name in self.written
+
+    def list_shipping(self, spec: StackSpec) -> list[ServiceSpec]:
+        """Return the applied services of `spec`, with the project files that they ship."""
+        specs = shipments.align(spec.services, self.restored)
+        return [service for service in specs if self.is_written(service.name)]
 
     def list_pruned(
         self, orphans: Iterable[str], pending: Pending, *, prune: bool

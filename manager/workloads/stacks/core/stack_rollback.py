@@ -140,7 +140,7 @@ def start_rollback(tx: Transaction, stack: Stack, whole: StackUpdate, reversal: 
         interrupted_revision=stack.revision,
         rollback_message="",
     )
-    shipments.restore(tx, plan.spec.services, plan.retained)
+    shipments.restore(tx, stack.spec, plan.spec, base, plan.retained)
     stack = replace(
         stack, spec=plan.spec, revision=number, update=update, suspended_update=reversal.remaining
     )

@@ -128,9 +128,20 @@ class Site:
         return tuple(names)
 
     def deploy(
-        self, *, use_local: Sequence[str] = (), use_node: Sequence[str] = (), start: bool = True
+        self,
+        *,
+        use_local: Sequence[str] = (),
+        use_node: Sequence[str] = (),
+        start: bool = True,
+        only: str = "",
     ) -> DeployStackResponse:
         request, paths = self._request(use_local, use_node), []
+        if only:
+            selected = tuple(s for s in request.spec.services if s.name == f"app_{only}")
+            used = {m.project.path for m in selected[0].task.run.mounts if m.project}
+            own = tuple(local for local in request.spec.local_paths if local.path in used)
+            part = replace(request.spec, services=selected, local_paths=own)
+            request = replace(request, spec=part, partial=True)
         plan = self._plan(request)
         outcomes = {outcome.path: outcome for outcome in plan.mounts}
         for local in request.spec.local_paths:

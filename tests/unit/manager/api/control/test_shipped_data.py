@@ -93,3 +93,37 @@ def test_manual_rollback_does_not_skip_a_late_conflict(tmp_path: Path) -> None:
     write_files(site.data("conf"), {"b": "app"})
     assert site.start() == [b"b"]
     assert read_files(site.data("conf")) == FIRST | {"a": "2", "b": "app"}
+
+
+@pytest.mark.parametrize("updated", ["a", "b"])
+def test_rollbacks_keep_the_files_of_a_partial_deploy(tmp_path: Path, updated: str) -> None:
+    site = Site(tmp_path, is_in_git=True, a=["./d:/d"], b=["./d:/d"], c=["./e:/e"])
+    site.edit({"d/f": "1", "e/f": "1"})
+    site.deploy()
+    site.edit({"d/f": "2"})
+    mixed = site.deploy(only=updated).stack.spec
+    site.edit({"d/f": "3", "e/f": "3"})
+    for only, failed in (("c", "c"), ("", "a")):
+        site.deploy(only=only, start=False)
+        site.start()
+        site.fail(failed)
+        site.start()
+        site.store.complete("app")
+        assert read_files(site.data("d")) == {"f": "2"}
+    site.deploy()
+    site.roll_back(mixed)
+    assert read_files(site.data("d")) == {"f": "2"}
+
+
+def test_failure_of_another_service_does_not_undo_a_rollback(tmp_path: Path) -> None:
+    site = Site(tmp_path, is_in_git=True, a=["./d:/d"], b=["./d:/d"], c=["./e:/e"])
+    for text in "12":
+        site.edit({"d/f": text, "e/f": text})
+        site.deploy()
+    site.roll_back_service("a")
+    site.edit({"e/f": "3"})
+    site.deploy(only="c", start=False)
+    site.start()
+    site.fail("c")
+    site.start()
+    assert read_files(site.data("d")) == {"f": "1"}
