@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
+import tarfile
 
 import pytest
 
 from tests.compose.cluster import Cluster, Project
-from tests.support.dockerd import BUSYBOX
+from tests.support.dockerd import BUSYBOX, busybox_files
 
 FAILED_PRECONDITION = (5,)
 SERVICE = (
@@ -123,3 +125,31 @@ def test_edit_after_a_move_and_on_a_node_that_writes_at_shutdown(cluster: Cluste
     assert "./conf/a changed on the node after" in project.skep("deploy", codes=range(1, 20))
     assert shell(project, "cat /conf/a") == ["app"]
     project.skep("stack", "rm", "--volumes", "--force", "moved")
+
+
+def test_running_program_is_replaced_and_a_first_file_is_rolled_back(cluster: Cluster) -> None:
+    service = (
+        f"image: {BUSYBOX}, stop_signal: SIGKILL, command: [/x/sleep, '1000'], "
+        "volumes: [./program:/x/sleep, ./dags:/dags], "
+        "deploy: {replicas: 2, update_config: {monitor: 1s}}"
+    )
+    project = cluster.project("program", {"compose.yaml": f"services: {{app: {{{service}}}}}"})
+    with tarfile.open(fileobj=io.BytesIO(busybox_files())) as image:
+        program = image.extractfile(max(image, key=lambda m: m.size * ("busybox" in m.name)))
+        assert program is not None
+        code = program.read()
+
+    def read() -> list[str]:
+        words = ("sh", "-c", "tail -c3 /x/sleep; ls /dags")
+        return [name for n in "12" for name in project.skep("exec", f"program_app.{n}", *words).split()]
+
+    for version in (b"v1\n", b"v2\n"):
+        (project.path / "program").write_bytes(code + version)
+        (project.path / "program").chmod(0o755)
+        track(project)
+        project.skep("deploy")
+        project.write({"dags/a": ""})
+    assert read() == ["v2", "a"] * 2
+    project.skep("rollback")
+    assert read() == ["v1"] * 2
+    project.skep("stack", "rm", "--volumes", "--force", "program")

@@ -93,7 +93,7 @@ class Engines:
             check_mounts=None if self.docker is None else self.docker.check_task_volumes,
             probe_paths=_create_host_paths(env, settings).probe,
             copies=self._create_copy_stores(env),
-            shipped_files=_create_shipments(env, self.docker, dependencies),
+            shipped_files=_create_shipments(env, self.docker, dependencies, self.storage),
             pings={} if self.docker is None else {self.docker.name: self.docker.ping},
             list_running=None if self.docker is None else self.docker.list_running,
             list_unlisted=frozenset if self.docker is None else self.docker.list_unlisted,
@@ -142,13 +142,13 @@ def _containers_directory(settings: EngineSettings) -> Path:
 
 
 def _create_shipments(
-    env: Env, docker: DockerEngine | None, dependencies: Dependencies
+    env: Env, docker: DockerEngine | None, dependencies: Dependencies, storage: Storage
 ) -> ShippedFiles | None:
     if docker is None or not can_mount():
         return None
     from skep.worker.adapters.shipments import DockerShipments
 
-    return DockerShipments(env, docker, dependencies)
+    return DockerShipments(env, docker, dependencies, storage)
 
 
 def _create_host_paths(env: Env, settings: EngineSettings) -> HostPaths:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Sequence
 from functools import partial
@@ -16,9 +17,10 @@ from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.dependencies import Dependencies
-from skep.worker.engine.docker.adapters import shipped
+from skep.worker.engine.docker.adapters import shipped, trees
 from skep.worker.engine.docker.adapters.engine import DockerEngine
-from skep.worker.engine.docker.adapters.project import list_entries
+from skep.worker.engine.docker.adapters.project import list_entries, name_pin
+from skep.worker.storage.adapters.storage import Storage
 
 # Retaining a large volume takes long, and must not hold up the tasks of other volumes.
 THREADS = 4
@@ -27,7 +29,8 @@ THREADS = 4
 class DockerShipments:
     """Implements `skep.worker.copies.shipper.ShippedFiles`, for an agent that runs as root."""
 
-    def __init__(self, env: Env, docker: DockerEngine, dependencies: Dependencies) -> None:
+    def __init__(self, env: Env, docker: DockerEngine, dependencies: Dependencies, storage: Storage) -> None:
+        self._storage = storage
         self._docker = docker
         self._dependencies = dependencies
         self._reading = BackgroundWork(env, "comparisons", 2)
@@ -59,4 +62,15 @@ class DockerShipments:
             overwritten.retain(Path(data), root, shipment.volume, shipment.retained_id, paths)
 
         entries = partial(list_entries, project, self._dependencies.files)
-        return await self._writing.in_thread(shipped.write, Path(data), shipment, entries, retain)
+        conflicts = await self._writing.in_thread(shipped.write, Path(data), shipment, entries, retain)
+        if shipment.subpath:
+            await self._writing.in_thread(self._update_pin, Path(data), shipment)
+        return conflicts
+
+    def _update_pin(self, data: Path, shipment: Shipment) -> None:
+        """Follow a file that was replaced, as a running program is, after a task had pinned it."""
+        with (
+            contextlib.suppress(FileNotFoundError),
+            trees.open_subpath(data, shipment.subpath, create=False) as path,
+        ):
+            self._storage.update_path(name_pin(shipment.volume, shipment.subpath), path)

@@ -46,17 +46,25 @@ class Pins:
         The path stays valid until `release` is called for the task.
         """
         volume = self._directory / name
-        current = volume / "current"
         with self._lock:
             # Otherwise, local users could run binaries in the volumes with their owners'
             # permissions.
             PINS.mkdir(mode=0o700, exist_ok=True)
             (volume / "tasks").mkdir(parents=True, exist_ok=True)
             (volume / "tasks" / task_id).touch()
+        self.update(name, directory)
+        return str(volume / "current")
+
+    def update(self, name: str, directory: str) -> None:
+        """Make a pin refer to this directory or file, if any task uses the pin."""
+        volume = self._directory / name
+        current = volume / "current"
         with contextlib.suppress(OSError):
             if current.samefile(directory):
-                return str(current)
+                return
         with self._lock:
+            if not any((volume / "tasks").glob("*")):
+                return
             if os.path.isdir(directory):
                 target = tempfile.mkdtemp(prefix="mount-", dir=volume)
             else:
@@ -69,7 +77,6 @@ class Pins:
             link.unlink(missing_ok=True)
             link.symlink_to(target)
             link.replace(current)
-        return str(current)
 
     def release(self, task_id: str) -> None:
         """Unmount the volumes that are no longer used by any other task.

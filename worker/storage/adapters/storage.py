@@ -177,8 +177,11 @@ class Storage:
         It is valid until `release`. Tasks that use the same `key` share the pin. Requires root, and
         raises OSError on failure.
         """
-        # Volume names cannot start with "_".
-        return self._pins.pin(f"_{hashlib.sha256(key.encode()).hexdigest()[:32]}", path, task_id)
+        return self._pins.pin(_name_pin(key), path, task_id)
+
+    def update_path(self, key: str, path: str) -> None:
+        """Give the containers that have yet to start a file that has replaced a pinned one."""
+        self._pins.update(_name_pin(key), path)
 
     def release(self, task_id: str) -> None:
         """Undo `pin` for all volumes of a task. Raises Retryable on failure."""
@@ -192,6 +195,11 @@ class Storage:
         """Return the reason a driver is not ready, or "" if it is ready."""
         driver = self.driver(name)
         return f"storage driver '{name}' not found" if driver is None else driver.ready()
+
+
+def _name_pin(key: str) -> str:
+    # Volume names cannot start with "_".
+    return f"_{hashlib.sha256(key.encode()).hexdigest()[:32]}"
 
 
 def _load_plugin(name: str) -> DriverFactory | None:

@@ -164,7 +164,7 @@ class ProjectMounter:
             if not mount.project.is_file:
                 trees.record_created(data, subpath)
             with trees.open_subpath(data, subpath, create=not mount.project.is_file) as path:
-                key = f"{mount.source}/{subpath}"
+                key = name_pin(mount.source, subpath)
                 source = self.config.storage.pin_path(key, path, assignment.task.id)
             engine_mount = _bind(mount, source)
         if uid and not mount.is_read_only:
@@ -202,6 +202,11 @@ class ProjectMounter:
             with contextlib.suppress(ApiError):
                 await self.api.remove(container_id)
         return rules.find_uid(user, _read_first_file(archive))
+
+
+def name_pin(volume: str, subpath: str) -> str:
+    """Return the key under which tasks pin a part of a volume."""
+    return f"{volume}/{subpath}"
 
 
 def list_entries(project: ProjectMount, files: Mapping[str, FileDependency]) -> list[bundles.Entry]:
