@@ -141,7 +141,9 @@ def test_running_program_is_replaced_and_a_first_file_is_rolled_back(cluster: Cl
 
     def read() -> list[str]:
         words = ("sh", "-c", "tail -c3 /x/sleep; ls /dags")
-        return [name for n in "12" for name in project.skep("exec", f"program_app.{n}", *words).split()]
+        return [
+            name for n in "12" for name in project.skep("exec", f"program_app.{n}", *words).split()
+        ]
 
     for version in (b"v1\n", b"v2\n"):
         (project.path / "program").write_bytes(code + version)

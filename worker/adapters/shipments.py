@@ -29,7 +29,9 @@ THREADS = 4
 class DockerShipments:
     """Implements `skep.worker.copies.shipper.ShippedFiles`, for an agent that runs as root."""
 
-    def __init__(self, env: Env, docker: DockerEngine, dependencies: Dependencies, storage: Storage) -> None:
+    def __init__(
+        self, env: Env, docker: DockerEngine, dependencies: Dependencies, storage: Storage
+    ) -> None:
         self._storage = storage
         self._docker = docker
         self._dependencies = dependencies
@@ -48,11 +50,12 @@ class DockerShipments:
 
     async def write(self, project: ProjectMount, shipment: Shipment) -> Sequence[bytes]:
         """Write a shipment unless that has been done, and return the files that conflict."""
-        # Only a rollback has anything to do for a mount without content.
-        if not (project.content or project.tracked_content or (knows_files(project) and shipment.scopes)):
+        if not knows_files(project):
             return ()
         data = await self._docker.get_volume_directory(shipment.volume)
         if not data or not await self._writing.in_thread(os.path.isdir, data):
+            if not (project.content or project.tracked_content):
+                return ()  # Such a mount does not require access to the engine's files.
             raise Retryable(f"volume {shipment.volume} does not exist")
         root = await self._docker.get_data_root() if shipment.retained_id else ""
 
@@ -62,7 +65,9 @@ class DockerShipments:
             overwritten.retain(Path(data), root, shipment.volume, shipment.retained_id, paths)
 
         entries = partial(list_entries, project, self._dependencies.files)
-        conflicts = await self._writing.in_thread(shipped.write, Path(data), shipment, entries, retain)
+        conflicts = await self._writing.in_thread(
+            shipped.write, Path(data), shipment, entries, retain
+        )
         if shipment.subpath:
             await self._writing.in_thread(self._update_pin, Path(data), shipment)
         return conflicts

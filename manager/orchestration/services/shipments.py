@@ -16,7 +16,7 @@ from skep.domain.rows.shipments import Shipment
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.shipping import compute_version, find_shipment, is_shipped, list_scopes
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.spec.storage import Mount
+from skep.domain.spec.storage import Mount, ProjectMount
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -44,7 +44,7 @@ def list_versions(view: View, specs: Iterable[ServiceSpec]) -> tuple[str, ...]:
 
 
 def align(specs: Sequence[ServiceSpec], revision: StackRevision | None) -> list[ServiceSpec]:
-    """Return specs for shipping only, in which a shared path has the files of a stack's revision."""
+    """Return specs for shipping only, in which a shared path has the files of `revision`."""
     versions = () if revision is None else revision.file_versions
     mounts = (mount for spec in specs for mount in list_mounts((spec,)))
     chosen = {(m.source, m.subpath): m for m in mounts if _identify(m)[2] in versions}
@@ -55,11 +55,23 @@ def align(specs: Sequence[ServiceSpec], revision: StackRevision | None) -> list[
     return [with_value(spec, "task.run.mounts", choose(spec)) for spec in specs]
 
 
-def describe(mount: Mount, *, is_rollback: bool) -> Shipment:
-    """Return the shipment that gives a volume all files of a mount."""
+def describe(view: View, mount: Mount, *, is_rollback: bool) -> Shipment:
+    """Return the shipment that gives a volume the files of a mount.
+
+    Untracked files are included only if the releases differ in them. A volume that is older than
+    its stack may have some that no release knows.
+    """
     assert mount.project is not None
-    scopes = list_scopes(mount.project)
+    volume, scopes = view.named(Volume, mount.source), list_scopes(mount.project)
+    same = mount.subpath, _compute_untracked_version(mount.project)
+    for earlier in () if volume is None else volume.shipments:
+        if (earlier.subpath, earlier.untracked_version) == same:
+            scopes = earlier.scopes  # It may not have been written yet.
     return Shipment(volume=mount.source, scopes=scopes, is_rollback=is_rollback)
+
+
+def _compute_untracked_version(project: ProjectMount) -> str:
+    return compute_version(replace(project, tracked_content=(), rewrites=0))
 
 
 def ship(tx: Transaction, mount: Mount, shipment: Shipment) -> None:
@@ -71,6 +83,7 @@ def ship(tx: Transaction, mount: Mount, shipment: Shipment) -> None:
     at_ns = max((tx.now_ns, shipment.at_ns, *(earlier.at_ns + 1 for earlier in volume.shipments)))
     version = compute_version(mount.project)
     shipment = replace(shipment, subpath=mount.subpath, version=version, at_ns=at_ns)
+    shipment = replace(shipment, untracked_version=_compute_untracked_version(mount.project))
     others = [earlier for earlier in volume.shipments if earlier.subpath != mount.subpath]
     tx.update(replace(volume, shipments=(*others, shipment)[-PATHS_LIMIT:]))
 
@@ -81,7 +94,7 @@ def ship_changes(tx: Transaction, old: Service, new: ServiceSpec, *, is_rollback
     for mount in list_mounts((new,)):
         is_changed = _identify(mount) not in before and find_current(tx, mount) is None
         if is_changed and not _is_superseded(tx, old, mount):
-            ship(tx, mount, describe(mount, is_rollback=is_rollback))
+            ship(tx, mount, describe(tx, mount, is_rollback=is_rollback))
 
 
 def _is_superseded(view: View, service: Service, mount: Mount) -> bool:
@@ -118,7 +131,7 @@ def restore(
     kept = (spec for spec in ranked if spec.name in retained)
     for mount in list_mounts((*align(ranked, base), *kept)):
         if (mount.source, mount.subpath) in changed and find_current(tx, mount) is None:
-            ship(tx, mount, describe(mount, is_rollback=True))
+            ship(tx, mount, describe(tx, mount, is_rollback=True))
 
 
 def _identify(mount: Mount) -> tuple[str, str, str]:

@@ -85,7 +85,7 @@ CHECKED = frozenset[str]().union(
     _paths("services.task.", "engine reservations.* networks.network networks.aliases"),
     _paths("services.task.", "networks.address"),
     _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options"),
-    _paths(f"{_RUN}mounts.project.", "content.* tracked_content.* rewrites"),
+    _paths(f"{_RUN}mounts.project.", "content.* tracked_content.* rewrites is_unseeded"),
     _paths(_RUN, "configs.name configs.id secrets.name secrets.id"),
     _paths(_CONTAINER, "hostname labels network_mode"),
 )

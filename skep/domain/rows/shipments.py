@@ -41,3 +41,5 @@ class Shipment(Struct, frozen=True, kw_only=True):
     """The `RetainedCopy` for the data that it overwrites. Without one, nothing is overwritten."""
     is_rollback: bool = False
     """Whether the node skips conflicting files. Otherwise, a conflict fails the task."""
+    untracked_version: str = ""
+    """Like `version`, but only for the files that Git does not track."""

@@ -17,7 +17,6 @@ from skep.domain.shipping import (
     Content,
     find_shipment,
     knows_files,
-    list_scopes,
     merge_layers,
     pack_manifest,
     select_files,
@@ -106,7 +105,7 @@ def query_rollback(
             query = FileQuery(
                 volume=volume.name,
                 subpath=mount.subpath,
-                scopes=list_scopes(project),
+                scopes=shipments.describe(view, mount, is_rollback=False).scopes,
                 choices=narrow_choices(choices, project.path),
                 is_tracked_only=True,
             )
@@ -118,7 +117,9 @@ def list_restored(view: View, specs: Iterable[ServiceSpec]) -> list[Mount]:
     return [
         mount
         for mount in shipments.list_mounts(specs)
-        if mount.project and knows_files(mount.project) and shipments.find_current(view, mount) is None
+        if mount.project
+        and knows_files(mount.project)
+        and shipments.find_current(view, mount) is None
         if (volume := view.named(Volume, mount.source)) and volume.project_path
     ]
 

@@ -152,7 +152,7 @@ def check_rollback(
         if problem:
             rejections.reject(view, failed_precondition(problem))
         # A later conflict must not be skipped, because the caller is told that files are restored.
-        shipment = replace(shipments.describe(mount, is_rollback=False), choices=chosen)
+        shipment = replace(shipments.describe(view, mount, is_rollback=False), choices=chosen)
         deliveries[mount.source, mount.subpath] = Delivery(shipment, report)
     return deliveries
 

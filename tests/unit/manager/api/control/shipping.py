@@ -173,8 +173,15 @@ class Site:
         if start:
             assert not self.start()
             if self.stack().unfinished_update is not None:
-                self.store.complete("app")
+                self.complete()
         return response
+
+    def complete(self) -> None:
+        """Complete the unfinished deploy or rollback, and release the versions of all services."""
+        self.store.complete("app")
+        rows = self.store.tables.all(Service)
+        released = [replace(row, released_revision=row.revision) for row in rows]
+        self.store.transact(lambda tx: [tx.update(row) for row in released])
 
     def fail(self, name: str) -> None:
         """Fail the unfinished deploy because of a service, which rolls it back."""

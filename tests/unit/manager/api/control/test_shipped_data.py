@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from skep.errors import CallError
+from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.api.control.shipping import Site, read_files, write_files
 from tests.unit.manager.api.control.test_shipped_files import FIRST, deploy_directory
 
@@ -108,7 +109,7 @@ def test_rollbacks_keep_the_files_of_a_partial_deploy(tmp_path: Path, updated: s
         site.start()
         site.fail(failed)
         site.start()
-        site.store.complete("app")
+        site.complete()
         assert read_files(site.data("d")) == {"f": "2"}
     site.deploy()
     site.roll_back(mixed)
@@ -127,3 +128,16 @@ def test_failure_of_another_service_does_not_undo_a_rollback(tmp_path: Path) -> 
     site.fail("c")
     site.start()
     assert read_files(site.data("d")) == {"f": "1"}
+
+
+def test_rollback_leaves_the_seed_of_an_earlier_cluster_alone(tmp_path: Path) -> None:
+    site = deploy_directory(tmp_path, ignored_upload="1")
+    site.store = MemoryStore()
+    site.edit({"conf/ignored_upload": None})
+    site.deploy()
+    site.edit({"conf/a": "2"})
+    site.deploy(start=False)
+    site.start()
+    site.fail("web")
+    site.start()
+    assert read_files(site.data("conf")) == FIRST | {"ignored_upload": "1"}
