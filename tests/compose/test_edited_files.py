@@ -11,6 +11,8 @@ import pytest
 
 from tests.compose.cluster import Cluster, Project
 from tests.support.dockerd import BUSYBOX, busybox_files
+from tests.support.local_cluster import eventually
+from tests.support.servers import DEADLINE_S
 
 FAILED_PRECONDITION = (5,)
 SERVICE = (
@@ -124,6 +126,16 @@ def test_edit_after_a_move_and_on_a_node_that_writes_at_shutdown(cluster: Cluste
     project.write({"conf/a": "a3\n"})
     assert "./conf/a changed on the node after" in project.skep("deploy", codes=range(1, 20))
     assert shell(project, "cat /conf/a") == ["app"]
+
+    # A manual rollback reports such a file too, and the service starts again.
+    project.skep("deploy", "--use-local", "conf/a")
+    shell(project, "echo late >/conf/exit")
+    assert "only the others were written" in project.skep("rollback", codes=(7,))
+    eventually(
+        lambda: project.run("exec", "app", "cat", "/conf/a").stdout == "late\n",
+        DEADLINE_S,
+        "the service runs with its own file",
+    )
     project.skep("stack", "rm", "--volumes", "--force", "moved")
 
 

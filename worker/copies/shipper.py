@@ -78,8 +78,8 @@ class Shipper:
                 continue
             conflicts = await self._files.write(mount.project, shipment)
             self._done.add(shipment)
-            if conflicts and not shipment.is_rollback:
-                raise FileConflict(_describe_conflicts(mount.project, conflicts))
+            if conflicts and (shipment.is_manual or not shipment.is_rollback):
+                raise FileConflict(_describe_conflicts(mount.project, shipment, conflicts))
             if conflicts:
                 log.warning(
                     "volume=%s kept=%d why=changed on the node", mount.source, len(conflicts)
@@ -115,11 +115,14 @@ class Shipper:
                 log.warning("task=%s files=unwritten why=%s", assignment.task.id, why)
 
 
-def _describe_conflicts(project: ProjectMount, conflicts: Sequence[bytes]) -> str:
+def _describe_conflicts(
+    project: ProjectMount, shipment: Shipment, conflicts: Sequence[bytes]
+) -> str:
     paths = (path.decode(errors="replace") for path in conflicts[:_NAMES_LIMIT])
     names = ", ".join(shlex.quote(display_below(project.path, path)) for path in paths)
     more = f" and {len(conflicts) - _NAMES_LIMIT} more" if len(conflicts) > _NAMES_LIMIT else ""
+    written = "only the others were" if shipment.is_rollback else "none was"
     return (
-        f"{names}{more} changed on the node after the files had been compared, so none was "
+        f"{names}{more} changed on the node after the files had been compared, so {written} "
         "written; deploy again to choose a version"
     )

@@ -43,3 +43,5 @@ class Shipment(Struct, frozen=True, kw_only=True):
     """Whether the node skips conflicting files. Otherwise, a conflict fails the task."""
     untracked_version: str = ""
     """Like `version`, but only for the files that Git does not track."""
+    is_manual: bool = False
+    """For a rollback, whether a user waits for it. Skipping a file then fails the first task."""

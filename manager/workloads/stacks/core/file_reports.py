@@ -151,8 +151,8 @@ def check_rollback(
             problem = f"{display(path)} {explain.describe_unknown(path, report.unknown)}"
         if problem:
             rejections.reject(view, failed_precondition(problem))
-        # A later conflict must not be skipped, because the caller is told that files are restored.
-        shipment = replace(shipments.describe(view, mount, is_rollback=False), choices=chosen)
+        shipment = shipments.describe(view, mount, is_rollback=True)
+        shipment = replace(shipment, choices=chosen, is_manual=True)
         deliveries[mount.source, mount.subpath] = Delivery(shipment, report)
     return deliveries
 

@@ -180,7 +180,7 @@ class Site:
         """Complete the unfinished deploy or rollback, and release the versions of all services."""
         self.store.complete("app")
         rows = self.store.tables.all(Service)
-        released = [replace(row, released_revision=row.revision) for row in rows]
+        released = [replace(row, update=None) for row in rows]
         self.store.transact(lambda tx: [tx.update(row) for row in released])
 
     def fail(self, name: str) -> None:

@@ -86,16 +86,6 @@ def test_first_file_of_a_missing_directory_is_rolled_back(tmp_path: Path, is_in_
     assert read_files(site.data("dags")) == {"cache": "app"}
 
 
-def test_manual_rollback_does_not_skip_a_late_conflict(tmp_path: Path) -> None:
-    site = deploy_directory(tmp_path)
-    site.edit({"conf/a": "2", "conf/b": "2"})
-    site.deploy()
-    site.roll_back_service("web")
-    write_files(site.data("conf"), {"b": "app"})
-    assert site.start() == [b"b"]
-    assert read_files(site.data("conf")) == FIRST | {"a": "2", "b": "app"}
-
-
 @pytest.mark.parametrize("updated", ["a", "b"])
 def test_rollbacks_keep_the_files_of_a_partial_deploy(tmp_path: Path, updated: str) -> None:
     site = Site(tmp_path, is_in_git=True, a=["./d:/d"], b=["./d:/d"], c=["./e:/e"])
