@@ -121,6 +121,7 @@ def restore(
     A failed deploy may have written files through a job, or through a service that the rollback
     removes, while the other services never left their revision. Where specs disagree, the
     `retained` services win, because they stay on their new version, and then the files of `base`.
+    Jobs lose.
     """
 
     def list_uses(stack: StackSpec) -> set[tuple[str, tuple[str, str, str]]]:
@@ -128,7 +129,7 @@ def restore(
 
     changed = {use[:2] for _, use in list_uses(failed) ^ list_uses(restored)}
     ranked = sorted(restored.services, key=lambda spec: not spec.mode.is_job)
-    kept = (spec for spec in ranked if spec.name in retained)
+    kept = (spec for spec in ranked if spec.name in retained and not spec.mode.is_job)
     for mount in list_mounts((*align(ranked, base), *kept)):
         if (mount.source, mount.subpath) in changed and find_current(tx, mount) is None:
             ship(tx, mount, describe(tx, mount, is_rollback=True))
