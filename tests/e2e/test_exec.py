@@ -42,29 +42,31 @@ def exec_(
 
 def test_exec_runs_in_task_environment(cluster: LocalCluster) -> None:
     result = exec_(
-        cluster, "web.1", "--", "sh", "-c", "echo $SKEP_TASK_SLOT; echo oops >&2; exit 7"
+        cluster, "demo_web.1", "--", "sh", "-c", "echo $SKEP_TASK_SLOT; echo oops >&2; exit 7"
     )
     assert (result.returncode, result.stdout, result.stderr) == (7, b"1\n", b"oops\n")
 
 
 def test_exec_forwards_stdin(cluster: LocalCluster) -> None:
     data = os.urandom(1 << 20)
-    result = exec_(cluster, "-i", "web.1", "cat", stdin=data)
+    result = exec_(cluster, "-i", "demo_web.1", "cat", stdin=data)
     assert (result.returncode, result.stderr) == (0, b"")
     assert result.stdout == data
 
 
 def test_exec_on_service_uses_first_task(cluster: LocalCluster) -> None:
     result = exec_(
-        cluster, "-e", "WORD=hello", "web", "--", "sh", "-c", "echo $WORD $SKEP_TASK_SLOT"
+        cluster, "-e", "WORD=hello", "demo_web", "--", "sh", "-c", "echo $WORD $SKEP_TASK_SLOT"
     )
     assert result.stdout == b"hello 1\n"
-    assert result.stderr == b"skep: note: web has 3 tasks; using demo_web.1\n"
+    assert result.stderr == b"skep: note: demo_web has 3 tasks; using demo_web.1\n"
 
 
 def test_env_without_value_is_taken_from_client(cluster: LocalCluster) -> None:
     line = "echo $SKEP_HOME ${NO_SUCH_WORD-none}"
-    result = exec_(cluster, *("-e", "SKEP_HOME", "-e", "NO_SUCH_WORD"), "web.1", "sh", "-c", line)
+    result = exec_(
+        cluster, *("-e", "SKEP_HOME", "-e", "NO_SUCH_WORD"), "demo_web.1", "sh", "-c", line
+    )
     assert result.stdout.decode() == f"{cluster.environ['SKEP_HOME']} none\n"
 
 
@@ -72,11 +74,11 @@ def test_env_without_value_is_taken_from_client(cluster: LocalCluster) -> None:
     ("words", "code", "output"),
     [
         (("nobody.1", "true"), 1, b"task 'nobody.1' not found"),
-        (("web.1", "no-such-program"), 127, b"no-such-program"),
-        (("-u", "nobody", "web.1", "true"), 5, b"always run as the task's user"),
-        (("-w", "/no/such/folder", "web.1", "true"), 125, b"can't cd to /no/such/folder"),
-        (("-t", "web.1", "true"), 2, b"the input device is not a TTY"),
-        (("web.1",), 2, b"a command is required"),
+        (("demo_web.1", "no-such-program"), 127, b"no-such-program"),
+        (("-u", "nobody", "demo_web.1", "true"), 5, b"always run as the task's user"),
+        (("-w", "/no/such/folder", "demo_web.1", "true"), 125, b"can't cd to /no/such/folder"),
+        (("-t", "demo_web.1", "true"), 2, b"the input device is not a TTY"),
+        (("demo_web.1",), 2, b"a command is required"),
     ],
 )
 def test_exec_failure_reports_cause(
@@ -108,7 +110,7 @@ def test_exec_works_through_any_manager(cluster: LocalCluster) -> None:
     for address in managers(cluster):
         with sync.connect([address], identity=cluster.identity) as sdk:
             result = sdk.tasks.exec(
-                "web.2",
+                "demo_web.2",
                 ExecSpec(argv=("printenv", "SKEP_TASK_SLOT")),
             )
             assert (result.exit_code, result.stdout) == (0, b"2\n")
@@ -117,7 +119,7 @@ def test_exec_works_through_any_manager(cluster: LocalCluster) -> None:
 def test_closing_exec_kills_its_process(cluster: LocalCluster) -> None:
     with sync.connect(managers(cluster), identity=cluster.identity) as sdk:
         argv = ("sh", "-c", "echo $$; sleep 600; true")
-        execution = sdk.tasks.start_exec("web.1", ExecSpec(argv=argv))
+        execution = sdk.tasks.start_exec("demo_web.1", ExecSpec(argv=argv))
         output = execution.receive()
         assert output is not None
         pid = int(output.data)
@@ -128,7 +130,7 @@ def test_closing_exec_kills_its_process(cluster: LocalCluster) -> None:
 
 def test_sdk_streams_input_and_reports_errors(cluster: LocalCluster) -> None:
     with sync.connect(managers(cluster), identity=cluster.identity) as sdk:
-        execution = sdk.tasks.start_exec("web.1", ExecSpec(argv=("cat",), has_input=True))
+        execution = sdk.tasks.start_exec("demo_web.1", ExecSpec(argv=("cat",), has_input=True))
         execution.send(b"before")
         output = execution.receive()
         assert output is not None
@@ -140,13 +142,13 @@ def test_sdk_streams_input_and_reports_errors(cluster: LocalCluster) -> None:
         with pytest.raises(NotFound):
             sdk.tasks.exec("web.99", ExecSpec(argv=("true",)))
         with pytest.raises(FailedPrecondition):
-            sdk.tasks.exec("web.1", ExecSpec(argv=("true",), user="nobody"))
+            sdk.tasks.exec("demo_web.1", ExecSpec(argv=("true",), user="nobody"))
 
 
 def test_exec_allocates_terminal(cluster: LocalCluster) -> None:
     controller, terminal = pty.openpty()
     process = subprocess.Popen(
-        [sys.executable, "-m", "skep.cli.main", "exec", "-it", "web.1", "sh"],
+        [sys.executable, "-m", "skep.cli.main", "exec", "-it", "demo_web.1", "sh"],
         env={**cluster.environ, "PS1": "> "},
         cwd=ROOT,
         stdin=terminal,

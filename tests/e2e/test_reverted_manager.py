@@ -25,7 +25,7 @@ def deploy(manager: Machine, directory: Path, *flags: str, **releases: str) -> N
         for name, release in releases.items()
     }
     (directory / "stack.yml").write_text(json.dumps({"services": services}))
-    manager.skep("deploy", *flags, "-c", str(directory / "stack.yml"), "-p", "shop")
+    manager.skep("stack", "deploy", *flags, "-c", str(directory / "stack.yml"), "shop")
 
 
 def list_pids(manager: Machine) -> set[int]:
