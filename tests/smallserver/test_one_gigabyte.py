@@ -26,7 +26,7 @@ from tests.support.testmachines import (
 MEMORY_MB = 900
 RELEASES = 10
 # Unpacking the large test images can take longer than the default timeout.
-TIMEOUT = "--timeout 4m"
+TIMEOUT = "4m"
 CGROUP = RUN_DIR / "m1/memory"
 HOME = RUN_DIR / "m1/root/root"
 
@@ -64,12 +64,12 @@ def test_ten_releases_fit(tmp_path: Path) -> None:
         site = Site(tmp_path / "root.pem")
         run("skep init; openssl rand -hex 16 | skep secret create git-password -")
         acme = f"--certificates {ca.directory} --ca-file ca.pem --email you@example.org"
-        run(f"skep ingress enable --engine docker {acme} {TIMEOUT}")
+        run(f"skep ingress enable --engine docker {acme} --timeout {TIMEOUT}")
         instances, containers = set(), set()
         for release in range(1 + RELEASES):
             image = f"gitea:1.{25 + release % 2}"
             (HOME / "compose.yaml").write_text(stack.replace("gitea:1.25", image))
-            run(f"skep deploy {TIMEOUT}")
+            run(f"skep deploy --wait-timeout {TIMEOUT}")
             site.wait_until_serving("m1")
             instances.add(list_instances())
             containers.add(run("docker ps -qf name=git_web"))
