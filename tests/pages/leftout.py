@@ -13,6 +13,8 @@ MOVES = "depends on where the volume is: tests/backups/test_moves.py runs these 
 JOINS = "the tutorial test does the same on three machines"
 KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and wg may be missing"
 SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
+UNKNOWN_COPY = "requires an engine on each node: tests/compose/test_existing_volumes.py has them"
+DATA_ROOT = "requires an engine on each node: tests/backups/test_missing_volumes.py moves its root"
 
 EXAMPLE = "an illustration that requires containers: tests/unit/test_documents.py validates it"
 
@@ -32,6 +34,15 @@ LEFT_OUT = {
     ("containers.md", "systemctl try-restart podman.service"): PODMAN,
     ("storage.md", "apt-get install glusterfs-server *"): GLUSTER,
     ("storage.md", "skep cluster *"): GLUSTER,
+    ("storage.md", "skep volume export shop_data *"): UNKNOWN_COPY,
+    ("storage.md", "skep stop db"): UNKNOWN_COPY,
+    ("storage.md", "skep volume recover shop_data --existing --node w2"): UNKNOWN_COPY,
+    ("storage.md", "skep start db"): UNKNOWN_COPY,
+    ("storage.md", "skep volume rm shop_data *"): UNKNOWN_COPY,
+    ("storage.md", "systemctl *"): DATA_ROOT,
+    ("storage.md", "rsync *"): DATA_ROOT,
+    ("storage.md", "skep volume recover shop_data *"): DATA_ROOT,
+    ("ingress.md", "file 2"): "an override file, which is valid only with the file that it changes",
     ("autoscaling.md", "*"): "requires load: tests/traffic/test_autoscaling.py provides it",
     ("moving-volumes.md", "*"): MOVES,
     ("cli.md", "skep volume move *"): MOVES,

@@ -85,7 +85,9 @@ ONE_MACHINE = {
             """
         },
     ),
-    "jobs.md": Scene(first=CONTAINERS, has_independent_stacks=True),
+    "jobs.md": Scene(
+        first=CONTAINERS, files={"Dockerfile": "FROM shop/db:4\n"}, has_independent_stacks=True
+    ),
     "networks.md": Scene(
         first=f"apt-get install -y wireguard-go\n{CONTAINERS}",
         before={

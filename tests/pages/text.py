@@ -53,13 +53,18 @@ class Other:
 Step = Command | StackFile | Other
 
 
+def is_stack_file(block: str) -> bool:
+    """Return whether a code block defines services or jobs. CI pipelines have `jobs` too."""
+    return bool(re.search("^(services| +triggers):", block, re.MULTILINE))
+
+
 def steps(page: str) -> Iterator[Step]:
     """Yield the steps of a page in order."""
     before = ""
     for line, is_code, text in _parts(page):
         if not is_code:
             before = text
-        elif re.search("^services:", text, re.MULTILINE):
+        elif is_stack_file(text):
             named = _SAVE.findall(before)
             yield StackFile(line, text, *named[-1:])
         elif re.search(r"^ +(- run|script): ?", text, re.MULTILINE):

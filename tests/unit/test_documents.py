@@ -13,6 +13,7 @@ from skep import stackfile
 from skep.cli.parser import command_line
 from skep.domain.checks.service import check_stack
 from skep.domain.spec.service import DOCKER, PROCESS
+from tests.pages.text import is_stack_file
 from tests.support.command_lines import find_problem, list_mentions
 
 ROOT = Path(__file__).parents[2]
@@ -91,7 +92,7 @@ def stack_files(document: Path) -> list[tuple[int, str]]:
     ]
     # A block with '!override' is valid only together with another file.
     complete = ((line, block) for line, block in blocks if "!override" not in block)
-    return [(line, text) for line, text in complete if re.search("^services:", text, re.MULTILINE)]
+    return [(line, text) for line, text in complete if is_stack_file(text)]
 
 
 SITE_START = ROOT / "deploy/site/index.md"
