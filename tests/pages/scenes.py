@@ -189,13 +189,13 @@ ONE_MACHINE = {
         """,
         before={
             "skep node rm --force w1": """
-                skep exec -i shop_db.1 -- psql -U postgres -c 'CREATE TABLE sold (what text)'
+                skep exec service/shop_db -- psql -U postgres -c 'CREATE TABLE sold (what text)'
                 skep volume export shop_data shop_data.dump
                 LOST=$(skep service ps shop_db --format '{{.Node}}' | head -n 1)
                 skep local stop --force $LOST
             """,
             "skep service ps shop_db": """
-                skep exec shop_db.1 -- psql -U postgres -c 'SELECT * FROM sold'
+                skep exec service/shop_db.1 -- psql -U postgres -c 'SELECT * FROM sold'
             """,
         },
         names={"--force w1": "--force $LOST"},
