@@ -107,6 +107,23 @@ def test_port_forward_follows_the_replacement_of_its_task(cluster: LocalCluster)
     assert process.returncode == 0
 
 
+def test_port_forward_announces_all_ports_in_one_write(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second write would end the command if its reader wanted only the first line."""
+    monkeypatch.setitem(cluster.environ, "PYTHONUNBUFFERED", "1")
+    port = cluster.sdk.services.get("web").service.spec.ports[0].target
+    words = ("port-forward", "demo_web.1", f":{port}", f":{port}")
+    reader, writer = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with reader, start(cluster, *words, stdout=writer) as process:
+        writer.close()
+        try:
+            assert reader.recv(4096).count(b"\n") == 2
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
 def test_attached_run_survives_the_loss_of_the_leader(cluster: LocalCluster) -> None:
     data = os.urandom(2 << 20)
     leader = cluster.leader()

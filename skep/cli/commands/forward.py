@@ -8,6 +8,7 @@ import ipaddress
 import signal
 import socket
 import struct
+import sys
 from functools import partial
 
 from skep import client
@@ -61,8 +62,10 @@ def forward(options: ForwardOptions) -> None:
                 server = await _listen(forwarder, (host, local), remote)
                 servers.callback(server.close)
                 address = format_address(server.sockets[0].getsockname()[:2])
-                lines.append(f"Forwarding from {address} -> {forwarder.task.name}:{remote}")
-            print("\n".join(lines), flush=True)
+                lines.append(f"Forwarding from {address} -> {forwarder.task.name}:{remote}\n")
+            # One write, even without buffering: a script may close the pipe after the first line.
+            sys.stdout.write("".join(lines))
+            sys.stdout.flush()
             await stopped.wait()
         await forwarder.close()
 
