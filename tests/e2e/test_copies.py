@@ -153,10 +153,15 @@ def test_a_container_that_the_engine_forgets_exits_before_its_replacement_starts
 ) -> None:
     line = "while :; do hostname >>/data/writers; sleep 0.02; done"
     site.deploy("kept", "data:/data", command=["sh", "-c", line], stop_grace_period="1s")
-    (container,) = (row for row in site.list_containers() if "kept" in row["Names"][0])
+
+    def list_own() -> list[dict[str, Any]]:
+        # The engine also forgets the containers of earlier tests, which may be replaced first.
+        return [row for row in site.list_containers() if "kept" in row["Names"][0]]
+
+    (container,) = list_own()
     pid = site.engine.inspect(container["Id"])["State"]["Pid"]
     site.engine.forget_containers()
-    eventually(site.list_containers, WITHIN_S, "the replacement runs")
+    eventually(list_own, WITHIN_S, "the replacement runs")
     assert not is_alive(pid)
     site.skep("service", "wait", "-p", "kept")
     assert len(site.inside("kept", "uniq /data/writers").split()) == 2
