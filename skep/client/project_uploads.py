@@ -51,9 +51,9 @@ async def reporting_all_errors(caller: Caller, plan: PlanStackRequest) -> AsyncI
         try:
             await request_plan(caller, replace(plan, deploy=deploy))
         except ClientError as planned:
-            found = (planned, *planned.others)
-            if any(item.message == error.message for item in found):
-                error.others = tuple(item for item in found if item.message != error.message)
+            reported = (planned, *planned.others)
+            if any(item.message == error.message for item in reported):
+                error.others = tuple(item for item in reported if item.message != error.message)
                 error.warnings = planned.warnings
         raise
 

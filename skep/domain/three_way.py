@@ -117,21 +117,21 @@ class _Comparison:
         new: ShippedFile | None,
         prefers_local: bool | None,
     ) -> FileVerdict | None:
-        found = self._tree.read(path)
+        on_node = self._tree.read(path)
         is_edited = _digest(old) != _digest(new)
         has_new_mode = (
             old is not None and new is not None and old.is_executable != new.is_executable
         )
-        if found == _digest(new) or (new is None and found == DIRECTORY):
+        if on_node == _digest(new) or (new is None and on_node == DIRECTORY):
             if not has_new_mode:
                 return None
         elif not is_edited:
             # Naming a directory does not discard what the application has changed in it.
             if self._sides.get(path):
                 return FileVerdict.OVERWRITTEN
-            if not has_new_mode or found in (MISSING, DIRECTORY, OTHER):
+            if not has_new_mode or on_node in (MISSING, DIRECTORY, OTHER):
                 return FileVerdict.KEPT
-        elif not self._is_unchanged(path, old, found):
+        elif not self._is_unchanged(path, old, on_node):
             return _CONFLICTS[prefers_local]
         if prefers_local is not None:
             return FileVerdict.DEPLOYED if prefers_local else FileVerdict.DECLINED
@@ -158,13 +158,13 @@ class _Comparison:
             return FileVerdict.UNTRACKED if has_new_mode else None
         return FileVerdict.KEPT if is_same else FileVerdict.UNTRACKED
 
-    def _is_unchanged(self, path: bytes, old: ShippedFile | None, found: bytes) -> bool:
+    def _is_unchanged(self, path: bytes, old: ShippedFile | None, on_node: bytes) -> bool:
         """Return whether the node has what was shipped, and nothing else in a new file's way."""
         if old is not None:
-            return found == old.digest and not old.is_adopted
-        if found == DIRECTORY:
+            return on_node == old.digest and not old.is_adopted
+        if on_node == DIRECTORY:
             return all(child in self._leaving for child in self._tree.list_files(path))
-        return found == MISSING and all(
+        return on_node == MISSING and all(
             parent in self._leaving or self._tree.read(parent) in (MISSING, DIRECTORY)
             for parent in list_parents(path)
         )

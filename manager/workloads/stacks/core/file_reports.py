@@ -55,7 +55,7 @@ class Report:
 
     def find(self, verdict: FileVerdict) -> FileGroup | None:
         """Return the files with a verdict on the node that has the most of them, if any."""
-        groups = (group for found in self.comparisons.values() for group in found.groups)
+        groups = (group for item in self.comparisons.values() for group in item.groups)
         matches = (group for group in groups if group.verdict is verdict)
         return max(matches, key=lambda group: group.count, default=None)
 
@@ -87,7 +87,7 @@ def read_report(view: View, survey: PathSurvey, name: str, subpath: str, path: s
     if volume is None or not (volume.locations or volume.former_locations or volume.lost):
         return Report(is_new=True)
     holders = list_holders(view, volume)
-    found = {id_: survey.comparisons.get((id_, name, path), FileComparison()) for id_ in holders}
+    by_node = {id_: survey.comparisons.get((id_, name, path), FileComparison()) for id_ in holders}
     if reason := _find_obstacle(view, volume):
         return Report(unknown=reason)
     is_used = volume.is_moved or any(copy.starts for copy in volume.copies)
@@ -96,13 +96,13 @@ def read_report(view: View, survey: PathSurvey, name: str, subpath: str, path: s
         *(() if is_used and is_shipped else (MountState.NEW,)),
         *(() if volume.copies else (MountState.MISSING,)),
     )
-    if all(comparison.state in new_states for comparison in found.values()):
+    if all(comparison.state in new_states for comparison in by_node.values()):
         return Report(is_new=True)
-    for node_id, comparison in found.items():
+    for node_id, comparison in by_node.items():
         is_empty = comparison.state is MountState.MISSING and not volume.copy_on(node_id)
         if comparison.state not in (MountState.NEW, MountState.RECORDED) and not is_empty:
             return Report(unknown=_explain_unknown(view, node_id, comparison))
-    return Report(found)
+    return Report(by_node)
 
 
 def _find_obstacle(view: View, volume: Volume) -> str:
@@ -196,7 +196,7 @@ def deliver(
             _expect_retained(tx, mount, nodes, copy_id)
             shipment = replace(shipment, retained_id=copy_id)
         # After a restore of the cluster, a node may have written shipments that no row knows.
-        written = max((found.written_at_ns for found in report.comparisons.values()), default=0)
+        written = max((item.written_at_ns for item in report.comparisons.values()), default=0)
         shipments.ship(tx, mount, replace(shipment, at_ns=min(written, _LATEST_NS) + 1))
     return retained_ids
 

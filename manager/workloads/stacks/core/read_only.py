@@ -110,5 +110,5 @@ def _has_shipped_files(report: Report) -> bool:
 
 def is_as_shipped(report: Report) -> bool:
     """Return whether a path is known to have no files other than the shipped ones."""
-    found = report.comparisons.values()
-    return report.is_new or (bool(found) and all(item.is_pristine for item in found))
+    compared = report.comparisons.values()
+    return report.is_new or (bool(compared) and all(item.is_pristine for item in compared))

@@ -69,10 +69,10 @@ class MountWriter:
 
     def _check_unchanged(self, path: bytes) -> None:
         """Narrow the time in which a running task's write could be lost to that of one file."""
-        old, found = self._shipped.get(path), self._tree.read(path)
-        if old is None and found == DIRECTORY:
-            found = next(self._tree.list_files(path), MISSING)
-        if not self._is_forced(path) and found != (MISSING if old is None else old.digest):
+        old, on_disk = self._shipped.get(path), self._tree.read(path)
+        if old is None and on_disk == DIRECTORY:
+            on_disk = next(self._tree.list_files(path), MISSING)
+        if not self._is_forced(path) and on_disk != (MISSING if old is None else old.digest):
             raise Retryable("a file has changed while the project's files were being written")
 
     def _delete(self, path: bytes, trash: Path) -> None:

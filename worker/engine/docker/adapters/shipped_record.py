@@ -89,16 +89,16 @@ def open_record(data: Path) -> Iterator[Record]:
 def _settle(data: Path, record: Record) -> None:
     tree = MountTree(data)
     for path, file in record.pending.items():
-        found = tree.read(path)
-        if found == (MISSING if file is None else file.digest):
+        on_disk = tree.read(path)
+        if on_disk == (MISSING if file is None else file.digest):
             old = record.files.get(path)
             # The permissions may not have changed yet, and changing them again is harmless.
             if file is None or old is None or old.digest != file.digest:
                 record.update(b"", {path: file})
-        elif file is None and found == DIRECTORY:
+        elif file is None and on_disk == DIRECTORY:
             record.update(b"", {path: None})
         elif file is not None and path == record.rewriting:
-            record.update(b"", {path: file._replace(digest=found)})
+            record.update(b"", {path: file._replace(digest=on_disk)})
     record.pending, record.rewriting = {}, None
     record.save(data)
 
