@@ -620,6 +620,10 @@ class Task(Object, frozen=True, kw_only=True):
     """Whether the task's replacement was deferred after a mass loss; see `awaits_pacing`."""
     stop_check: StopCheckRequest | None = None
     """Set while a voluntary stop of the task waits for its safe-to-stop check."""
+    owner_task_ids: tuple[TaskId, ...] = ()
+    """For a dependent, the task of each of its owners, which never changes; see
+    `skep.domain.groups`. The task runs on their node or not at all.
+    """
 
     @property
     def stop_check_result(self) -> StopCheckResult | None:

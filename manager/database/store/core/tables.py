@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, ValuesView
 from typing import Any, Protocol, TypeVar, cast
 
 from skep.domain.base import NodeId, ServiceId
+from skep.domain.groups import owners_of
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
 from skep.domain.rows.images import CachedImage, Image
@@ -124,6 +125,12 @@ class View(Protocol):
     def revisions_of(self, service_id: str) -> Iterable[Revision]:
         """Return a service's retained revisions."""
 
+    def dependents_of(self, service_name: str) -> Iterable[Service]:
+        """Return the services whose current spec joins a namespace of a service, in any order."""
+
+    def tasks_bound_to(self, task_id: str) -> Iterable[Task]:
+        """Return the tasks that have a task as an owner, including finished and extra tasks."""
+
 
 class Tables:
     """The committed state."""
@@ -135,6 +142,8 @@ class Tables:
         self._extra: dict[ServiceId, dict[str, Task]] = {}
         self._by_node: dict[NodeId, dict[str, Task]] = {}
         self._revisions: dict[ServiceId, dict[str, Revision]] = {}
+        self._dependents: dict[str, dict[str, Service]] = {}
+        self._bound: dict[str, dict[str, Task]] = {}
         self.responses_bytes = 0
         """The total size of the responses retained for client retries."""
 
@@ -168,6 +177,12 @@ class Tables:
     def revisions_of(self, service_id: str) -> ValuesView[Revision]:
         return self._revisions.get(ServiceId(service_id), {}).values()
 
+    def dependents_of(self, service_name: str) -> ValuesView[Service]:
+        return self._dependents.get(service_name, {}).values()
+
+    def tasks_bound_to(self, task_id: str) -> ValuesView[Task]:
+        return self._bound.get(task_id, {}).values()
+
     def put(self, row: Object) -> None:
         """Write a whole object. Use only to apply commands and snapshots."""
         table = self._objects[type(row)]
@@ -194,12 +209,17 @@ class Tables:
         key = name_key(row)
         if key is not None:
             self._names[key] = row.id
+            if type(row) is Service:
+                for owner in owners_of(row.spec):
+                    self._dependents.setdefault(owner, {})[row.id] = row
         elif type(row) is Task:
             self._by_service.setdefault(row.service_id, {})[row.id] = row
             if row.is_extra:
                 self._extra.setdefault(row.service_id, {})[row.id] = row
             if row.node_id is not None:
                 self._by_node.setdefault(row.node_id, {})[row.id] = row
+            for owner_id in row.owner_task_ids:
+                self._bound.setdefault(owner_id, {})[row.id] = row
         elif type(row) is Revision:
             self._revisions.setdefault(row.service_id, {})[row.id] = row
         elif type(row) is IdempotencyRecord:
@@ -210,12 +230,17 @@ class Tables:
         if key is not None:
             if self._names.get(key) == row.id:
                 del self._names[key]
+            if type(row) is Service:
+                for owner in owners_of(row.spec):
+                    _drop(self._dependents, owner, row.id)
         elif type(row) is Task:
             _drop(self._by_service, row.service_id, row.id)
             if row.is_extra:
                 _drop(self._extra, row.service_id, row.id)
             if row.node_id is not None:
                 _drop(self._by_node, row.node_id, row.id)
+            for owner_id in row.owner_task_ids:
+                _drop(self._bound, owner_id, row.id)
         elif type(row) is Revision:
             _drop(self._revisions, row.service_id, row.id)
         elif type(row) is IdempotencyRecord:
@@ -233,6 +258,11 @@ class Tables:
         assert revisions == set(self._objects[Revision])
         placed = {id_ for id_, task in tasks.items() if task.node_id is not None}
         assert {id_ for rows in self._by_node.values() for id_ in rows} == placed
+        bound = {(owner, id_) for id_, task in tasks.items() for owner in task.owner_task_ids}
+        assert {(owner, id_) for owner, rows in self._bound.items() for id_ in rows} == bound
+        services = self._objects[Service].values()
+        joined = {(owner, row.id) for row in services for owner in owners_of(row.spec)}
+        assert {(owner, id_) for owner, rows in self._dependents.items() for id_ in rows} == joined
         for (kind, namespace, name), id_ in self._names.items():
             row = self._objects[kind][id_]
             assert (row.namespace, row.name) == (namespace, name)
@@ -243,8 +273,9 @@ def _is_indexed_alike(old: Object, new: Object) -> bool:
     """Return whether a task update can be applied without removing `old` from any index."""
     if type(old) is not Task or type(new) is not Task:
         return False
-    is_same_owner = old.service_id == new.service_id and old.role is new.role
-    return is_same_owner and old.node_id in (None, new.node_id)
+    is_same_service = old.service_id == new.service_id and old.role is new.role
+    is_bound_alike = old.owner_task_ids == new.owner_task_ids
+    return is_same_service and is_bound_alike and old.node_id in (None, new.node_id)
 
 
 def _drop(index: dict[Any, dict[str, Any]], key: Any, id_: str) -> None:

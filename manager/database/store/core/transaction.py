@@ -11,8 +11,9 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from skep.domain.groups import owners_of
 from skep.domain.identity import Caller
-from skep.domain.rows.objects import Object, Revision, Task
+from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.states import desired_order, order
 from skep.domain.spec.service import NAMESPACE
 from skep.errors import CallError, Rejected
@@ -86,6 +87,14 @@ class Transaction:
     def revisions_of(self, service_id: str) -> list[Revision]:
         rows = self._base.revisions_of(service_id)
         return self._merge(Revision, rows, lambda row: row.service_id == service_id)
+
+    def dependents_of(self, service_name: str) -> list[Service]:
+        rows = self._base.dependents_of(service_name)
+        return self._merge(Service, rows, lambda row: service_name in owners_of(row.spec))
+
+    def tasks_bound_to(self, task_id: str) -> list[Task]:
+        rows = self._base.tasks_bound_to(task_id)
+        return self._merge(Task, rows, lambda task: task_id in task.owner_task_ids)
 
     def create(self, row: Object) -> None:
         """Add a new object."""

@@ -249,6 +249,12 @@ class RedactedView:
     def revisions_of(self, service_id: str) -> Iterable[Revision]:
         return [self._redact(row) for row in self._view.revisions_of(service_id)]
 
+    def dependents_of(self, service_name: str) -> Iterable[Service]:
+        return [self._redact(row) for row in self._view.dependents_of(service_name)]
+
+    def tasks_bound_to(self, task_id: str) -> Iterable[Task]:
+        return [self._redact(row) for row in self._view.tasks_bound_to(task_id)]
+
     def _redact(self, row: R) -> R:
         if id(row) not in self._rows:
             self._rows[id(row)] = row, self._redact_row(row)

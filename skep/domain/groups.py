@@ -1,0 +1,99 @@
+"""Groups of services that share network, PID or IPC namespaces.
+
+A *dependent* joins a namespace of its *owner* with `service:NAME`, as in Compose. A *group*
+consists of the services that are connected in this way. The tasks of one slot form an *instance* of
+the group, which runs on one node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.service import ServiceSpec
+
+SERVICE_PREFIX = "service:"
+
+
+def owner_in(mode: str) -> str:
+    """Return the service that a `network_mode`, `pid` or `ipc` value names, or ""."""
+    return mode[len(SERVICE_PREFIX) :] if mode.startswith(SERVICE_PREFIX) else ""
+
+
+def namespace_owners(container: ContainerSpec) -> tuple[str, ...]:
+    """Return the services whose namespaces a container joins, without duplicates."""
+    if not (container.network_mode or container.pid or container.ipc):
+        return ()
+    modes = container.network_mode, container.pid, container.ipc
+    return tuple(dict.fromkeys(filter(None, map(owner_in, modes))))
+
+
+def owners_of(spec: ServiceSpec) -> tuple[str, ...]:
+    """Return the services whose namespaces a service joins."""
+    return namespace_owners(spec.task.run.container)
+
+
+@dataclass(frozen=True)
+class Group:
+    """The services of a group, by name."""
+
+    owners: Mapping[str, tuple[str, ...]]
+    """For each member, the members to whose tasks its tasks are bound. Owners precede their
+    dependents, so the root is first.
+    """
+
+    @property
+    def root(self) -> str:
+        """The only member without owners. Its task chooses the node of an instance."""
+        return next(iter(self.owners))
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """All members, in the order in which they start."""
+        return tuple(self.owners)
+
+    def dependents_of(self, name: str) -> tuple[str, ...]:
+        """Return the members that are bound directly to a member."""
+        return tuple(member for member, owners in self.owners.items() if name in owners)
+
+
+def build_group(specs: Iterable[ServiceSpec]) -> Group:
+    """Return the group that a non-empty, connected set of services forms.
+
+    If several members join no namespace, the first by name is the root, and the others are bound to
+    it. Owners that are not among `specs` are ignored, and so is the reference that closes a cycle.
+    Validation rejects both, but they can exist briefly while a stack is being updated.
+    """
+    declared = {spec.name: owners_of(spec) for spec in specs}
+    ordered: dict[str, tuple[str, ...]] = {}
+    waiting = sorted(declared)
+    while waiting:
+        unblocked = (
+            name
+            for name in waiting
+            if all(owner in ordered or owner not in declared for owner in declared[name])
+        )
+        name = next(unblocked, waiting[0])
+        waiting.remove(name)
+        owners = tuple(owner for owner in declared[name] if owner in ordered)
+        ordered[name] = owners or tuple(ordered)[:1]
+    return Group(ordered)
+
+
+def find_groups(specs: Iterable[ServiceSpec]) -> list[Group]:
+    """Return the groups among a stack's services. Services that share nothing are omitted."""
+    by_name = {spec.name: spec for spec in specs}
+    neighbors: dict[str, list[str]] = {}
+    for name, spec in by_name.items():
+        for owner in owners_of(spec):
+            if owner in by_name and owner != name:
+                neighbors.setdefault(name, []).append(owner)
+                neighbors.setdefault(owner, []).append(name)
+    groups = []
+    while neighbors:
+        members = [next(iter(neighbors))]
+        for name in members:
+            members += [n for n in dict.fromkeys(neighbors.pop(name)) if n not in members]
+        groups.append(build_group(by_name[name] for name in members))
+    return groups
