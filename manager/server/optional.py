@@ -6,12 +6,14 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
+from skep.domain.groups import owners_of
 from skep.domain.ingress import is_router
 from skep.domain.messages.execution import VolumeRequest
 from skep.domain.rows.backups import BackupSeries, BackupSettings
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Volume
 from skep.domain.rows.operations import Operation
+from skep.domain.rows.stacks import Stack
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.timeseries.service import TimeSeriesService
 from skep.manager.database.reconciler.loop import key_queue
@@ -33,6 +35,10 @@ _RETENTION_FILTERS: RowFilters = {
     Volume: lambda volume: volume.retained_copies,
     BackupSettings: lambda settings: settings.restored_at_ns,
 }
+_GROUP_FILTERS: RowFilters = {
+    Service: lambda service: owners_of(service.spec),
+    Stack: lambda stack: any(map(owners_of, stack.spec.services)),
+}
 
 
 def list_optional_children(execs: ExecProxy, history: TimeSeriesService, term: int) -> list[Child]:
@@ -45,6 +51,7 @@ def list_optional_children(execs: ExecProxy, history: TimeSeriesService, term: i
 
     return [
         defer("relay", _create_relay_selector, {Cluster: lambda cluster: cluster.mesh_mtu}),
+        defer("instances", _create_instance_tracker, _GROUP_FILTERS),
         defer("analysis", _create_canary_judge, {Service: lambda service: service.canary}),
         defer("routes", partial(_create_route_monitor, history), {Service: _needs_route_monitor}),
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
@@ -68,6 +75,12 @@ def _create_relay_selector(execs: ExecProxy, keys: _Keys, term: int) -> Actor[An
     from skep.manager.controllers.relay.actor import RelaySelector
 
     return RelaySelector(execs.env, keys, execs.store, term, execs.leader)
+
+
+def _create_instance_tracker(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.controllers.instances.actor import InstanceTracker
+
+    return InstanceTracker(execs.env, keys, execs.store, term)
 
 
 def _create_canary_judge(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -378,7 +378,7 @@ def is_serving(task: Task) -> bool:
     """Return whether the task may receive new connections."""
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.status.may_be_available
+        and task.may_be_available
         and task.node_id is not None
         and task.lost_at_ns is None
         and task.origin is None

@@ -42,6 +42,7 @@ from skep.domain.rows.copies import (
 )
 from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.holds import ServiceHold, VolumeLock
+from skep.domain.rows.instances import InstanceStatus
 from skep.domain.rows.listening import Listening, ListenRecord
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
@@ -534,6 +535,9 @@ class TaskRole(enum.Enum):
     """
 
 
+_NOT_LISTENING = (Listening.AWAITED, Listening.STOPPED)
+
+
 class Task(Object, frozen=True, kw_only=True):
     """One attempt to run one slot of a service on one node. A task is never moved or restarted.
 
@@ -624,6 +628,28 @@ class Task(Object, frozen=True, kw_only=True):
     """For a dependent, the task of each of its owners, which never changes; see
     `skep.domain.groups`. The task runs on their node or not at all.
     """
+    instance: InstanceStatus | None = None
+    """For an owner, the state of its dependents. `status` describes only the task itself."""
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the task and its dependents are known to be running, healthy and ready."""
+        is_unknown = self.status.is_health_unknown or (
+            self.instance is not None and self.instance.is_health_unknown
+        )
+        return not is_unknown and self.may_be_available
+
+    @property
+    def may_be_available(self) -> bool:
+        """Whether `is_available` applied when that was last known."""
+        return self.status.may_be_available and not self.awaits_instance
+
+    @property
+    def awaits_instance(self) -> bool:
+        """Whether the task waits for a dependent, or for a listener in its network namespace."""
+        return self.status.listening in _NOT_LISTENING or (
+            self.instance is not None and bool(self.instance.awaited)
+        )
 
     @property
     def stop_check_result(self) -> StopCheckResult | None:

@@ -52,6 +52,7 @@ class Transaction:
         # and each checks whether a name is available.
         self._by_kind: dict[type[Object], dict[str, Any]] = {}
         self._names: dict[NameKey, str] = {}
+        self._bound: dict[str, dict[str, None]] = {}
 
     def get(self, kind: type[R], id_: str) -> R | None:
         written: R | None = self._written.get((kind, id_), _UNTOUCHED)
@@ -93,8 +94,9 @@ class Transaction:
         return self._merge(Service, rows, lambda row: service_name in owners_of(row.spec))
 
     def tasks_bound_to(self, task_id: str) -> list[Task]:
-        rows = self._base.tasks_bound_to(task_id)
-        return self._merge(Task, rows, lambda task: task_id in task.owner_task_ids)
+        written = self._by_kind.get(Task, {})
+        rows = [task for task in self._base.tasks_bound_to(task_id) if task.id not in written]
+        return rows + [task for id_ in self._bound.get(task_id, ()) if (task := written.get(id_))]
 
     def create(self, row: Object) -> None:
         """Add a new object."""
@@ -127,6 +129,8 @@ class Transaction:
     def merge(self, inner: Transaction) -> None:
         """Add the writes of a transaction that was based on this one."""
         assert inner._outer is self
+        for owner_id, task_ids in inner._bound.items():
+            self._bound.setdefault(owner_id, {}).update(task_ids)
         if not self._written:
             self._written, self._by_kind, self._names = inner._written, inner._by_kind, inner._names
             return
@@ -182,6 +186,9 @@ class Transaction:
         key = None if row is None else name_key(row)
         if key is not None:
             self._names[key] = id_
+        elif type(row) is Task:
+            for owner_id in row.owner_task_ids:
+                self._bound.setdefault(owner_id, {})[id_] = None
 
     def _merge(self, kind: type[R], base: Iterable[R], belongs: Any) -> list[R]:
         written = self._by_kind.get(kind)

@@ -1,0 +1,1 @@
+"""Keeps the serving status of the instances of groups up to date."""

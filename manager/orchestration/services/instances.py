@@ -1,0 +1,148 @@
+"""Decides whether the task of an owner serves, which requires its dependents to be available.
+
+The leader stores the result in `Task.instance`, in the command that changes its inputs. All other
+code reads it through `Task.is_available` and `Task.may_be_available`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
+from typing import NamedTuple
+
+from skep.domain.base import ServiceId, TaskId, replace
+from skep.domain.groups import owners_of
+from skep.domain.rows.instances import InstanceStatus
+from skep.domain.rows.objects import Object, Service, Task
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import RestartCondition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.groups import group_of
+
+Pending = Mapping[str, Sequence[str]]
+"""By owner, the dependents that a deploy has not applied yet."""
+
+
+class Dependents(NamedTuple):
+    """The direct dependents that the tasks of a service may have to wait for."""
+
+    services: tuple[Service, ...] = ()
+    pending: tuple[str, ...] = ()
+    """The dependents that the service's first deploy has yet to create."""
+
+
+def find_dependents(view: View, service: Service, pending: Pending) -> Dependents:
+    """Return a service's dependents, except for jobs and those that are stopped or being removed.
+
+    A dependent that a deploy holds back counts only for a new service. Otherwise, it may be waiting
+    for the very rollout that would wait for it. `pending` is the result of `find_pending`.
+    """
+    group = group_of(view, service)
+    names = () if group is None else group.dependents_of(service.name)
+    rows = [row for name in names if (row := view.named(Service, name)) and _is_active(row)]
+    return Dependents(
+        tuple(row for row in rows if not row.awaits_dependencies),
+        tuple(pending.get(service.name, ())) if service.update is None else (),
+    )
+
+
+def find_pending(view: View, stack_id: str | None) -> Pending:
+    """Return the dependents that the current deploy of a stack has not applied yet."""
+    stack = view.get(Stack, stack_id or "")
+    if stack is None or stack.update is None or not stack.update.state.is_active:
+        return {}
+    specs = [spec for spec in stack.spec.services if owners_of(spec) and not spec.mode.is_job]
+    waiting = {change.name for change in stack.update.services if specs and change.is_waiting}
+    pending: dict[str, list[str]] = {}
+    for spec in specs:
+        row = view.named(Service, spec.name)
+        if spec.name in waiting or (row is not None and row.awaits_dependencies):
+            for owner in owners_of(spec):
+                pending.setdefault(owner, []).append(spec.name)
+    return pending
+
+
+def _is_active(service: Service) -> bool:
+    return not (service.is_stopped or service.is_removing or service.spec.mode.is_job)
+
+
+def evaluate_instance(
+    view: View, task: Task, dependents: Dependents, now_ns: int
+) -> InstanceStatus | None:
+    """Return the current value of `Task.instance`, given the result of `find_dependents`."""
+    old = task.instance or InstanceStatus()
+    if not (dependents.services or dependents.pending or old.members):
+        return task.instance
+    bound = list(view.tasks_bound_to(task.id))
+    available: dict[str, list[Task]] = {name: [] for name in dependents.pending}
+    for service in dependents.services:
+        tasks = [other for other in bound if other.service_id == service.id]
+        if not _has_completed(service, tasks):
+            available[service.name] = list(filter(_may_be_available, tasks))
+    if task.may_be_available and task.healthy_at_ns != now_ns:
+        available = {n: tasks for n, tasks in available.items() if tasks or n in old.members}
+    awaited = tuple(sorted(name for name, tasks in available.items() if not tasks))
+    new = InstanceStatus(
+        members=tuple(sorted(available)),
+        awaited=awaited,
+        is_health_unknown=any(
+            tasks and not any(other.is_available for other in tasks) for tasks in available.values()
+        ),
+        changed_at_ns=old.changed_at_ns if bool(awaited) == bool(old.awaited) else now_ns,
+    )
+    return task.instance if new == old else new
+
+
+def _may_be_available(task: Task) -> bool:
+    # A dependent is lost exactly when its owner is, so the owner's row accounts for that.
+    return task.desired_state is DesiredState.RUNNING and task.may_be_available
+
+
+def _has_completed(service: Service, tasks: Sequence[Task]) -> bool:
+    """Return whether a dependent has done its work in an instance, and is not run again."""
+    if any(task.is_wanted and not task.is_terminal for task in tasks):
+        return False
+    if service.done_revision == service.task_revision:
+        return True
+    latest = max(tasks, key=lambda task: task.created_at_ns, default=None)
+    is_complete = latest is not None and latest.status.state is TaskState.COMPLETE
+    return is_complete and service.spec.task.restart.condition is not RestartCondition.ANY
+
+
+def list_affected(view: View, old: Object | None, new: Object | None) -> Iterator[TaskId]:
+    """Yield the tasks whose `instance` a write may have made outdated."""
+    row = new or old
+    if isinstance(row, Task):
+        yield from row.owner_task_ids
+        if row.instance is not None or old is None:
+            yield row.id
+        return
+    names: set[str] = set()
+    for version in (old, new):
+        if isinstance(version, Service) and (group := group_of(view, version)):
+            names.update(group.members)
+        elif isinstance(version, Stack):
+            names.update(name for spec in version.spec.services for name in owners_of(spec))
+    for name in sorted(names):
+        if service := view.named(Service, name):
+            yield from (task.id for task in view.tasks_of_service(service.id, include_extra=True))
+
+
+def update_instances(tx: Transaction, task_ids: Iterable[TaskId]) -> None:
+    """Bring `Task.instance` up to date for some tasks, and in turn for their owners."""
+    dependents: dict[ServiceId, Dependents] = {}
+    get_pending = cache(partial(find_pending, tx))
+    queue = list(dict.fromkeys(task_ids))
+    for task_id in queue:
+        task = tx.get(Task, task_id)
+        service = None if task is None or task.is_terminal else tx.get(Service, task.service_id)
+        if task is None or service is None:
+            continue
+        if service.id not in dependents:
+            dependents[service.id] = find_dependents(tx, service, get_pending(service.stack_id))
+        instance = evaluate_instance(tx, task, dependents[service.id], tx.now_ns)
+        if instance != task.instance:
+            tx.update(replace(task, instance=instance))
+            queue += task.owner_task_ids

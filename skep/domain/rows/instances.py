@@ -1,0 +1,20 @@
+"""What an owner's task depends on in order to serve. See `skep.domain.groups`."""
+
+from __future__ import annotations
+
+from skep.domain.base import Struct
+
+
+class InstanceStatus(Struct, frozen=True, kw_only=True):
+    """The state of the dependents of one task, as derived by the leader."""
+
+    members: tuple[str, ...] = ()
+    """The dependent services that count. A service that is added or started while the task serves
+    is listed only once it is available, so that it does not interrupt all replicas at once.
+    """
+    awaited: tuple[str, ...] = ()
+    """The members that have no available task bound to this one, and keep it from serving."""
+    is_health_unknown: bool = False
+    """Whether a member was available, but its health can no longer be confirmed."""
+    changed_at_ns: int = 0
+    """When `awaited` last became empty or stopped being empty."""
