@@ -14,6 +14,8 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import ServiceSpec
 
 SERVICE_PREFIX = "service:"
+NAMESPACE_KEYS = ("network_mode", "pid", "ipc")
+"""The fields of `ContainerSpec`, and the keys of a stack file, that can name an owner."""
 
 
 def owner_in(mode: str) -> str:

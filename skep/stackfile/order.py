@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import functools
 import graphlib
-from collections.abc import Iterable, Mapping
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import DOCKER, RestartCondition, ServiceMode, ServiceSpec
 from skep.stackfile import keys, nodes
 from skep.stackfile.merge import dependencies_by_name
+from skep.stackfile.namespaces import SharedNamespace
 from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.variables import PROFILES_VARIABLE
 from skep.stackfile.volumes_from import list_sources
@@ -43,7 +45,10 @@ Order = tuple[ParsedDependency, ...]
 
 
 def read_dependencies(
-    services: Mapping[str, Cursor], disabled: Mapping[str, tuple[str, ...]], prefix: str
+    services: Mapping[str, Cursor],
+    disabled: Mapping[str, tuple[str, ...]],
+    prefix: str,
+    namespaces: Sequence[SharedNamespace] = (),
 ) -> Order:
     """Read and validate the dependencies between services.
 
@@ -51,6 +56,7 @@ def read_dependencies(
         services: The services to deploy, by their key in the file.
         disabled: The profiles of each service that is not deployed.
         prefix: The prefix that turns a key into a full service name.
+        namespaces: The namespaces that the services join.
     """
     dependencies: list[ParsedDependency] = []
     empty: dict[str, Cursor] = {}
@@ -73,22 +79,25 @@ def read_dependencies(
                 cursor.source.problems.add(
                     cursor.error(_missing_dependency_message(name, target, services, disabled))
                 )
-    dependencies += _implied_by_volumes(services, dependencies, prefix)
+    dependencies += _list_implied(services, namespaces, dependencies, prefix)
     dependencies.sort(key=lambda dependency: (dependency.spec.service, dependency.spec.on))
-    _check_cycles(dependencies, prefix)
+    _check_cycles(dependencies, namespaces, prefix)
     return tuple(dependencies)
 
 
-def _implied_by_volumes(
-    services: Mapping[str, Cursor], explicit: Iterable[ParsedDependency], prefix: str
+def _list_implied(
+    services: Mapping[str, Cursor],
+    namespaces: Iterable[SharedNamespace],
+    explicit: Iterable[ParsedDependency],
+    prefix: str,
 ) -> list[ParsedDependency]:
-    """Return a dependency for each entry of `volumes_from` that has none, as Compose does."""
+    """Return the dependencies that `volumes_from` and shared namespaces add, as in Compose."""
     implied = {
         (prefix + name, prefix + source.key): source.cursor
         for name, service in services.items()
         for source in service.attempt_list(list_sources)
         if source.key in services
-    }
+    } | {(shared.service, shared.owner): shared.cursor for shared in namespaces}
     for dependency in explicit:
         implied.pop((dependency.spec.service, dependency.spec.on), None)
     return [
@@ -141,7 +150,9 @@ def _missing_dependency_message(
     )
 
 
-def _check_cycles(order: Iterable[ParsedDependency], prefix: str) -> None:
+def _check_cycles(
+    order: Iterable[ParsedDependency], namespaces: Iterable[SharedNamespace], prefix: str
+) -> None:
     """Record an error if the dependencies form a cycle."""
     needs: dict[str, list[str]] = {}
     cursors = {}
@@ -155,9 +166,15 @@ def _check_cycles(order: Iterable[ParsedDependency], prefix: str) -> None:
         cycle = error.args[1][::-1]
         cursor = cursors[cycle[0], cycle[1]]
         names = " -> ".join(name.removeprefix(prefix) for name in cycle)
-        cursor.source.problems.add(
-            cursor.error(f"circular dependency: {names}; remove one {KEY} entry")
-        )
+        edges = set(itertools.pairwise(cycle))
+        advice = f"remove one {KEY} entry"
+        for shared in (item for item in namespaces if (item.service, item.owner) in edges):
+            name, owner = shared.service.removeprefix(prefix), shared.owner.removeprefix(prefix)
+            advice = (
+                f"'{name}' needs the namespace of '{owner}' to start, so '{owner}' must not depend "
+                "on it"
+            )
+        cursor.source.problems.add(cursor.error(f"circular dependency: {names}; {advice}"))
 
 
 # ------------------------------------------------------------------------- awaited services

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ALIASES_LIMIT
+from skep.domain.groups import owner_in
 from skep.domain.options.option import with_value
 from skep.domain.options.values import DNS_NAME
 from skep.domain.own_names import find_checked_names
@@ -106,7 +107,8 @@ class _Peers:
 
     def add_link(self, link: _Link) -> None:
         """Make a link's alias resolve on the networks that the two services share."""
-        shared = self._networks_of(link.source) & self._networks_of(link.target)
+        source = self._find_network_owner(link.source)
+        shared = self._networks_of(source) & self._networks_of(link.target)
         # Other stacks would see the alias on an external network.
         external = {item.spec.name for item in self._networks.by_key.values() if item.is_external}
         shared = shared - external or shared
@@ -134,6 +136,15 @@ class _Peers:
             if key != link.target and link.alias.lower() in aliases:
                 return key
         return None
+
+    def _find_network_owner(self, key: str) -> str:
+        """Return the service whose network namespace a service uses, which may be itself."""
+        for _ in self.specs:
+            owner = owner_in(self.specs[key].task.run.container.network_mode)
+            if (owner := owner.removeprefix(f"{self._networks.stack_name}_")) not in self.specs:
+                break
+            key = owner
+        return key
 
     def _networks_of(self, key: str) -> set[str]:
         return {use.network for use in self.specs[key].task.networks}

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Set
 from typing import TYPE_CHECKING
 
 from skep.domain.base import replace
+from skep.domain.checks.groups import find_problems
 from skep.domain.checks.service import check_service, check_shared_ports, check_stack
 from skep.domain.options.option import with_value
 from skep.domain.spec.service import DOCKER, Port, ServiceSpec, StackSpec
@@ -82,6 +83,8 @@ def _keep_valid(stack: StackSpec, cursors: Mapping[str, Cursor], invalid: Object
         except Rejected:
             continue
         services[spec.name] = spec
+    while names := {problem.service for problem in find_problems(tuple(services.values()))}:
+        services = {name: spec for name, spec in services.items() if name not in names}
     mounts = (mount for spec in services.values() for mount in spec.task.run.mounts)
     paths = {mount.project.path for mount in mounts if mount.project}
     part = replace(

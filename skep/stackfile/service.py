@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from skep.domain.base import Pairs, pairs
 from skep.domain.checks.service import check_service
+from skep.domain.groups import SERVICE_PREFIX, owner_in
 from skep.domain.options.option import with_value
 from skep.domain.options.service import SERVICE
 from skep.domain.spec.routing import LABEL_PREFIX
@@ -35,6 +36,7 @@ from skep.stackfile.health import NO_TEST, read_health, read_ready, read_safe_to
 from skep.stackfile.logs import read_log
 from skep.stackfile.members import with_members
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
+from skep.stackfile.namespaces import SharedNamespace, list_references
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import job_values
 from skep.stackfile.plaintexts import (
@@ -86,6 +88,7 @@ class StackContext(NamedTuple):
     secrets: Files
     paths: ProjectPaths
     awaited_jobs: frozenset[str] = frozenset()
+    namespaces: Sequence[SharedNamespace] = ()
 
 
 def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedService:
@@ -99,7 +102,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     fields = cursor.fields(_section(cursor))
     deploy = fields.section("deploy", keys.DEPLOY)
     settings: dict[str, Any] = {"mode": ServiceMode.REPLICATED} | jobs.read_settings(fields, deploy)
-    settings |= fields.values(_OPTIONS, _READERS) | deploy_values(fields, deploy)
+    settings |= _read_options(fields, name, context) | deploy_values(fields, deploy)
     if name in context.awaited_jobs and jobs.TRIGGERS not in fields:
         empty: dict[str, Any] = {}
         settings |= cursor.attempt(lambda _: job_values(fields, deploy, settings), empty)
@@ -145,6 +148,17 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
         _validate_spec(cursor, spec)
         _warn_about_updates(deploy, spec, ports)
     return ParsedService(spec, ports, has_explicit_replicas, build)
+
+
+def _read_options(fields: Fields, name: str, context: StackContext) -> dict[str, Any]:
+    """Read the settings that have a single key, with the full names of the namespaces' owners."""
+    references = list_references(fields)
+    others = Fields({key: item for key, item in fields.by_key.items() if key not in references})
+    return others.values(_OPTIONS, _READERS) | {
+        f"task.run.container.{shared.key}": SERVICE_PREFIX + shared.owner
+        for shared in context.namespaces
+        if shared.service == name and shared.key in references
+    }
 
 
 def _build(
@@ -231,7 +245,11 @@ def _network_settings(
             "cluster network, so the service uses the stack's default network"
         )
         return {_MODE: None, "task.networks": networks.read_attachments(None, short_name)}
-    if mode:
+    if mode and owner_in(mode):
+        # `check_dependent` rejects any networks, together with the other keys that must move.
+        if section is None:
+            return {}
+    elif mode:
         if section is not None:
             section.source.problems.add(
                 section.error(
@@ -242,7 +260,7 @@ def _network_settings(
         return {}
     no_uses: tuple[NetworkUse, ...] = ()
     used = cursor.attempt(lambda _: networks.read_attachments(section, short_name), no_uses)
-    if cursor.engine == DOCKER:
+    if cursor.engine == DOCKER and not mode:
         if "ports" in fields or len(used) > 1:
             used = _without_bridge(cursor, networks, used) or networks.read_attachments(
                 None, short_name
@@ -371,12 +389,12 @@ def _validate_spec(cursor: Cursor, spec: ServiceSpec) -> None:
     try:
         check_service(spec, spec.name)
     except Rejected as error:
-        if error.field == f"{spec.name}.name" or error.field.startswith(f"{spec.name}.ports"):
+        if error.field == f"{spec.name}.name" or error.field.startswith(f"{spec.name}.ports["):
             # The caller validates names and port conflicts across all services.
             return
         text = error.problem
         field = error.field.removeprefix(f"{spec.name}.")
-        cursor.source.problems.add(_error_for_field(cursor, field, text))
+        cursor.source.problems.add(error_for_field(cursor, field, text))
 
 
 def _keys() -> dict[str, str]:
@@ -393,7 +411,7 @@ def _keys() -> dict[str, str]:
 _KEYS = _keys()
 
 
-def _error_for_field(cursor: Cursor, field: str, text: str) -> StackFileError:
+def error_for_field(cursor: Cursor, field: str, text: str) -> StackFileError:
     """Return an error located at the stack file key for a spec field."""
     candidates = [
         candidate for candidate in _KEYS if re.match(rf"{re.escape(candidate)}(?![a-z_])", field)

@@ -12,7 +12,9 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from skep.domain.base import replace
+from skep.domain.checks.groups import find_count_problems, find_problems
 from skep.domain.checks.service import ports_collide, ports_overlap
+from skep.domain.groups import owners_of
 from skep.domain.options import values
 from skep.domain.releases import step_jobs, with_steps
 from skep.domain.spec.preview import allowance_problem
@@ -34,6 +36,7 @@ from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
 from skep.stackfile.links import WHOLE_FILE, IncludeResolver
 from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_all
+from skep.stackfile.namespaces import inherit_counts, read_namespaces
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
 from skep.stackfile.peers import connect_peers
@@ -43,6 +46,7 @@ from skep.stackfile.remainder import find_valid_part
 from skep.stackfile.service import (
     ParsedService,
     StackContext,
+    error_for_field,
     image_without_engine,
     read_service,
     with_engine,
@@ -275,18 +279,10 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
         stack_name = "stack"
     if not (workloads := jobs.list_workloads(fields)):
         raise top.error("the stack has no services; add at least one under 'services:'")
-    enabled: list[tuple[nodes.Scalar, Cursor]] = []
-    disabled: dict[str, tuple[str, ...]] = {}
-    empty: tuple[str, ...] = ()
-    for key, cursor in workloads:
-        profiles = cursor.attempt(functools.partial(_inactive_profiles, key.mark), empty)
-        if profiles:
-            disabled[key.text] = profiles
-        else:
-            enabled.append((key, cursor))
-    order = read_dependencies(
-        {key.text: cursor for key, cursor in enabled}, disabled, f"{stack_name}_"
-    )
+    enabled, disabled = _split_by_profile(workloads)
+    cursors = {key.text: cursor for key, cursor in enabled}
+    namespaces = read_namespaces(cursors, disabled, f"{stack_name}_")
+    order = read_dependencies(cursors, disabled, f"{stack_name}_", namespaces)
     context = StackContext(
         stack_name,
         read_networks(fields.get("networks"), stack_name),
@@ -295,6 +291,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
         read_secrets(fields.get("secrets"), stack_name),
         ProjectPaths(options.checkout),
         awaited_jobs(spec for spec, _ in order),
+        namespaces,
     )
     services: list[ParsedService] = []
     images: list[Cursor] = []
@@ -315,17 +312,17 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
             "--engine docker'), or set 'x-engine: process' to ignore the image and run the "
             "command directly on the node"
         )
-    cursors = {key.text: cursor for key, cursor in enabled}
     peers, order = connect_peers((item.spec for item in services), cursors, context.networks, order)
     services = [item._replace(spec=spec) for item, spec in zip(services, peers, strict=True)]
     _check_port_conflicts(services)
     cursors = {f"{stack_name}_{key.text}": cursor for key, cursor in enabled}
     services, context = _complete_mounts(link_images(services, cursors), cursors, context)
+    services = _pair_members(services, cursors, order)
     _check_services(services, cursors)
     jobs.check_dependents(order, {item.spec.name for item in services if item.spec.schedule})
     warn_missing_healthchecks(order, [service.spec for service in services])
     stack = _build_stack(services, locations, context, order)
-    allowances = fields.read("x-previews", _read_allowances, empty)
+    allowances = fields.read("x-previews", _read_allowances, tuple[str, ...]())
     watch_ns = fields.read("x-release-watch", _read_watch, None)
     omitted = tuple(sorted(f"{stack_name}_{key}" for key in disabled))
     created = tuple(sorted(top.source.created_paths))
@@ -343,6 +340,22 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     return stack
 
 
+def _split_by_profile(
+    workloads: Iterable[tuple[nodes.Scalar, Cursor]],
+) -> tuple[list[tuple[nodes.Scalar, Cursor]], dict[str, tuple[str, ...]]]:
+    """Return the enabled services, and the profiles of each disabled one."""
+    enabled: list[tuple[nodes.Scalar, Cursor]] = []
+    disabled: dict[str, tuple[str, ...]] = {}
+    empty: tuple[str, ...] = ()
+    for key, cursor in workloads:
+        profiles = cursor.attempt(functools.partial(_inactive_profiles, key.mark), empty)
+        if profiles:
+            disabled[key.text] = profiles
+        else:
+            enabled.append((key, cursor))
+    return enabled, disabled
+
+
 def _complete_mounts(
     services: list[ParsedService], cursors: Mapping[str, Cursor], context: StackContext
 ) -> tuple[list[ParsedService], StackContext]:
@@ -352,6 +365,27 @@ def _complete_mounts(
     specs, volumes = split_volumes(specs, cursors, context.volumes)
     services = [item._replace(spec=specs[item.spec.name]) for item in services]
     return services, context._replace(volumes=volumes)
+
+
+def _pair_members(
+    services: list[ParsedService], cursors: Mapping[str, Cursor], order: Order
+) -> list[ParsedService]:
+    """Complete the replica counts of services that share namespaces, and validate their groups."""
+    explicit = {item.spec.name for item in services if item.has_explicit_replicas}
+    by_name, explicit = inherit_counts([item.spec for item in services], explicit)
+    specs, dependencies = list(by_name.values()), (item.spec for item in order)
+    for problem in (*find_problems(specs, dependencies), *find_count_problems(specs)):
+        cursor = cursors[problem.service]
+        # An invalid member, or a circular dependency, has already been reported.
+        names = (problem.service, *owners_of(by_name[problem.service]))
+        if not any(cursor.source.problems.has_error_in(cursors[name].path) for name in names):
+            cursor.source.problems.add(error_for_field(cursor, problem.field, problem.message))
+    return [
+        item._replace(
+            spec=by_name[item.spec.name], has_explicit_replicas=item.spec.name in explicit
+        )
+        for item in services
+    ]
 
 
 def _read_watch(cursor: Cursor) -> int | None:

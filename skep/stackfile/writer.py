@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from skep.domain.base import replace
 from skep.domain.fencing import without_default_fencing
+from skep.domain.groups import NAMESPACE_KEYS, SERVICE_PREFIX, owner_in
 from skep.domain.members import SLOT
 from skep.domain.options.health import HEALTH
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS
@@ -133,6 +134,9 @@ def _workloads(spec: StackSpec, names: Names) -> Values:
     for service in spec.services:
         short_name = service.name.removeprefix(prefix)
         values = _service(service, short_name, names)
+        for key in NAMESPACE_KEYS:
+            if owner := owner_in(values.get(key, "")):
+                values[key] = SERVICE_PREFIX + owner.removeprefix(prefix)
         if service.name in spec.preserve_replicas:
             values["deploy"].pop("replicas", None)
         if len(engines) > 1:

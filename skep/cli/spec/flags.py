@@ -184,7 +184,7 @@ def _apply_list_changes(spec: ServiceSpec, changes: Iterable[lists.Change]) -> S
 def _with_modes_as_networks(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with its network mode expressed as a network name, as --network does."""
     mode = spec.task.run.container.network_mode
-    return _with_networks(spec, "", (NetworkUse(network=mode),)) if mode else spec
+    return _with_networks(spec, "", (NetworkUse(network=mode),)) if mode in NETWORK_MODES else spec
 
 
 def _with_networks(spec: ServiceSpec, mode: str, networks: tuple[NetworkUse, ...]) -> ServiceSpec:

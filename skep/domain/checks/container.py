@@ -9,6 +9,7 @@ import posixpath
 import re
 from collections.abc import Iterable
 
+from skep.domain.checks.groups import check_dependent
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -39,6 +40,7 @@ def check_container(spec: ServiceSpec, field: str) -> None:
     except Rejected as error:
         raise invalid_field(f"{where}.image", str(error)) from None
     check_files(run, where)
+    check_dependent(spec, field)
     _check_settings(run.container, f"{where}.container")
     _check_resources(spec.task, f"{where}.container")
     if run.container.network_mode:

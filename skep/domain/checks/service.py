@@ -9,6 +9,7 @@ import ipaddress
 import re
 
 from skep.domain.base import Pairs, Struct, encode, replace
+from skep.domain.checks import groups
 from skep.domain.checks.autoscale import check_autoscale
 from skep.domain.checks.backups import check_backup
 from skep.domain.checks.budgets import check_budget, find_group_conflicts
@@ -85,6 +86,9 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
     for index, message in find_group_conflicts(spec.services):
         raise invalid_field(f"{field}.services[{index}].disruption_budget", message)
     check_order(spec.dependencies, names, f"{field}.dependencies")
+    for problem in groups.find_problems(spec.services, spec.dependencies):
+        index = [service.name for service in spec.services].index(problem.service)
+        raise invalid_field(f"{field}.services[{index}].{problem.field}", problem.message)
     for index, name in enumerate(spec.preserve_replicas):
         if name not in names:
             where = f"{field}.preserve_replicas[{index}]"

@@ -171,11 +171,13 @@ CONTAINER = (
     ).allow_deployers(unless=confinement.find_host_namespace),
     Option(
         "ipc",
-        types.namespace("none", "private", "shareable", "host"),
+        types.namespace("none", "private", "shareable", "host", is_shareable=True),
         "ipc",
         engine="HostConfig.IpcMode",
     ).allow_deployers(unless=confinement.find_host_namespace),
-    Option("pid", types.namespace("host"), "pid", engine="HostConfig.PidMode"),
+    Option(
+        "pid", types.namespace("host", is_shareable=True), "pid", engine="HostConfig.PidMode"
+    ).allow_deployers(unless=confinement.find_host_namespace),
     Option("uts", types.namespace("host"), "uts", engine="HostConfig.UTSMode"),
     Option("userns_mode", types.namespace("host"), "userns_mode", engine="HostConfig.UsernsMode"),
     Option(

@@ -11,6 +11,7 @@ import re
 from dataclasses import replace
 from typing import Any
 
+from skep.domain.groups import owner_in
 from skep.domain.options import dockervalues, values
 from skep.domain.options.option import Option, Shape, Type, items
 from skep.domain.options.privileges import from_privileges, to_privileges
@@ -79,24 +80,18 @@ CPUSET = _matching(
 
 # Single values.
 
-_SHARED = re.compile(r"(service|container):")
 
+def namespace(*modes: str, is_shareable: bool = False) -> Type:
+    """Return the type of a namespace mode that accepts the given values.
 
-def namespace(*modes: str) -> Type:
-    """Return the type of a namespace mode that accepts the given values."""
+    With `is_shareable`, it also accepts "service:NAME".
+    """
+    choices = " or ".join(map(repr, (*modes, "service:NAME") if is_shareable else modes))
 
     def problem(value: str) -> str:
-        if _SHARED.match(value):
-            return (
-                f"cannot share the namespace of another container ('{value[:60]}'), which may run "
-                "on a different node; run both processes in one container, or use 'host' in both "
-                "services and constrain them to the same node"
-            )
-        return (
-            ""
-            if value in modes
-            else f"invalid value '{value[:40]}': must be {' or '.join(map(repr, modes))}"
-        )
+        if is_shareable and (owner := owner_in(value)):
+            return values.name_problem("service", owner)
+        return "" if value in modes else f"invalid value '{value[:40]}': must be {choices}"
 
     return Type(problem=problem)
 
@@ -104,17 +99,10 @@ def namespace(*modes: str) -> Type:
 def _network_mode(text: str) -> str:
     if text == "default":
         return ""
-    if _SHARED.match(text):
+    if text not in NETWORK_MODES and not owner_in(text):
         raise values.BadValue(
-            f"cannot share the network of another container ('{text[:60]}'), which may run on a "
-            "different node; remove the key and connect to the service's name instead of "
-            "localhost, moving its 'ports' along; to send traffic through a VPN, use the VPN's "
-            "proxy port or run both in one container"
-        )
-    if text not in NETWORK_MODES:
-        raise values.BadValue(
-            f"invalid network mode '{text[:40]}': must be 'host', 'none' or 'bridge'; list other "
-            "networks under 'networks'"
+            f"invalid network mode '{text[:40]}': must be 'host', 'none', 'bridge' or "
+            "'service:NAME'; list other networks under 'networks'"
         )
     return text
 
@@ -124,7 +112,7 @@ ISOLATION = replace(
     to_docker=lambda value: value or "default",
     from_docker=lambda value: dockervalues.text(value).replace("default", ""),
 )
-NETWORK_MODE = Type(parse=_network_mode, problem=namespace(*NETWORK_MODES).problem)
+NETWORK_MODE = replace(namespace(*NETWORK_MODES, is_shareable=True), parse=_network_mode)
 
 
 def _pull_policy(text: str) -> PullPolicy:

@@ -130,7 +130,8 @@ def _all_to_docker(spec: ServiceSpec) -> dict[str, Any]:
     run, task = spec.task.run, body["TaskTemplate"]
     task["ContainerSpec"]["Image"] = with_digest(run.image, run.image_digest) or PROCESS
     task["Runtime"] = "container"
-    if run.container.network_mode:
+    # Swarm cannot express a shared namespace. Updates preserve it, like other such settings.
+    if run.container.network_mode in NETWORK_MODES:
         task["Networks"] = [{"Target": run.container.network_mode}]
     if run.health is not None:
         _omit_unset_timings(task["ContainerSpec"]["Healthcheck"], run.health)

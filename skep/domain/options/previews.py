@@ -70,7 +70,7 @@ CONTAINED = frozenset[str]().union(
         """domainname mac_address dns dns_search dns_options extra_hosts init is_read_only is_tty
         is_stdin_open cap_add cap_drop group_add security_opt sysctls ulimits.* shm_bytes
         memory_swap_bytes memory_swappiness oom_score_adj cpu_shares cpu_period cpu_quota cpuset
-        block_weight block_limits.* cgroupns_mode ipc isolation pull_policy log_driver
+        block_weight block_limits.* cgroupns_mode ipc pid isolation pull_policy log_driver
         pull_refresh_ns
         log_options""",
     ),
@@ -96,7 +96,7 @@ OPT_IN = frozenset[str]().union(
     _paths(
         _CONTAINER,
         """annotations is_privileged devices.* device_requests.* device_cgroup_rules
-        is_oom_kill_disabled cpu_realtime_period cpu_realtime_runtime cgroup_parent pid uts
+        is_oom_kill_disabled cpu_realtime_period cpu_realtime_runtime cgroup_parent uts
         userns_mode runtime storage_options""",
     ),
 )

@@ -80,7 +80,11 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     """The values may contain templates."""
     annotations: Pairs = ()
     network_mode: str = ""
-    """"" for cluster networks, "host", "none", or "bridge" for the engine's default bridge."""
+    """"" for cluster networks, "host", "none", or "bridge" for the engine's default bridge.
+
+    Like `pid` and `ipc`, it may also be "service:NAME", with the full name of a service in the same
+    stack; see `skep.domain.groups`.
+    """
     mac_address: str = ""
     dns: tuple[str, ...] = ()
     dns_search: tuple[str, ...] = ()

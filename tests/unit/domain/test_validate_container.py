@@ -188,7 +188,7 @@ REJECTED: list[tuple[ServiceSpec, str, str]] = [
         "cannot be combined with a CPU limit",
     ),
     (container(cpuset="x"), f"{C}.cpuset", "is not a valid CPU list"),
-    (container(ipc="container:x"), f"{C}.ipc", "cannot share the namespace of another container"),
+    (container(ipc="container:x"), f"{C}.ipc", "or 'service:NAME'"),
     (
         container(block_limits=(BlockLimit(kind="x", path="/a", rate=1),)),
         f"{C}.block_limits[0]",

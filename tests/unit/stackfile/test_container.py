@@ -215,10 +215,9 @@ def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
         ("hostname: '{{.Task.Slt}}'", "unknown template at character 1"),
         (
             "network_mode: service:db",
-            "a.yml:5:19: network_mode: cannot share the network of another container "
-            "('service:db')",
+            "a.yml:5:19: network_mode: service 'db' is not defined",
         ),
-        ("network_mode: weave", "'weave': must be 'host', 'none' or 'bridge'"),
+        ("network_mode: weave", "'weave': must be 'host', 'none', 'bridge' or 'service:NAME'"),
         ("dns: ns.example.com", "'ns.example.com' is not an IP address"),
         ("extra_hosts: [db]", "a.yml:5:19: invalid extra host 'db'"),
         ("extra_hosts: {db: example.com}", "invalid host entry 'db:example.com'"),
@@ -248,7 +247,7 @@ def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
         ("memswap_limit: 1g", "requires a memory limit"),
         ("mem_swappiness: 101", "101 is out of range"),
         ("cpuset: a", "'a' is not a valid CPU list"),
-        ("ipc: service:db", "cannot share the namespace of another container"),
+        ("ipc: service:db", "ipc: service 'db' is not defined"),
         ("pid: private", "pid: invalid value 'private': must be 'host'"),
         ("isolation: hyperv", "isolation: invalid value 'hyperv': must be 'default'"),
         ("pull_policy: build", "pull policy 'build' is not supported"),

@@ -19,7 +19,6 @@ REJECTED = {
     "g17": "service 'app' depends on undefined service 'db'",
     "g18": "none of its profiles is in COMPOSE_PROFILES: data",
     "g21": "circular dependency: a -> b -> a",
-    "g68": "cannot share the network of another container ('service:db')",
     "g101": "condition must be 'service_started' or 'service_healthy' or 'service_completed_succ",
     "g103": "service 'app' depends on undefined service 'db'",
 }

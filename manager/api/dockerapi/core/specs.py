@@ -120,7 +120,7 @@ def image_id(image: str) -> str:
 
 def network_ids(view: View, spec: ServiceSpec) -> tuple[str, ...]:
     """Return the IDs of a spec's networks, using the name for any that no longer exist."""
-    if mode := spec.task.run.container.network_mode:
+    if (mode := spec.task.run.container.network_mode) in NODE_NETWORKS:
         return (NODE_NETWORKS[mode].id,)
     uses = spec.task.networks
     networks = ((use.network, view.named(Network, use.network)) for use in uses)

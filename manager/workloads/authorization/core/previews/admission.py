@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.claims import ALL_HOSTS, hosts_of
+from skep.domain.groups import owner_in
 from skep.domain.options.confinement import find_unsafe_mount, find_unsafe_process_user
 from skep.domain.options.previews import find_restricted_options
 from skep.domain.rows.images import builtin_images
@@ -179,7 +180,7 @@ def _find_in_networks(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[s
     if not spec.name.startswith(boundary.prefix):
         yield f"name:{spec.name}", _misnamed(boundary)
     container = spec.task.run.container
-    if (mode := container.network_mode) not in ("", "none"):
+    if (mode := container.network_mode) not in ("", "none") and not owner_in(mode):
         yield "option:network_mode", f"uses the node's {mode!r} network"
     for use in spec.task.networks:
         if boundary.owns_network(use.network):

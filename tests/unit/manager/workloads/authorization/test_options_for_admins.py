@@ -123,7 +123,7 @@ ADMIN_ONLY_CASES: list[tuple[dict[str, Any], str]] = [
         for values, expected in (
             ({"runtime": "other", "network_mode": "none"}, "the option 'runtime'"),
             ({"is_privileged": True}, "the option 'privileged'"),
-            ({"pid": "host"}, "the option 'pid'"),
+            ({"pid": "host"}, "container.pid: "),
             ({"uts": "host"}, "the option 'uts'"),
             ({"userns_mode": "host"}, "the option 'userns_mode'"),
             ({"ipc": "host"}, "container.ipc: "),
