@@ -54,6 +54,7 @@ KEY = Budget(length=16 * KIB, reject_excess=True)
 """A public key or a certificate."""
 # A netproxy reports at most a few lines per port, network, service and task.
 LINES = Budget(length=8 * KIB, items=10_000)
+_ARCHITECTURES = Budget(length=32, items=32, reject_excess=True)
 DEFAULT = Budget(length=8 * KIB, items=1000, reject_excess=True)
 """The fallback for fields not listed below. `test_worker_fields.py` fails if a field uses it."""
 
@@ -160,7 +161,12 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "details": Budget(length=8 * KIB, items=32, total=8000),
         "data_node_ids": Budget(length=1 * KIB, items=32, total=8000),
     },
-    "ImageResponse": {"request_id": WORD, "digest": WORD, "error": TEXT},
+    "ImageResponse": {
+        "request_id": WORD,
+        "digest": WORD,
+        "error": TEXT,
+        "architectures": _ARCHITECTURES,
+    },
     "PathResponse": {
         "request_id": WORD,
         "statuses": Budget(items=PATHS_LIMIT),
@@ -230,6 +236,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "problem": TEXT,
     },
     "PushOutput": {
+        "architectures": _ARCHITECTURES,
         "data": Budget(length=MIB, reject_excess=True),
         "blobs": Budget(items=20_000, reject_excess=True),
         "layers": Budget(items=20_000, reject_excess=True),

@@ -277,9 +277,15 @@ def select_platform(
     that of the nodes.
 
     Raises:
-        OperationError: The nodes have more than one architecture.
+        OperationError: The nodes have several architectures, and none is the engine's.
     """
     if build.platform or "platforms" in build.options or archs <= {engine.arch}:
+        return build
+    if engine.arch in archs:
+        reporter.info(
+            f"the image for {build.key} is built for linux/{engine.arch}, so it runs only on nodes "
+            "with that platform"
+        )
         return build
     if len(archs) > 1:
         raise OperationError(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -14,16 +15,19 @@ from skep.domain.download_limits import (
     check_size,
 )
 from skep.domain.messages.images import Layer
+from skep.domain.options.constraints import FALLBACK_ARCHITECTURES, normalize_architecture
 from skep.domain.rows.images import BLOB_LIMIT_BYTES, Blob
 from skep.errors import Rejected
 
-# An engine falls back to these architectures if an index has no manifest for its own.
-_FALLBACKS = {"amd64": "386", "arm64": "arm"}
 # The architectures of manifests that an engine may fetch on any node, such as attestations.
 _NEUTRAL = ("", "unknown")
+_ARCHITECTURE = re.compile("[a-z0-9_]{1,32}")
+_ARCHITECTURES_LIMIT = 32
 
 
-class _Platform(msgspec.Struct, frozen=True):
+class ImagePlatform(msgspec.Struct, frozen=True):
+    """The platform fields of an index entry or of an image configuration."""
+
     architecture: str = ""
     os: str = ""
 
@@ -31,12 +35,16 @@ class _Platform(msgspec.Struct, frozen=True):
 class _Descriptor(msgspec.Struct, frozen=True):
     digest: str
     size: int
-    platform: _Platform | None = None
+    platform: ImagePlatform | None = None
 
 
 class _Manifest(msgspec.Struct, frozen=True):
     config: _Descriptor | None = None
     layers: tuple[_Descriptor, ...] = ()
+    manifests: tuple[_Descriptor, ...] = ()
+
+
+class _Index(msgspec.Struct, frozen=True):
     manifests: tuple[_Descriptor, ...] = ()
 
 
@@ -82,11 +90,36 @@ def parse_references(data: bytes, architectures: Collection[str] | None = None) 
 def _select(
     manifests: tuple[_Descriptor, ...], architectures: Collection[str]
 ) -> tuple[_Descriptor, ...]:
-    platforms = [(manifest, manifest.platform or _Platform()) for manifest in manifests]
+    platforms = [(manifest, manifest.platform or ImagePlatform()) for manifest in manifests]
     usable = [(m, p.architecture) for m, p in platforms if p.os in ("linux", *_NEUTRAL)]
     offered = {architecture for _, architecture in usable}
-    needed = {name if name in offered else _FALLBACKS.get(name) for name in architectures}
+    needed = {
+        name if name in offered else FALLBACK_ARCHITECTURES.get(name) for name in architectures
+    }
     return tuple(manifest for manifest, name in usable if name in needed or name in _NEUTRAL)
+
+
+def parse_architectures(document: bytes) -> tuple[str, ...]:
+    """Return the Linux architectures of an index or of an image configuration, or () if unknown."""
+    try:
+        entries = msgspec.json.decode(document, type=_Index).manifests
+        platforms = [entry.platform or ImagePlatform() for entry in entries]
+        return linux_architectures(platforms or [msgspec.json.decode(document, type=ImagePlatform)])
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return ()
+
+
+def linux_architectures(platforms: Iterable[ImagePlatform]) -> tuple[str, ...]:
+    """Return the architectures of an image's platforms, or () if one may run on any node."""
+    names = [item.architecture for item in platforms if item.os in ("linux", "")]
+    return valid_architectures(name for name in names if name != "unknown")
+
+
+def valid_architectures(names: Iterable[str]) -> tuple[str, ...]:
+    """Return untrusted architecture names in canonical form, or () if any is invalid."""
+    unique = sorted(set(map(normalize_architecture, names)))
+    is_valid = len(unique) <= _ARCHITECTURES_LIMIT and all(map(_ARCHITECTURE.fullmatch, unique))
+    return tuple(unique) if is_valid else ()
 
 
 class _RootFs(msgspec.Struct, frozen=True):

@@ -497,7 +497,12 @@ def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, 
         "encryption": _encryption_advice(nodes.values()),
         "constraints": _constraint_advice(task.placement.constraints, nodes.values()),
         "max replicas": f"max replicas per node is {max_replicas}: raise the limit, or add a node",
-        "platform": f"the service supports only these platforms: {', '.join(platforms)}",
+        "platform": (
+            f"the service supports only these platforms: {', '.join(platforms)}"
+            if platforms
+            else f"the image is built only for {', '.join(task.run.image_architectures)}: add such "
+            "a node, or use an image that is built for the other nodes"
+        ),
         "host port": (
             "a host-mode port is already in use on the other nodes; it allows only one task per "
             "node"

@@ -109,6 +109,8 @@ def test_deploy_builds_image_and_uploads_only_changed_layers(shop: Shop) -> None
     assert names == ["shop-web", "skep.internal/shop/web", "skep.internal/shop/web"]
     (row,) = shop.cluster.rows("image", "ls")[:1]
     assert row["services"] == ["shop_web"]
+    inspected = shop.cluster.run("service", "inspect", "shop_web").stdout
+    assert re.search(r'"image_architectures": \[\s*"\w+"\s*\]', inspected)
 
 
 def test_new_build_machine_does_not_upload_existing_layers(shop: Shop) -> None:

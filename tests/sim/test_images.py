@@ -14,6 +14,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.spec.service import DOCKER, ENGINES, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.protocol import ResolvedImage
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World, simulate
 
@@ -44,14 +45,16 @@ class Resolver:
     node: str
     registry: Registry
 
-    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
+    async def resolve(
+        self, image: str, login: RegistryCredentials | None, **_: bool
+    ) -> ResolvedImage:
         self.registry.asked_by.append(self.node)
         await self.registry.is_responding.wait()
         if self.node in self.registry.distrusted_by:
             raise Retryable("the registry can't be trusted")
         if image not in self.registry.digests:
             raise Rejected(f"there is no {image}")
-        return self.registry.digests[image]
+        return ResolvedImage(self.registry.digests[image])
 
 
 @dataclass

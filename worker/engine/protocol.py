@@ -191,11 +191,22 @@ class LogReader(Protocol):
         """Close the reader. Idempotent."""
 
 
+class ResolvedImage(NamedTuple):
+    """What a registry has for an image name."""
+
+    digest: str
+    """Has the form "sha256:..."."""
+    architectures: tuple[str, ...] = ()
+    """Empty if unknown."""
+
+
 class ImageResolver(Protocol):
     """Resolves image names to digests using their registries."""
 
-    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
-        """Return an image's digest ("sha256:...") within a few seconds.
+    async def resolve(
+        self, image: str, login: RegistryCredentials | None, *, needs_architectures: bool = False
+    ) -> ResolvedImage:
+        """Resolve an image within a few seconds; see `ImageRequest`.
 
         Raises Rejected or Retryable if the image cannot be resolved.
         """
@@ -235,6 +246,11 @@ class NodeOffers(Protocol):
 
     async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         """Return the registry's digest for a tag, or "" if the agent cannot resolve it."""
+
+    async def architectures(
+        self, name: ImageName, login: RegistryCredentials | None
+    ) -> tuple[str, ...]:
+        """Return the architectures of an image with a digest, or () if they cannot be read."""
 
     async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether an image that was pulled with `login` can also be pulled anonymously."""

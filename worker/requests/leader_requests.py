@@ -113,14 +113,15 @@ class LeaderRequests:
 
 async def resolve_image(resolver: ImageResolver | None, request: ImageRequest) -> ImageResponse:
     """Resolve an image's digest, and return it or the error in a response."""
-    digest, error, is_local = "", "", False
     try:
         if resolver is None:
             raise Rejected("cannot query the registry: this node has no Docker engine")
-        digest = await resolver.resolve(request.image, request.credentials)
-    except (Rejected, Retryable) as failure:
-        error, is_local = str(failure), isinstance(failure, Retryable)
-    log.info("image=%s digest=%s why=%s", request.image, digest or "unknown", error)
-    return ImageResponse(
-        request_id=request.request_id, digest=digest, error=error, is_local=is_local
-    )
+        digest, architectures = await resolver.resolve(
+            request.image, request.credentials, needs_architectures=request.needs_architectures
+        )
+    except (Rejected, Retryable) as error:
+        log.info("image=%s digest=unknown why=%s", request.image, error)
+        is_local = isinstance(error, Retryable)
+        return ImageResponse(request_id=request.request_id, error=str(error), is_local=is_local)
+    log.info("image=%s digest=%s", request.image, digest)
+    return ImageResponse(request_id=request.request_id, digest=digest, architectures=architectures)

@@ -24,7 +24,14 @@ from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
-from skep.manager.workloads.images.core.digests import Pin, image_lookups, image_of, specs_of
+from skep.manager.workloads.images.core.digests import (
+    Pin,
+    image_lookups,
+    image_of,
+    pinned_image_of,
+    specs_of,
+)
+from skep.manager.workloads.images.core.platforms import is_mixed
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -70,7 +77,8 @@ class ImageResolver:
         Raises:
             CallError: The cluster has no quorum.
         """
-        if not any(map(image_of, specs_of(request))):
+        tables = self._store.tables
+        if not any(image_of(spec) or pinned_image_of(tables, spec) for spec in specs_of(request)):
             return {spec.name: Pin() for spec in specs_of(request)}
         # A new leader may not have applied the latest service changes yet.
         await catch_up(self._store)
@@ -129,12 +137,13 @@ class ImageResolver:
                     principal=principal,
                     image=image,
                     credentials=Dependencies(self._store.tables).login(registry_of(image), stack),
+                    needs_architectures=is_mixed(self._store.tables),
                 )
                 try:
                     if sessions is not None:
                         response = await sessions.query_image(node.id, request)
                         if not response.is_local:
-                            return Pin(response.digest, response.error)
+                            return Pin(response.digest, response.error, response.architectures)
                         failed[node.id] = Pin(problem=response.error)
                         continue
                 except Retryable as error:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from skep.api import codec
 from skep.domain.base import NodeId, Struct, replace
 from skep.domain.identity import Caller, Role, current_caller
+from skep.domain.manifest import valid_architectures
 from skep.domain.messages.execution import ExecMessage, ExecOutput, ExecStreamRequest
 from skep.domain.messages.images import (
     CheckReaderRequest,
@@ -187,7 +188,9 @@ class _RecordingStream:
             check_output(push)
             if image is None or push.problem:
                 return None
-            return replace(image, blobs=self._manifests.derive_blobs(image.blobs[0], push.blobs))
+            blobs = self._manifests.derive_blobs(image.blobs[0], push.blobs)
+            architectures = valid_architectures(push.architectures)
+            return replace(image, blobs=blobs, architectures=architectures)
         except Rejected as error:
             log.warning("push=%s node=%s rejected why=%s", self.name, self.node_id, error)
             raise CallError(

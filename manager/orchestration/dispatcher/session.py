@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from skep.api import codec
 from skep.domain.base import NodeId, SessionId, TaskId, replace
 from skep.domain.digest import is_digest
+from skep.domain.manifest import valid_architectures
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
     MetricsResponse,
@@ -260,4 +261,5 @@ def _validated(response: ImageResponse) -> ImageResponse:
     if response.digest and not is_digest(response.digest):
         error = "a node responded with an invalid digest"
         return ImageResponse(request_id=response.request_id, error=error, is_local=True)
-    return replace(response, error=response.error[:TEXT_LIMIT])
+    architectures = valid_architectures(response.architectures)
+    return replace(response, error=response.error[:TEXT_LIMIT], architectures=architectures)

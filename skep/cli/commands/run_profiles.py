@@ -19,8 +19,7 @@ from skep.cli.terminal.output import warn
 from skep.client import ClientError, Cluster
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedService
-from skep.domain.options.option import with_value
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import ServiceSpec, with_digest_of
 
 
 async def check_deployed(cluster: Cluster, scope: Scope, options: RunOptions) -> None:
@@ -44,7 +43,7 @@ async def check_deployed(cluster: Cluster, scope: Scope, options: RunOptions) ->
         remedy = _describe_remedy(new, scope.format_deploy(key))
         if old is None:
             raise Failure(f"{key} must be deployed before a run, and {cause}; {remedy}")
-        if with_value(old, "task.run.image_digest", new.task.run.image_digest).task == new.task:
+        if with_digest_of(old, new.task.run).task == new.task:
             # A tag can move at any time, which must not break a script.
             warn(f"{key} was deployed with an earlier image of its tag, and {cause}; {remedy}")
             continue

@@ -107,6 +107,8 @@ class PushOutput(Struct, frozen=True, kw_only=True):
     """ID of the node."""
     data: bytes = b""
     """The response to `PushInput.read`."""
+    architectures: tuple[str, ...] = ()
+    """For a tagged manifest, the architectures of the image, if it names them."""
 
 
 class LocateImageRequest(Struct, frozen=True, kw_only=True):

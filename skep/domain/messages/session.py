@@ -120,6 +120,8 @@ class ImageRequest(Struct, frozen=True, kw_only=True):
     principal: Principal
     image: str
     credentials: RegistryCredentials | None = None
+    needs_architectures: bool = False
+    """Whether to report the architectures even if that takes requests that count as a pull."""
 
 
 class ImageResponse(Struct, frozen=True, kw_only=True):
@@ -132,6 +134,8 @@ class ImageResponse(Struct, frozen=True, kw_only=True):
     """The error is specific to this node. Another node may be able to reach or trust the
     registry.
     """
+    architectures: tuple[str, ...] = ()
+    """The architectures of the image, if they are known."""
 
 
 class VolumeDeleted(Struct, frozen=True, kw_only=True):

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from skep.domain.base import Struct, lookup
 from skep.domain.rows.nodes import Node, NodeDescription
-from skep.domain.spec.service import Platform
+from skep.domain.spec.service import Platform, TaskSpec
 from skep.errors import Rejected
 
 _KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE | re.ASCII)
@@ -22,6 +22,8 @@ _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE | re.ASCII
 _LABELS = "node.labels."
 # The prefix of the node attributes that hold the labels of its Docker engine.
 ENGINE_LABELS = "engine.labels."
+FALLBACK_ARCHITECTURES = {"amd64": "386", "arm64": "arm"}
+"""The architecture that an engine uses if an image does not have the node's own."""
 # Maps the kernel's name of an architecture to the name that images use.
 _ARCHES = {
     "x86_64": "amd64",
@@ -129,6 +131,20 @@ def is_supported(platforms: tuple[Platform, ...], node: NodeDescription) -> bool
         )
         for platform in platforms
     )
+
+
+def suits_platform(task: TaskSpec, node: NodeDescription) -> bool:
+    """Return whether a node has one of a task's platforms, which default to those of its image."""
+    if task.placement.platforms:
+        return is_supported(task.placement.platforms, node)
+    offered = task.run.image_architectures
+    return not offered or any(runs_natively(name, node.arch) for name in offered)
+
+
+def runs_natively(image_architecture: str, node_architecture: str) -> bool:
+    """Return whether a node runs an image without emulation."""
+    image, node = map(normalize_architecture, (image_architecture, node_architecture))
+    return image in (node, FALLBACK_ARCHITECTURES.get(node))
 
 
 def normalize_architecture(name: str) -> str:

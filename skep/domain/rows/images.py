@@ -68,6 +68,7 @@ class Image(Object, frozen=True, kw_only=True):
     """The deployer that the image is charged to for quota purposes."""
     failure: str = ""
     """Set if the image's release failed or was rolled back since its most recent push."""
+    architectures: tuple[str, ...] = ()
 
     @property
     def size_bytes(self) -> int:

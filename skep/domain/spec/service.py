@@ -341,6 +341,10 @@ class RunSpec(Struct, frozen=True, kw_only=True):
     log: LogPolicy = LogPolicy()
     image_digest: str = ""
     """The digest ("sha256:...") that managers resolved `image` to at deploy time, if they could."""
+    image_architectures: tuple[str, ...] = ()
+    """The architectures of the image, such as "arm64", if managers could determine them. Tasks run
+    only on matching nodes, unless `Placement.platforms` is set.
+    """
     mounts: tuple[Mount, ...] = ()
     configs: tuple[FileReference, ...] = ()
     secrets: tuple[FileReference, ...] = ()
@@ -521,6 +525,16 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
             and (health is None or health.test == ("NONE",))
             and self.task.run.ready is None
         )
+
+
+def with_digest_of(spec: ServiceSpec, source: RunSpec) -> ServiceSpec:
+    """Return a spec with what managers have resolved about the image of `source`."""
+    run = replace(
+        spec.task.run,
+        image_digest=source.image_digest,
+        image_architectures=source.image_architectures,
+    )
+    return replace(spec, task=replace(spec.task, run=run))
 
 
 class NetworkSpec(Struct, frozen=True, kw_only=True):

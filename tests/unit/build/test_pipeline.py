@@ -24,7 +24,8 @@ def test_build_platform_matches_the_nodes() -> None:
     with pytest.raises(
         OperationError, match=r"linux/amd64 or linux/arm64; .*'platform: linux/amd64'"
     ):
-        platform("amd64", "amd64", "arm64")
+        platform("riscv64", "amd64", "arm64")
+    assert platform("amd64", "amd64", "arm64") == ""
     explicit = WEB._replace(platform="linux/arm64")
     assert platform("amd64", "amd64", "arm64", build=explicit) == "linux/arm64"
     multi_platform = WEB._replace(

@@ -168,6 +168,11 @@ class NodeImages(ReadOnly):
     async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         return await self.pull_cache.digest(name, login)
 
+    async def architectures(
+        self, name: ImageName, login: RegistryCredentials | None
+    ) -> tuple[str, ...]:
+        return await self.pull_cache.architectures(name, login)
+
     async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         return await self.pull_cache.is_public(name, login)
 

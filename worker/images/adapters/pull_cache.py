@@ -158,6 +158,16 @@ class PullCache(ReadOnly):
                 )
         return ""
 
+    async def architectures(
+        self, name: ImageName, login: RegistryCredentials | None
+    ) -> tuple[str, ...]:
+        """Return the architectures of an image with a digest, or () if they cannot be read."""
+        with contextlib.suppress(Rejected, Retryable):
+            if self.info is not None:
+                config = parse_registry_config(await self.info())
+                return await self._registries.architectures(config, name, login)
+        return ()
+
     async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether an image can be pulled without credentials; see `NodeOffers.is_public`."""
         if not await self.digest(name, None):

@@ -10,7 +10,7 @@ from functools import cached_property
 
 from skep.domain.base import replace
 from skep.domain.digest import Digest
-from skep.domain.manifest import config_of, layers_of, parse_references
+from skep.domain.manifest import config_of, layers_of, parse_architectures, parse_references
 from skep.domain.messages.images import (
     READ_BYTES,
     BlobEnd,
@@ -116,7 +116,8 @@ class _Push:
         if request.end is not None:
             return PushOutput(blobs=(self._finish(request.end),))
         if request.manifest is not None:
-            return PushOutput(blobs=self._add(request.manifest))
+            blobs = self._add(request.manifest)
+            return PushOutput(blobs=blobs, architectures=self._architectures(request.manifest.data))
         if request.read is not None:
             return PushOutput(data=self._read(request.read))
         if request.layers:
@@ -200,6 +201,10 @@ class _Push:
         if manifest.tag:
             self._store.add_pushed_image(self._scope, manifest_blob.digest, blobs)
         return blobs
+
+    def _architectures(self, manifest: bytes) -> tuple[str, ...]:
+        config = config_of(manifest)
+        return parse_architectures(self._scope.read(config) if config else manifest)
 
     def _blobs_of(self, data: bytes, depth: int = 0) -> list[Blob]:
         """Return every blob that a manifest references. Raises Rejected if any is missing."""

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TypeVar
 
 from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, LimitExceeded
+from skep.domain.manifest import config_of, parse_architectures
 from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.imagename import ImageName
 from skep.errors import Rejected, Retryable
@@ -98,6 +99,18 @@ class RegistryClient:
                     digest = name.digest or response.headers.get("Docker-Content-Digest", "")
                     return digest if response.status == 200 and _DIGEST.fullmatch(digest) else ""
         return ""
+
+    async def architectures(
+        self, config: RegistryConfig, name: ImageName, login: RegistryCredentials | None
+    ) -> tuple[str, ...]:
+        """Return the architectures of an image with a digest. Raises the same errors as `read`."""
+
+        async def fetch(path: str) -> bytes:
+            return b"".join([data async for data in self.read(config, name, login, path)])
+
+        manifest = await fetch(f"manifests/{name.digest}")
+        digest = config_of(manifest)
+        return parse_architectures(await fetch(f"blobs/{digest}") if digest else manifest)
 
     async def has_blob(
         self,

@@ -21,7 +21,7 @@ from typing import TypeVar
 
 from skep.domain.base import NodeId, ServiceId, Struct
 from skep.domain.hostpaths import supports_subpaths, uses_subpath
-from skep.domain.options.constraints import are_met, is_supported
+from skep.domain.options.constraints import are_met, suits_platform
 from skep.domain.options.templates import may_expand_to
 from skep.domain.project import can_provide, needs_seeding
 from skep.domain.rows.nodes import (
@@ -282,11 +282,6 @@ def _has_removed_volume(load: NodeLoad, requirements: TaskRequirements) -> bool:
     )
 
 
-def _has_platform(node: Node, requirements: TaskRequirements) -> bool:
-    platforms = requirements.spec.placement.platforms
-    return not platforms or is_supported(platforms, node.description)
-
-
 def _is_below_max_replicas(load: NodeLoad, requirements: TaskRequirements) -> bool:
     limit = requirements.spec.placement.max_replicas_per_node
     if limit is None:
@@ -332,9 +327,11 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
     ),
     _compatibility(
         "platform",
-        _has_platform,
+        lambda node, requirements: suits_platform(requirements.spec, node.description),
         lambda count: f"unsupported platform on {_nodes(count)}",
-        lambda requirements: requirements.spec.placement.platforms,
+        lambda requirements: (
+            requirements.spec.placement.platforms or requirements.spec.run.image_architectures
+        ),
     ),
 )
 """Filters that depend only on the node, not on its tasks. The orchestrator also uses them (see

@@ -7,12 +7,11 @@ scaling and restarts. For any other change, the new spec must be free of `restri
 from __future__ import annotations
 
 from skep.domain.base import replace
-from skep.domain.options.option import with_value
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Object, Service
 from skep.domain.rows.users import User
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import ServiceSpec, with_digest_of
 from skep.manager.database.store.core import rejections
 from skep.manager.orchestration.services.revisions import (
     list_fallback_revisions,
@@ -60,9 +59,7 @@ def check_spec(owners: Owners, user: User, before: Object | None, after: Service
 
 def _explain_digest(old: Service | None, new: Service) -> str:
     """Return advice if a service changes only because its image's tag has moved, or ""."""
-    digest = "" if old is None else old.spec.task.run.image_digest
-    pinned = with_value(new.spec, "task.run.image_digest", digest)
-    if old is None or not is_same_definition(old.spec, pinned):
+    if old is None or not is_same_definition(old.spec, with_digest_of(new.spec, old.spec.task.run)):
         return ""
     return "; only its image's digest has changed: to keep it, pass --resolve-image changed"
 

@@ -26,12 +26,13 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import parse_builtin_image, registry_of
-from skep.domain.spec.service import DOCKER, ServiceSpec
+from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, with_digest_of
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.images.core import promotion, running
+from skep.manager.workloads.images.core.platforms import is_mixed, record_architectures
 from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
@@ -48,6 +49,7 @@ class Pin:
 
     digest: str = ""
     problem: str = ""
+    architectures: tuple[str, ...] = ()
     is_fresh: bool = False
     """Whether the registry has just returned the digest."""
 
@@ -71,7 +73,10 @@ class ImageLookup:
         if not self.needs_query:
             return self.current
         result = results[self.image, self.stack]
-        return Pin(result.digest or self.current.digest, result.problem, bool(result.digest))
+        if "@" in self.image:
+            return Pin(architectures=result.architectures)
+        digest = result.digest or self.current.digest
+        return Pin(digest, result.problem, result.architectures, bool(result.digest))
 
 
 def has_specs(kind: type[Struct]) -> bool:
@@ -96,12 +101,26 @@ def image_of(spec: ServiceSpec) -> str:
     There is none if the reference already has a digest, the image is in the built-in registry,
     pulling is disabled, or the service does not run a container.
     """
+    image = spec.task.run.image
+    return image if "@" not in image and _is_pulled(spec) else ""
+
+
+def _is_pulled(spec: ServiceSpec) -> bool:
+    """Return whether nodes pull a service's image from an external registry."""
     run = spec.task.run
-    is_local = run.container.pull_policy is PullPolicy.NEVER
-    is_known = is_local or "@" in run.image or parse_builtin_image(run.image) is not None
-    if spec.task.engine != DOCKER or is_known or not registry_of(run.image):
+    if spec.task.engine != DOCKER or run.container.pull_policy is PullPolicy.NEVER:
+        return False
+    return parse_builtin_image(run.image) is None and registry_of(run.image) != ""
+
+
+def pinned_image_of(view: View, spec: ServiceSpec) -> str:
+    """Return an image with a digest that is looked up only for its architectures, or ""."""
+    run = spec.task.run
+    if "@" not in run.image or not _is_pulled(spec):
         return ""
-    return run.image
+    existing = view.named(Service, spec.name)
+    is_new = existing is None or existing.spec.task.run.image != run.image
+    return run.image if is_new and is_mixed(view) else ""
 
 
 def image_lookups(view: View, request: Any, now_ns: int) -> tuple[ImageLookup, ...]:
@@ -127,6 +146,8 @@ def image_lookups(view: View, request: Any, now_ns: int) -> tuple[ImageLookup, .
                 source and view.named(Service, source)
             )
             should_resolve &= existing is None or _is_refresh_due(spec, existing, current, now_ns)
+        if pinned := pinned_image_of(view, spec):
+            image, should_resolve = pinned, policy is not ResolveImage.NEVER
         lookups.append(ImageLookup(spec, image, current, should_resolve and image != "", stack))
     return tuple(lookups)
 
@@ -156,21 +177,26 @@ def apply_pins(
     """
     if not pins and getattr(request, "promotion", None) is None:
         return request
-    specs = tuple(_with_digest(spec, pins[spec.name].digest) for spec in specs_of(request))
-    if isinstance(request, DeployStackRequest):
-        deploy: DeployStackRequest = request
-        if not _restores_revision(view, deploy):
-            deploy = replace(deploy, spec=replace(deploy.spec, services=specs))
-        if deploy.promotion is not None:
-            deploy = promotion.promote(view, deploy, user)
-        elif deploy.keep_images:
-            deploy = replace(deploy, spec=running.keep_images(view, deploy.spec))
-        resolved = tuple(
-            with_digest(view, spec, f"spec.services[{index}]")
-            for index, spec in enumerate(deploy.spec.services)
+    specs = tuple(_with_pin(spec, pins[spec.name]) for spec in specs_of(request))
+    if not isinstance(request, DeployStackRequest):
+        return replace(
+            request, spec=record_architectures(view, with_digest(view, specs[0], "spec"))
         )
-        return cast("Q", replace(deploy, spec=replace(deploy.spec, services=resolved)))
-    return replace(request, spec=with_digest(view, specs[0], "spec"))
+    deploy: DeployStackRequest = request
+    is_restored = _restores_revision(view, deploy)
+    if not is_restored:
+        deploy = replace(deploy, spec=replace(deploy.spec, services=specs))
+    if deploy.promotion is not None:
+        deploy = promotion.promote(view, deploy, user)
+    elif deploy.keep_images:
+        deploy = replace(deploy, spec=running.keep_images(view, deploy.spec))
+    resolved = tuple(
+        with_digest(view, spec, f"spec.services[{index}]")
+        for index, spec in enumerate(deploy.spec.services)
+    )
+    if not is_restored:
+        resolved = tuple(record_architectures(view, spec) for spec in resolved)
+    return cast("Q", replace(deploy, spec=replace(deploy.spec, services=resolved)))
 
 
 def _restores_revision(view: View, request: DeployStackRequest) -> bool:
@@ -213,6 +239,6 @@ def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin])
     return response
 
 
-def _with_digest(spec: ServiceSpec, digest: str) -> ServiceSpec:
-    run = replace(spec.task.run, image_digest=digest)
-    return replace(spec, task=replace(spec.task, run=run))
+def _with_pin(spec: ServiceSpec, pin: Pin) -> ServiceSpec:
+    resolved = RunSpec(image_digest=pin.digest, image_architectures=pin.architectures)
+    return with_digest_of(spec, resolved)

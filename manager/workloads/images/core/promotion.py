@@ -183,7 +183,7 @@ def _adopt(
         if own and stack_of(own.repository) == target.name and text == counterpart.task.run.image:
             repository, tag = own.repository, own.tag
         row = Image(id="", name=repository, digest=image.digest, tag=tag, blobs=image.blobs)
-        store_image(tx, user, row, copies)
+        store_image(tx, user, replace(row, architectures=image.architectures), copies)
         return row.reference
 
     return map_images(counterpart, copy)

@@ -13,7 +13,7 @@ from skep.domain.rows.images import Image, image_users, map_images, named_images
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.imagename import parse_builtin_image, parse_image
-from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
+from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, with_digest_of
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 
@@ -181,11 +181,15 @@ def _substitute(
         return images.get(image, image)
 
     new = map_images(spec, substitute)
-    digest = spec.task.run.image_digest if new.task.run.image == spec.task.run.image else ""
-    if source is not None and source.task.run.image == new.task.run.image:
-        digest = source.task.run.image_digest or digest
-    run = replace(new.task.run, image_digest=digest)
-    return replace(new, task=replace(new.task, run=run))
+    resolved = spec.task.run if new.task.run.image == spec.task.run.image else RunSpec()
+    theirs = None if source is None else source.task.run
+    if (
+        theirs
+        and theirs.image == new.task.run.image
+        and (theirs.image_digest or "@" in theirs.image)
+    ):
+        resolved = theirs
+    return with_digest_of(new, resolved)
 
 
 def find_unpinned(specs: Iterable[ServiceSpec]) -> list[ServiceSpec]:

@@ -14,7 +14,8 @@ from functools import cached_property
 from skep.domain.address import is_loopback
 from skep.domain.hostpaths import find_path_uses
 from skep.domain.ingress import is_router
-from skep.domain.rows.nodes import Node
+from skep.domain.options.constraints import are_met, suits_platform
+from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import Port, ProxyProtocol, ServiceMode, ServiceSpec
@@ -62,6 +63,7 @@ def list_warnings(view: View, specs: Sequence[ServiceSpec]) -> tuple[str, ...]:
     warnings = (
         *_list_unrouted(_Cluster(view), specs),
         *_list_socket_users(specs),
+        *_list_skipped_nodes(view, specs),
         *filter(None, map(predict_repeats, specs)),
     )
     return tuple(f"warning: {line}" for line in warnings)
@@ -115,6 +117,26 @@ def _list_unrouted(cluster: _Cluster, specs: Iterable[ServiceSpec]) -> Iterator[
             f"no request reaches the HTTP routes of {join_names(names)}, because ingress is not "
             "enabled; an admin can enable it: skep ingress enable"
         )
+
+
+def _list_skipped_nodes(view: View, specs: Iterable[ServiceSpec]) -> Iterator[str]:
+    """Yield a line for each global service that selects nodes on which its image cannot run."""
+    for spec in specs:
+        task = spec.task
+        if spec.mode.is_counted or task.placement.platforms or not task.run.image_architectures:
+            continue
+        skipped = [
+            node.name
+            for node in view.all(Node)
+            if has_engine(node, task.engine)
+            and are_met(task.placement.constraints, node)
+            and not suits_platform(task, node.description)
+        ]
+        if skipped:
+            yield (
+                f"{spec.name} gets no task on {join_names(skipped)}, because its image is built "
+                f"only for {', '.join(task.run.image_architectures)}"
+            )
 
 
 def _list_socket_users(specs: Iterable[ServiceSpec]) -> Iterator[str]:

@@ -11,12 +11,11 @@ from dataclasses import dataclass
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.options.option import with_value
 from skep.domain.reverts import by_name
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_digest_of
 from skep.domain.undo import Undo, undo_latest
 from skep.errors import CallError, Code
 from skep.explain.stacks import describe_inseparable, no_rollback_target
@@ -169,7 +168,7 @@ def _select_services(
 
 def _without_digests(stack: StackSpec) -> StackSpec:
     """Clear image digests. The manager overwrites them, so they cannot identify a revision."""
-    services = (with_value(spec, "task.run.image_digest", "") for spec in stack.services)
+    services = (with_digest_of(spec, RunSpec()) for spec in stack.services)
     return replace(stack, services=tuple(services))
 
 

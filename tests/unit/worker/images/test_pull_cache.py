@@ -187,6 +187,19 @@ def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> N
     run(tmp_path, Registry(), 7, test)
 
 
+def test_architectures_are_read_from_the_configuration_or_the_index(tmp_path: Path) -> None:
+    async def test(cluster: Cluster) -> None:
+        image, images = make_image({"v": b"1"}), cluster.nodes[0].images
+        assert await images.architectures(cluster.put(image), None) == ("amd64",)
+        tagged = parse_image(cluster.registry.put_list("team/web", "2", image, "arm64"))
+        index = parse_image(f"{tagged.name}@{await images.digest(tagged, None)}")
+        assert "arm64" in await images.architectures(index, None)
+        cluster.registry.fail_status = 503
+        assert await images.architectures(index, None) == ()
+
+    run(tmp_path, Registry(), 1, test)
+
+
 def test_a_node_gets_an_image_while_its_registry_is_down(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name = cluster.put(large_image())

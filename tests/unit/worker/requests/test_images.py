@@ -14,6 +14,7 @@ from skep.domain.messages.session import (
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.protocol import ResolvedImage
 from skep.worker.requests.exec import ExecRunner
 from skep.worker.requests.leader_requests import LeaderRequests
 from skep.worker.requests.logs import LogPublisher
@@ -25,14 +26,16 @@ LOGIN = RegistryCredentials(server="docker.io", username="keeper", password="hon
 class Resolver:
     """A fake resolver that resolves web:1 for any credentials and hangs for "slow"."""
 
-    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
+    async def resolve(
+        self, image: str, login: RegistryCredentials | None, **_: bool
+    ) -> ResolvedImage:
         if image == "slow":
             await asyncio.Event().wait()
         if login is None:
             raise Retryable("it needs a login")
         if image != "web:1":
             raise Rejected("there is none")
-        return "sha256:a"
+        return ResolvedImage("sha256:a")
 
 
 def image_request(image: str, login: RegistryCredentials | None = LOGIN) -> ImageRequest:

@@ -30,6 +30,7 @@ from skep.domain.download_limits import (
     StallDetector,
     TooSlow,
 )
+from skep.domain.manifest import ImagePlatform, linux_architectures
 from skep.domain.messages.session import RegistryCredentials
 from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.container import PullPolicy
@@ -57,7 +58,7 @@ from skep.worker.engine.docker.core.pull import (
     read_line,
     translate_pull_error,
 )
-from skep.worker.engine.protocol import NodeOffers, Offer, Report, ignore_report
+from skep.worker.engine.protocol import NodeOffers, Offer, Report, ResolvedImage, ignore_report
 
 log = logging.getLogger(__name__)
 
@@ -207,12 +208,15 @@ class Images:
                 f'image "{name.familiar}": invalid response from the engine: {error}'
             ) from error
 
-    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
+    async def resolve(
+        self, image: str, login: RegistryCredentials | None, *, needs_architectures: bool = False
+    ) -> ResolvedImage:
         name = parse_image(image)
-        if name.digest:
-            return name.digest
+        if name.digest and not needs_architectures:
+            return ResolvedImage(name.digest)
+        work = self._query_registry(name, login, needs_architectures=needs_architectures)
         try:
-            return await self._env.clock.within(RESOLVE_DEADLINE_S, self._fetch_digest(name, login))
+            return await self._env.clock.within(RESOLVE_DEADLINE_S, work)
         except TimeoutError:
             raise Retryable(
                 f'image "{name.familiar}": registry {name.server} did not respond within '
@@ -229,7 +233,7 @@ class Images:
         # The engine may be able to reach registries that the agent cannot.
         with contextlib.suppress(Rejected, Retryable):
             if (await self._api.get_capabilities()).can_resolve_digests:
-                return await self._fetch_digest(name, login)
+                return (await self._query_registry(name, login)).digest
         return ""
 
     async def close(self) -> None:
@@ -240,22 +244,33 @@ class Images:
         if tasks:
             await asyncio.wait(tasks)
 
-    async def _fetch_digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
+    async def _query_registry(
+        self,
+        name: ImageName,
+        login: RegistryCredentials | None,
+        *,
+        needs_architectures: bool = False,
+    ) -> ResolvedImage:
         if not (await self._api.get_capabilities()).can_resolve_digests:
             local_image = await self.find(name)
             if local_image is not None and local_image.reference != name.familiar:
                 raise Rejected(f'image "{name.familiar}" was built locally on a node')
             if self.offers is not None and (digest := await self.offers.digest(name, login)):
-                return digest
+                if not needs_architectures:
+                    return ResolvedImage(digest)
+                pinned = replace(name, digest=digest)
+                return ResolvedImage(digest, await self.offers.architectures(pinned, login))
             # The engine may have another route to the registry. An image pulled this way is not
             # shared with other nodes.
-            return (await self._shared_pull(name, login, ignore_report)).digest
+            return ResolvedImage((await self._shared_pull(name, login, ignore_report)).digest)
         path = ApiPath("distribution", ImageReference(name.text), "json")
         headers = _auth_header(login)
         try:
             what = f'image "{name.familiar}": index'
             data = await self._api.read_limited(path, what, DOCUMENT_LIMIT_BYTES, headers=headers)
-            return msgspec.json.decode(data, type=_Distribution).descriptor.digest
+            result = msgspec.json.decode(data, type=_Distribution)
+            architectures = linux_architectures(result.platforms or ())
+            return ResolvedImage(result.descriptor.digest, architectures)
         except ApiError as error:
             raise translate_pull_error(error.message, name, login) from error
         except msgspec.DecodeError as error:
@@ -473,6 +488,7 @@ class _Descriptor(msgspec.Struct, frozen=True):
 
 class _Distribution(msgspec.Struct, frozen=True):
     descriptor: _Descriptor = msgspec.field(name="Descriptor")
+    platforms: tuple[ImagePlatform, ...] | None = msgspec.field(name="Platforms", default=None)
 
 
 def _auth_header(login: RegistryCredentials | None) -> Pairs:

@@ -7,13 +7,11 @@ from collections.abc import Collection
 import msgspec
 
 from skep.domain.base import Pairs, Struct, pairs, replace
-from skep.domain.options.constraints import normalize_architecture
+from skep.domain.options.constraints import normalize_architecture, runs_natively
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected
 
-# Additional architectures that each host can run, using Go and Docker names.
-_COMPATIBLE_ARCHITECTURES = {"amd64": {"386"}, "arm64": {"arm"}}
 _QEMU = "qemu-"
 _DEFAULTS = HealthCheck()
 _TIMINGS = ("interval_ns", "timeout_ns", "start_period_ns", "start_interval_ns", "retries")
@@ -150,11 +148,8 @@ def can_run_on(image_architecture: str, node_architecture: str, handlers: Collec
 
     `handlers` lists the node's binfmt_misc handlers, such as "qemu-aarch64".
     """
-    image, node = (
-        normalize_architecture(image_architecture),
-        normalize_architecture(node_architecture),
-    )
-    if not image or not node or image == node or image in _COMPATIBLE_ARCHITECTURES.get(node, ()):
+    image = normalize_architecture(image_architecture)
+    if not image or not node_architecture or runs_natively(image, node_architecture):
         return True
     return any(normalize_architecture(name.removeprefix(_QEMU)) == image for name in handlers)
 

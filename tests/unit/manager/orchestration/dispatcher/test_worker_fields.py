@@ -134,7 +134,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "Cause": {VALIDATED: "code details", DERIVED: "data_node_ids is_data_lost"},
     "ImageResponse": {
         MATCHED: "request_id",
-        VALIDATED: "digest",
+        VALIDATED: "digest architectures",
         BOUNDED: "error",
         SCALAR: "is_local",
     },
@@ -188,7 +188,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         "written_bytes received_bytes sent_bytes throttled_ns"
     },
     "PushOutput": {
-        VALIDATED: "data",
+        VALIDATED: "data architectures",
         MATCHED: "number",
         DERIVED: "image node",
         RELAYED: "problem is_full",

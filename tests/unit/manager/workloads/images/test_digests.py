@@ -55,6 +55,7 @@ class Nodes:
     unresponsive: set[str] = field(default_factory=set)
     queries: list[tuple[str, str, RegistryCredentials | None]] = field(default_factory=list)
     latency_s: float = 0.0
+    architectures: tuple[str, ...] = ()
 
     async def query_image(self, node_id: NodeId, request: ImageRequest) -> ImageResponse:
         self.queries.append((node_id, request.image, request.credentials))
@@ -65,7 +66,12 @@ class Nodes:
         await self.env.clock.sleep(self.latency_s)
         digest = self.digests.get(request.image, "")
         error = "" if digest else NOT_FOUND_ERROR
-        return ImageResponse(request_id=request.request_id, digest=digest, error=error)
+        return ImageResponse(
+            request_id=request.request_id,
+            digest=digest,
+            error=error,
+            architectures=self.architectures,
+        )
 
 
 class Setup:

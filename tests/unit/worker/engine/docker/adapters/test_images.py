@@ -407,11 +407,15 @@ def test_a_digest_is_resolved_without_a_pull(engine: Dockerd, auth: str) -> None
 
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", image)
-        assert await images.resolve(name, login(registry)) == image.digest
+        assert (await images.resolve(name, login(registry))).digest == image.digest
         # Docker fetches only the image configuration, to read its platform. Podman pulls the image.
         is_pulled = podman.IS_ENABLED
         assert is_pulled or registry.count("/blobs/") == registry.count(f"/blobs/{image.id}")
-        assert await images.resolve(f"{name}@{image.digest}", None) == image.digest
+        pinned = f"{name}@{image.digest}"
+        assert await images.resolve(pinned, None) == (image.digest, ())
+        resolved = await images.resolve(pinned, login(registry), needs_architectures=True)
+        # Without the agent's registry client, Podman cannot tell.
+        assert resolved == (image.digest, () if is_pulled else ("amd64",))
 
     with_registry(engine, Registry(auth=auth, users=dict([LOGIN])), body)
 
@@ -421,7 +425,8 @@ def test_multi_platform_image_resolves_to_index_digest(engine: Dockerd) -> None:
 
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put_list("web", "1", image, "amd64")
-        digest = await images.resolve(name, None)
+        digest, architectures = await images.resolve(name, None)
+        assert podman.IS_ENABLED or "amd64" in architectures
         assert digest != image.digest
         facts = await images.ensure(name, digest, MISSING, None)
         assert (facts.id, facts.digest) == (image.id, digest)
