@@ -28,6 +28,7 @@ _TEMPLATES = {
     TaskReason.KILLED: "killed: did not exit within its stop grace period after the stop signal",
     TaskReason.FINISHED: "finished",
     TaskReason.ABORTED: "",
+    TaskReason.OWNER_STOPPED: "stopped together with the owner of its namespaces",
 }
 
 

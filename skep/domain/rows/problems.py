@@ -74,6 +74,10 @@ class TaskReason(enum.Enum):
     FINISHED = "finished"
     ABORTED = "aborted"
     """The worker stopped the task because of its error, so its exit code is not the cause."""
+    OWNER_STOPPED = "owner_stopped"
+    """The worker shut down a dependent, started or not, because a task that it is bound to has
+    exited or is stopping. This is not a failure of the dependent; see `skep.domain.groups`.
+    """
 
 
 class ProblemCode(enum.Enum):
