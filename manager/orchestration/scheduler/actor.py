@@ -23,6 +23,11 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.scheduler.core.budget import PassBudget
 from skep.manager.orchestration.scheduler.core.filters import RunSlot, TaskRequirements
+from skep.manager.orchestration.scheduler.core.members import (
+    find_root_task,
+    index_groups,
+    list_bound,
+)
 from skep.manager.orchestration.scheduler.core.place import (
     Placement,
     RequirementsOf,
@@ -93,7 +98,8 @@ class Scheduler(Reconciler):
         if type(row) is Task:
             frees_capacity = row.is_terminal or not row.is_wanted
             return _EVERYTHING if is_placeable(row) or frees_capacity else ()
-        return () if type(row) is Stack and not row.host_paths else _EVERYTHING
+        is_ignored = type(row) is Stack and not (row.host_paths or index_groups(row.spec))
+        return () if is_ignored else _EVERYTHING
 
     async def reconcile(self, key: Hashable) -> None:
         """Assign pending tasks to nodes."""
@@ -149,8 +155,8 @@ def place_pending(
     ranked_limit = order.visited + RANKINGS_PER_PASS
     decided = place(pending, loads, budget.admit, places, usage.index)
     for placement in itertools.chain(decided, unschedulable.values()):
-        if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
-            candidates = _list_replaceable(tx, placement.task, slot_of(placement.task.service_id))
+        if placement.node_id is None and _starts_later(tx, placement.task):
+            candidates = _list_replaceable(tx, placement.task, slot_of)
             placement = place_as_replacement(placement, loads, requirements_of, places, candidates)
         undecided.pop(placement.task.id)
         key = placement.task.service_id, placement.task.revision
@@ -169,6 +175,7 @@ def place_pending(
                 task = _with_storage(tx, task, requirements_of(task))
             tx.update(task)
             followed.record_write(task)
+            usage.wake_dependents(task)
             written.append(placement)
             changes += task_weight(task) + _weigh_volumes(placement, volumes)
             # Several slots may start using one volume, and its latest locations include them all.
@@ -180,10 +187,14 @@ def place_pending(
             usage.requeue(undecided.values())
             break
     usage.requeue(budget.postponed)
-    if usage.retry and all(result.node_id is None for result in written):
-        usage.retry_at_ns = max(usage.retry_at_ns, tx.now_ns + RETRY_DELAY_NS)
+    _delay_retries(usage, written, tx.now_ns)
     write_locations(tx, volumes, new_id)
     return _restart_deadlines(tx, written)
+
+
+def _delay_retries(usage: Usage, written: list[Placement], now_ns: int) -> None:
+    if usage.retry and all(result.node_id is None for result in written):
+        usage.retry_at_ns = max(usage.retry_at_ns, now_ns + RETRY_DELAY_NS)
 
 
 def _restart_deadlines(tx: Transaction, placements: list[Placement]) -> list[Placement]:
@@ -216,8 +227,8 @@ def _known_unschedulable(
     placements: dict[TaskId, Placement] = {}
     problems: dict[tuple[ServiceId, int], Problem | None] = {}
     for task in pending if usage.unschedulable else ():
-        if task.desired_state is DesiredState.READY:
-            continue  # It may fit in place of another task in its slot.
+        if task.desired_state is DesiredState.READY or task.owner_task_ids:
+            continue  # It may fit in place of another task in its slot, or in capacity kept for it.
         key = task.service_id, task.revision
         if key not in problems:
             requirements = reader.without_storage(task)
@@ -240,8 +251,16 @@ def _may_use_system_memory(task: Task, reader: RequirementsReader) -> bool:
     return requirements is not None and requirements.may_use_system_memory
 
 
+def _starts_later(tx: Transaction, task: Task) -> bool:
+    """Return whether a task, or an owner that it waits for, is only prepared for now."""
+    if task.desired_state is DesiredState.READY:
+        return True
+    owners = (tx.get(Task, owner_id) for owner_id in task.owner_task_ids)
+    return any(owner is not None and _starts_later(tx, owner) for owner in owners)
+
+
 def _list_replaceable(
-    tx: Transaction, task: Task, by_slot: dict[RunSlot, list[Task]]
+    tx: Transaction, task: Task, slots_of: Callable[[ServiceId], dict[RunSlot, list[Task]]]
 ) -> list[list[Task]]:
     """Return the groups of tasks, each on one node, that exit before a waiting task starts."""
     by_node: dict[NodeId, list[Task]] = {}
@@ -249,8 +268,17 @@ def _list_replaceable(
         for old in tx.tasks_of_service(service.id):
             if old.node_id is not None and not old.is_terminal:
                 by_node.setdefault(old.node_id, []).append(old)
-    own = select_track(tx, task, by_slot.get(task.run_slot, ()))
-    return [*([old] for old in own), *by_node.values()]
+    own = select_track(tx, task, slots_of(task.service_id).get(task.run_slot, ()))
+    root = find_root_task(tx, task)
+    if root is task or root.desired_state is not DesiredState.READY:
+        return [*([old] for old in own), *by_node.values()]
+    # The whole instance starts only after the one that it replaces has exited.
+    instances = (
+        [old, *(bound for bound in list_bound(tx, old) if bound.node_id and not bound.is_terminal)]
+        for old in slots_of(root.service_id).get(root.run_slot, ())
+        if old.id != root.id
+    )
+    return [*instances, *([old] for old in own), *by_node.values()]
 
 
 def _by_slot(tasks: Iterable[Task]) -> dict[RunSlot, list[Task]]:

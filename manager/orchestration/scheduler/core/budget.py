@@ -102,7 +102,8 @@ def _count_steps(requirements: TaskRequirements) -> int:
     """Return the cost, in steps, of checking one node for a task."""
     placement = requirements.spec.placement
     lists = placement.constraints, placement.preferences, placement.platforms
-    return sum(map(len, (*lists, requirements.host_ports, requirements.spec.run.mounts)))
+    own = sum(map(len, (*lists, requirements.host_ports, requirements.spec.run.mounts)))
+    return own + sum(map(_count_steps, requirements.members)) if requirements.members else own
 
 
 def _count_group_steps(requirements: TaskRequirements | None) -> int:

@@ -10,16 +10,21 @@ To add a filter, add an entry to one of these tables:
 Define the option that it reads in `skep.domain.options.service`. Add an example to `FULL` in
 tests/trace/test_rollout_places.py, which tests it with updates and with lost and drained nodes.
 
+A filter applies to groups without further work: a node suits the root of a group only if every
+member passes, one after another, with the earlier members counted (see `first_failed_filter`).
+
 The order and wording follow Docker Swarm, because users and scripts rely on them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+import dataclasses
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from skep.domain.base import NodeId, ServiceId, Struct
+from skep.domain.base import NodeId, ServiceId, Struct, TaskId, replace
 from skep.domain.hostpaths import supports_subpaths, uses_subpath
 from skep.domain.options.constraints import are_met, suits_platform
 from skep.domain.options.templates import may_expand_to
@@ -107,6 +112,29 @@ class TaskRequirements(Struct, frozen=True):
     """Whether the task may run on a drained or paused node."""
     may_use_system_memory: bool = False
     """Whether the task is global, or reserves no more memory than a predecessor in its slot."""
+    members: tuple[TaskRequirements, ...] = ()
+    """For the root of a group, the other members, without a slot or storage. The root's node keeps
+    capacity for them while they have no task there.
+    """
+    companions: tuple[TaskRequirements, ...] = ()
+    """The same members in the task's slot, with their storage. The node must suit them all."""
+    owners: tuple[Task, ...] = ()
+    """For a bound task, those of its owners' tasks that still exist."""
+    is_dependent: bool = False
+    """Whether the service is a member of a group other than its root."""
+    is_idle: bool = False
+    """Whether this is a member that a user has stopped. It restricts the nodes, but needs no
+    capacity.
+    """
+
+    @property
+    def preferences(self) -> tuple[str, ...]:
+        """The labels to spread over. Those of a group's root come first."""
+        own = self.spec.placement.preferences
+        if not self.members:
+            return own
+        others = (label for member in self.members for label in member.preferences)
+        return tuple(dict.fromkeys((*own, *others)))
 
 
 Held = tuple[str, Hashable]
@@ -153,6 +181,35 @@ def _add(counts: dict[K, int], key: K, count: int) -> None:
         del counts[key]
 
 
+RoomKey = tuple[str, int]
+"""A dependent's service name and slot. Global slots are identified by their node, and use 0."""
+
+
+def _room_key(service_name: str, task: Task) -> RoomKey:
+    return service_name, task.slot if task.pinned_node_id is None else 0
+
+
+@dataclass
+class Room:
+    """The capacity that a node keeps for one slot of a dependent.
+
+    Each desired task of the root claims capacity for one task of the dependent. A claim without an
+    occupant is counted as a placeholder task.
+    """
+
+    claims: int = 0
+    occupants: dict[TaskId, None] = field(default_factory=dict)
+    """The slot's tasks on the node, which are counted like any other task."""
+    counted: dict[TaskId, TaskRequirements] = field(default_factory=dict, compare=False)
+    """The requirements of the occupants."""
+    placeholder: TaskRequirements | None = field(default=None, compare=False)
+
+    @property
+    def vacancies(self) -> int:
+        """The number of placeholders."""
+        return max(self.claims - len(self.occupants), 0)
+
+
 @dataclass(eq=False)
 class NodeLoad:
     """A node and the resources that its tasks use.
@@ -173,6 +230,8 @@ class NodeLoad:
     """Recent failures by service and task revision."""
     is_suspicious: bool = False
     """Whether the node may be lost."""
+    rooms: dict[RoomKey, Room] = field(default_factory=dict)
+    """The capacity that is kept for the dependents of groups."""
 
     def add(self, requirements: TaskRequirements) -> None:
         """Add a task to the node's load."""
@@ -180,6 +239,70 @@ class NodeLoad:
 
     def count(self, requirements: TaskRequirements, task: Task, count: int) -> None:
         """Add a task to the node's load if `count` is 1, or remove it if `count` is -1."""
+        self.count_alone(requirements, task, count)
+        if requirements.members:
+            for member in requirements.members if task.is_wanted else ():
+                if not member.is_idle:
+                    self._claim(member, task, count)
+        if task.owner_task_ids or requirements.is_dependent:
+            self._occupy(requirements, task, count)
+
+    def _claim(self, member: TaskRequirements, root: Task, count: int) -> None:
+        key = _room_key(member.task.service_name, root)
+        room = self.rooms.get(key) or self.rooms.setdefault(key, Room())
+        before = room.vacancies
+        if not room.claims:
+            task = replace(member.task, slot=root.slot, pinned_node_id=root.pinned_node_id)
+            room.placeholder = replace(member, task=task)
+        room.claims += count
+        self._count_vacancies(key, room, before)
+
+    def _occupy(self, requirements: TaskRequirements, task: Task, count: int) -> None:
+        key = _room_key(task.service_name, task)
+        room = self.rooms.get(key) or self.rooms.setdefault(key, Room())
+        before = room.vacancies
+        if count > 0:
+            room.occupants[task.id] = None
+            room.counted[task.id] = replace(requirements, task=task)
+        else:
+            room.occupants.pop(task.id, None)
+            room.counted.pop(task.id, None)
+        self._count_vacancies(key, room, before)
+
+    def _count_vacancies(self, key: RoomKey, room: Room, before: int) -> None:
+        if room.placeholder is not None and (change := room.vacancies - before):
+            self.count_alone(room.placeholder, room.placeholder.task, change)
+        if not (room.claims or room.occupants):
+            del self.rooms[key]
+
+    def list_placeholders(self) -> list[TaskRequirements]:
+        """Return the placeholders that are counted for dependents without a task on the node."""
+        rooms = self.rooms.values()
+        return [
+            room.placeholder for room in rooms if room.placeholder for _ in range(room.vacancies)
+        ]
+
+    def list_unclaimed(self, member: TaskRequirements) -> list[TaskRequirements]:
+        """Return the tasks in a dependent's slot that have outlived their root's task."""
+        room = self.rooms.get(_room_key(member.task.service_name, member.task))
+        if room is None or len(room.occupants) <= room.claims:
+            return []
+        return sorted(room.counted.values(), key=lambda old: old.task.created_at_ns)[
+            : len(room.occupants) - room.claims
+        ]
+
+    @contextmanager
+    def without(self, counted: Iterable[TaskRequirements]) -> Iterator[None]:
+        """Remove tasks from the load for the duration of a block."""
+        counted = tuple(counted)
+        for old in counted:
+            self.count(old, old.task, -1)
+        yield
+        for old in counted:
+            self.add(old)
+
+    def count_alone(self, requirements: TaskRequirements, task: Task, count: int) -> None:
+        """Like `count`, but without any effect on the capacity that is kept for groups."""
         reserved = requirements.spec.reservations
         self.free_cpu_nano -= count * (reserved.cpu_nano or 0)
         self.free_memory_bytes -= count * (reserved.memory_bytes or 0)
@@ -217,6 +340,8 @@ class Filter:
     """Returns whether the filter applies to a task."""
     held: Callable[[TaskRequirements], tuple[Hashable, ...]] = lambda requirements: ()
     """Returns the resources that a task holds exclusively on its node."""
+    member: str = ""
+    """In a result of `first_failed_filter`, the other member of the group that has failed it."""
 
 
 def _compatibility(
@@ -431,7 +556,8 @@ def excludes_successor(requirements: TaskRequirements) -> bool:
 
     This applies, for example, to the old and new task of a slot.
     """
-    return requirements.awaits_port or bool(held_by(requirements))
+    everyone = requirements, *requirements.members
+    return any(member.awaits_port or held_by(member) for member in everyone)
 
 
 def filters_for(requirements: TaskRequirements) -> tuple[Filter, ...]:
@@ -442,35 +568,120 @@ def filters_for(requirements: TaskRequirements) -> tuple[Filter, ...]:
 def first_failed_filter(
     load: NodeLoad, requirements: TaskRequirements, filters: tuple[Filter, ...] = FILTERS
 ) -> Filter | None:
-    """Return the first filter that rejects a node, or None if the node passes them all."""
+    """Return the first filter that rejects a node, or None if the node passes them all.
+
+    For the root of a group, the other members must pass too.
+    """
+    if requirements.companions:
+        return _first_failed_in_group(load, requirements, filters)
+    for node_filter in filters:
+        if not node_filter.passes(load, requirements):
+            if requirements.task.owner_task_ids:
+                return _first_failed_in_room(load, requirements, filters)
+            return node_filter
+    return None
+
+
+def _first_failed(
+    load: NodeLoad, requirements: TaskRequirements, filters: tuple[Filter, ...]
+) -> Filter | None:
     for node_filter in filters:
         if not node_filter.passes(load, requirements):
             return node_filter
     return None
 
 
-def incompatibility(node: Node, requirements: TaskRequirements) -> str | None:
-    """Return why a node is incompatible with a task regardless of load, or None."""
-    load = NodeLoad(node, 0, 0)
-    failures = (
-        node_filter
-        for node_filter in COMPATIBILITY_FILTERS
-        if not node_filter.passes(load, requirements)
-    )
-    failed = next(failures, None)
-    return None if failed is None else failed.explain(1)
+def _first_failed_in_room(
+    load: NodeLoad, requirements: TaskRequirements, filters: tuple[Filter, ...]
+) -> Filter | None:
+    """Evaluate filters for a bound task, which may use the capacity that is kept for dependents.
 
-
-def explain(rejections: Mapping[str, int], pins: tuple[str, ...] = ()) -> str:
-    """Return a message that explains why no node is suitable.
-
-    Volumes that restrict the nodes are listed first, followed by the filters in order of how many
-    nodes they rejected.
+    Only real tasks count, so a dependent that has outgrown the node does not block the others.
     """
-    texts = {node_filter.name: node_filter.explain for node_filter in FILTERS}
-    ranked = sorted(rejections.items(), key=lambda item: (-item[1], item[0]))
-    reasons = [*pins, *(texts[name](count) for name, count in ranked)]
-    return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    with _counting(load, load.list_placeholders(), -1):
+        return _first_failed(load, requirements, filters)
+
+
+def _first_failed_in_group(
+    load: NodeLoad, root: TaskRequirements, filters: tuple[Filter, ...]
+) -> Filter | None:
+    """Evaluate filters for each member in turn, as if the earlier members had been placed.
+
+    The members take the place of the slot's tasks that have outlived their root's task.
+    """
+    replaced = [old for member in root.companions for old in load.list_unclaimed(member)]
+    counted = [(old, -1) for old in replaced]
+    for old in replaced:
+        load.count_alone(old, old.task, -1)
+    failed, previous = _first_failed(load, root, filters), root
+    for member in () if failed else root.companions:
+        if not previous.is_idle:
+            load.count_alone(previous, previous.task, 1)
+            counted.append((previous, 1))
+        failed = _first_failed(load, member, COMPATIBILITY_FILTERS if member.is_idle else FILTERS)
+        if failed is not None:
+            failed = _for_member(failed, member)
+            break
+        previous = member
+    for member, count in reversed(counted):
+        load.count_alone(member, member.task, -count)
+    return failed
+
+
+@contextmanager
+def _counting(load: NodeLoad, tasks: list[TaskRequirements], count: int) -> Iterator[None]:
+    for requirements in tasks:
+        load.count_alone(requirements, requirements.task, count)
+    yield
+    for requirements in tasks:
+        load.count_alone(requirements, requirements.task, -count)
+
+
+def _for_member(failed: Filter, member: TaskRequirements) -> Filter:
+    name = member.task.service_name
+    return dataclasses.replace(
+        failed, member=name, explain=lambda count: f"{name}: {failed.explain(count)}"
+    )
+
+
+def incompatibility(node: Node, requirements: TaskRequirements) -> str | None:
+    """Return why a node is incompatible with a task or its group regardless of load, or None."""
+    load = NodeLoad(node, 0, 0)
+    for member in (requirements, *requirements.members):
+        if (failed := _first_failed(load, member, COMPATIBILITY_FILTERS)) is not None:
+            return (failed if member is requirements else _for_member(failed, member)).explain(1)
+    return None
+
+
+class Rejections:
+    """The number of nodes that each filter has rejected, for each member of a group."""
+
+    def __init__(self) -> None:
+        self._counts: dict[tuple[str, str], int] = {}
+        self._filters: dict[tuple[str, str], Filter] = {}
+
+    def add(self, failed: Filter) -> None:
+        """Count a node that a filter has rejected."""
+        key = failed.name, failed.member
+        self._counts[key] = self._counts.get(key, 0) + 1
+        self._filters[key] = failed
+
+    def by_name(self) -> dict[str, int]:
+        """Return the number of nodes by the name of the filter."""
+        counts: dict[str, int] = {}
+        for (name, _), count in self._counts.items():
+            _add(counts, name, count)
+        return counts
+
+    def explain(self, pins: tuple[str, ...] = ()) -> str:
+        """Return a message that explains why no node is suitable.
+
+        Volumes that restrict the nodes are listed first, followed by the filters in order of how
+        many nodes they rejected.
+        """
+        ranked = sorted(self._counts.items(), key=lambda item: (-item[1], item[0]))
+        reasons = [*pins, *(self._filters[key].explain(count) for key, count in ranked)]
+        return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
 
 
 def loads_by_node(nodes: Mapping[NodeId, Node]) -> dict[NodeId, NodeLoad]:

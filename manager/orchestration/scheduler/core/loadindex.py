@@ -6,7 +6,11 @@ import bisect
 from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import NodeId, ServiceId
-from skep.manager.orchestration.scheduler.core.filters import NodeLoad, accepts_tasks
+from skep.manager.orchestration.scheduler.core.filters import (
+    NodeLoad,
+    TaskRequirements,
+    accepts_tasks,
+)
 
 _Entry = tuple[int, str, NodeId, NodeLoad]
 
@@ -92,6 +96,12 @@ class LoadIndex:
             self._by_service.setdefault(service_id, {})[load.node.id] = load
         elif service_id in self._by_service:
             self._leave(service_id, load.node.id)
+
+    def refresh_task(self, load: NodeLoad, requirements: TaskRequirements) -> None:
+        """Update the index for a task's service, and for those that it keeps capacity for."""
+        self.refresh(load, requirements.task.service_id)
+        for member in requirements.members:
+            self.refresh(load, member.task.service_id)
 
     def _leave(self, service_id: ServiceId, node_id: NodeId) -> None:
         nodes = self._by_service[service_id]

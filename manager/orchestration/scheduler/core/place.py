@@ -8,16 +8,16 @@ the fewest tasks overall, then by name.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 
-from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, pairs, replace
+from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, TaskId, pairs, replace
 from skep.domain.rows.objects import Task, VolumeLocation
 from skep.domain.rows.problems import Cause, Problem, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, Writer, check_transition
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
+    Rejections,
     TaskRequirements,
-    explain,
     first_failed_filter,
 )
 from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
@@ -27,7 +27,7 @@ from skep.manager.orchestration.scheduler.core.spread import (
     NodeGroup,
     rank,
 )
-from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, find_owners_node
 
 # How long a failure counts against its node, as in Swarm.
 FAILURE_WINDOW_NS = 300 * SECOND_NS
@@ -111,56 +111,105 @@ def place(
     Each placement takes the previous placements into account. `index` is the index of `loads`, if
     the caller maintains one.
     """
-    index = index or LoadIndex(loads.values())
-    groups_by_labels: dict[tuple[str, ...], NodeGroup] = {}
-    branches: dict[ServiceId, dict[tuple[int, bool], Branch]] = {}
-    # Nodes only fill up during a pass, so if a task is unschedulable, identical tasks are too.
-    unplaceable: dict[tuple[ServiceId, int, bool], Problem] = {}
-    for task in sorted(pending, key=lambda task: (task.created_at_ns, task.slot, task.id)):
-        requirements = requirements_of(task)
-        if requirements is None:
-            continue
+    placer = _Placer(loads, places, index or LoadIndex(loads.values()))
+    for task in _sort_pending(pending):
+        if (requirements := requirements_of(task)) is not None:
+            yield placer.place(requirements)
+
+
+def _sort_pending(pending: Sequence[Task]) -> list[Task]:
+    """Sort tasks by age, except that owners precede the tasks that are bound to them."""
+    by_age = sorted(pending, key=lambda task: (task.created_at_ns, task.slot, task.id))
+    if not any(task.owner_task_ids for task in by_age):
+        return by_age
+    remaining, ordered = {task.id: task for task in by_age}, list[Task]()
+
+    def visit(task_id: TaskId) -> None:
+        if (task := remaining.pop(task_id, None)) is not None:
+            for owner_id in task.owner_task_ids:
+                visit(owner_id)
+            ordered.append(task)
+
+    for task in by_age:
+        visit(task.id)
+    return ordered
+
+
+class _Placer:
+    """The state of one pass of `place`."""
+
+    def __init__(
+        self, loads: dict[NodeId, NodeLoad], places: VolumeLocations, index: LoadIndex
+    ) -> None:
+        self._loads = loads
+        self._places = places
+        self._index = index
+        self._groups_by_labels: dict[tuple[str, ...], NodeGroup] = {}
+        self._branches: dict[ServiceId, dict[Hashable, Branch]] = {}
+        # Nodes only fill up during a pass, so if a task is unschedulable, identical tasks are too.
+        self._unplaceable: dict[Hashable, Problem] = {}
+
+    def place(self, requirements: TaskRequirements) -> Placement:
+        task = requirements.task
         if requirements.is_held or requirements.awaits_port:
-            yield Placement(task, None, None if requirements.is_held else NO_PORT_YET)
-            continue
-        variant = (task.revision, requirements.may_use_system_memory)
-        key = (task.service_id, *variant)
-        # Volumes and per-node replica limits depend on the slot.
-        is_slot_independent = (
-            not requirements.volumes and requirements.spec.placement.max_replicas_per_node is None
-        )
-        if is_slot_independent and key in unplaceable:
-            yield Placement(task, None, unplaceable[key])
-            continue
-        service_branches = branches.setdefault(task.service_id, {})
-        requirements = places.restrict(requirements)
+            return Placement(task, None, None if requirements.is_held else NO_PORT_YET)
+        if task.owner_task_ids and find_owners_node(requirements) is None:
+            return Placement(task, None, _describe_unplaced_owner(requirements))
+        variant: Hashable = task.revision, requirements.may_use_system_memory
+        is_slot_independent = _is_slot_independent(requirements)
+        for member in requirements.companions:
+            variant = variant, member.task.revision, member.may_use_system_memory
+            is_slot_independent = is_slot_independent and _is_slot_independent(member)
+        key = task.service_id, variant
+        if is_slot_independent and key in self._unplaceable:
+            return Placement(task, None, self._unplaceable[key])
+        requirements = self._places.restrict(requirements)
         if requirements.nodes is None:
-            if variant not in service_branches:
-                labels = requirements.spec.placement.preferences
-                if labels not in groups_by_labels:
-                    groups_by_labels[labels] = NodeGroup(loads.values(), labels, index.least_loaded)
-                used = index.with_service(task.service_id)
-                service_branches[variant] = Branch(groups_by_labels[labels], *key[:2], used)
-            best = service_branches[variant].best(requirements)
+            best = self._find_branch(requirements, variant).best(requirements)
         else:
-            best = _best_pinned(requirements, requirements.nodes, loads)
+            best = _best_pinned(requirements, requirements.nodes, self._loads)
         if best is not None:
             best.add(requirements)
-            index.refresh(best, task.service_id)
-            for branch in service_branches.values():
+            self._index.refresh_task(best, requirements)
+            for branch in self._branches.get(task.service_id, {}).values():
                 branch.count(requirements, best)
-            volumes = places.take(requirements, best.node.id) if requirements.volumes else {}
-            yield Placement(task, best.node.id, volumes=volumes)
-            continue
+            volumes = self._places.take(requirements, best.node.id) if requirements.volumes else {}
+            return Placement(task, best.node.id, volumes=volumes)
         if requirements.nodes is not None:
-            pinned_nodes = {id_: loads[id_] for id_ in requirements.nodes}
-            yield Placement(
-                task, None, unschedulable_problem(requirements, pinned_nodes, requirements.pins)
-            )
-            continue
-        if key not in unplaceable:
-            unplaceable[key] = unschedulable_problem(requirements, loads)
-        yield Placement(task, None, unplaceable[key])
+            pinned_nodes = {id_: self._loads[id_] for id_ in requirements.nodes}
+            problem = unschedulable_problem(requirements, pinned_nodes, requirements.pins)
+            return Placement(task, None, problem)
+        if key not in self._unplaceable:
+            self._unplaceable[key] = unschedulable_problem(requirements, self._loads)
+        return Placement(task, None, self._unplaceable[key])
+
+    def _find_branch(self, requirements: TaskRequirements, variant: Hashable) -> Branch:
+        task, index = requirements.task, self._index
+        branches = self._branches.setdefault(task.service_id, {})
+        if variant not in branches:
+            labels = requirements.preferences
+            if labels not in self._groups_by_labels:
+                group = NodeGroup(self._loads.values(), labels, index.least_loaded)
+                self._groups_by_labels[labels] = group
+            used = index.with_service(task.service_id)
+            group = self._groups_by_labels[labels]
+            branches[variant] = Branch(group, task.service_id, task.revision, used)
+        return branches[variant]
+
+
+def _is_slot_independent(requirements: TaskRequirements) -> bool:
+    """Return False if the task has volumes, owners or a per-node replica limit."""
+    has_limit = requirements.spec.placement.max_replicas_per_node is not None
+    return not (requirements.volumes or has_limit or requirements.task.owner_task_ids)
+
+
+def _describe_unplaced_owner(requirements: TaskRequirements) -> Problem | None:
+    """Return why a bound task has no node, or None if its owners are about to get one."""
+    for owner in requirements.owners:
+        if owner.node_id is None and owner.status.error:
+            cause = owner.status.cause or Cause(code=ProblemCode.NO_NODE)
+            return Problem(cause=cause, text=f"waiting for {owner.name} to be scheduled")
+    return None
 
 
 def _best_pinned(
@@ -200,11 +249,8 @@ def place_as_replacement(
         replaced = [old for task in group if (old := requirements_of(task)) is not None]
         if load is None or not replaced or load.node.id not in allowed:
             continue
-        for old in replaced:
-            load.count(old, old.task, -1)
-        is_fit = first_failed_filter(load, requirements) is None
-        for old in replaced:
-            load.add(old)
+        with load.without(replaced):
+            is_fit = first_failed_filter(load, requirements) is None
         if is_fit:
             load.add(requirements)
             volumes = places.take(requirements, load.node.id) if requirements.volumes else {}
@@ -216,19 +262,19 @@ def unschedulable_problem(
     requirements: TaskRequirements, loads: Mapping[NodeId, NodeLoad], pins: tuple[str, ...] = ()
 ) -> Problem:
     """Return the problem that explains why every node rejects a task."""
-    rejections: dict[str, int] = {}
+    rejections = Rejections()
     for load in loads.values():
         failed = first_failed_filter(load, requirements)
         assert failed is not None, f"task={requirements.task.id} fits on node={load.node.id}"
-        rejections[failed.name] = rejections.get(failed.name, 0) + 1
-    details = pairs((name, str(count)) for name, count in rejections.items())
+        rejections.add(failed)
+    details = pairs((name, str(count)) for name, count in rejections.by_name().items())
     cause = Cause(
         code=ProblemCode.NO_NODE,
         details=details,
         data_node_ids=tuple(sorted(frozenset[NodeId]().union(*requirements.data_nodes))),
         is_data_lost=not all(requirements.data_nodes),
     )
-    return Problem(cause=cause, text=explain(rejections, pins))
+    return Problem(cause=cause, text=rejections.explain(pins))
 
 
 def apply_placement(placement: Placement, now_ns: int) -> Task | None:

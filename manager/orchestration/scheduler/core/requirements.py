@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 from collections.abc import Collection, Iterable
 
-from skep.domain.base import NodeId, ServiceId, replace
+from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.ingress import survives_drain
 from skep.domain.members import is_numbered
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Network, Service, Task, Volume
-from skep.domain.spec.service import PortMode, Protocol
+from skep.domain.rows.objects import Network, Service, Task, TaskRole, Volume
+from skep.domain.spec.service import PortMode, Protocol, ServiceSpec
 from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.filters import (
@@ -20,6 +20,11 @@ from skep.manager.orchestration.scheduler.core.filters import (
     TaskRequirements,
     first_failed_filter,
     loads_by_node,
+)
+from skep.manager.orchestration.scheduler.core.members import (
+    PLANNED_REVISION,
+    find_planned_group,
+    find_root_task,
 )
 from skep.manager.orchestration.scheduler.core.paths import restrict_to_paths
 from skep.manager.orchestration.scheduler.core.place import count_loads
@@ -41,14 +46,53 @@ class RequirementsReader:
         self._reader = StorageReader(view)
         self._held: dict[ServiceId, Service] = {}
         self._granted: dict[ServiceId, dict[int, int]] = {}
+        self._planned: dict[ServiceId, Service] = {}
+        self._paused: dict[ServiceId, dict[int | NodeId, int]] = {}
 
     def read(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements, or None if its revision was deleted."""
+        requirements = self._read_alone(task)
+        if requirements is None:
+            return None
+        if task.owner_task_ids:
+            rows = (self._view.get(Task, owner_id) for owner_id in task.owner_task_ids)
+            return replace(requirements, owners=tuple(filter(None, rows)))
+        if not requirements.members:
+            return requirements
+        tasks = (self._build_companion(member, task) for member in requirements.members)
+        companions = tuple(
+            replace(companion, is_idle=True) if member.is_idle else companion
+            for member, companion in zip(
+                requirements.members, map(self._read_alone, tasks), strict=True
+            )
+            if companion is not None
+        )
+        return replace(requirements, companions=companions)
+
+    def _build_companion(self, member: TaskRequirements, root: Task) -> Task:
+        """Return the task that a member would have next to a task of its group's root."""
+        task = replace(member.task, slot=root.slot, pinned_node_id=root.pinned_node_id)
+        if root.role is TaskRole.TRIAL:
+            task = replace(task, role=root.role, target_node_id=root.target_node_id)
+        revisions = self._paused.get(task.service_id)
+        if revisions and (revision := revisions.get(task.pinned_node_id or task.slot)):
+            return replace(task, revision=revision)
+        return task
+
+    def _find_source(self, task: Task) -> tuple[Service | None, ServiceSpec | None]:
+        """Return a task's service and the spec of its revision."""
+        if task.revision == PLANNED_REVISION:
+            service = self._planned[task.service_id]
+            return service, service.spec
+        spec = spec_of(self._view, task.service_id, task.revision)
+        return self._view.get(Service, task.service_id), spec
+
+    def _read_alone(self, task: Task) -> TaskRequirements | None:
         requirements, key = self.without_storage(task), (task.service_id, task.revision)
         if requirements is None:
             return None
         if key not in self._storage:
-            service, spec = self._view.get(Service, task.service_id), spec_of(self._view, *key)
+            service, spec = self._find_source(task)
             self._storage[key] = storage = (
                 self._reader.read(service, spec) if service and spec else None
             )
@@ -93,10 +137,40 @@ class RequirementsReader:
         return self._granted[task.service_id].get(task.slot, restored_bytes)
 
     def _look_up(self, task: Task) -> TaskRequirements | None:
-        spec = spec_of(self._view, task.service_id, task.revision)
+        service, spec = self._find_source(task)
         if spec is None:
             return None
-        service = self._view.get(Service, task.service_id)
+        requirements = self._derive(task, service, spec)
+        is_planned = task.revision == PLANNED_REVISION
+        planned = None if service is None or is_planned else find_planned_group(self._view, service)
+        if planned is None:
+            return requirements
+        if planned.group.root != task.service_name:
+            return replace(requirements, is_dependent=True)
+        return replace(requirements, members=tuple(map(self._read_member, planned.services[1:])))
+
+    def _read_member(self, service: Service) -> TaskRequirements:
+        """Return the requirements of a member's next task, in no particular slot."""
+        revision = service.task_revision
+        task = Task(
+            id=TaskId(""),
+            service_id=service.id,
+            service_name=service.name,
+            revision=revision,
+            slot=0,
+        )
+        if revision == PLANNED_REVISION:
+            self._planned[service.id] = service
+        elif service.update is not None and service.update.state.is_paused:
+            # The slots keep their revisions, and the new one may fit nowhere.
+            tasks = sorted(self._view.tasks_of_service(service.id), key=lambda t: t.created_at_ns)
+            self._paused[service.id] = {
+                old.pinned_node_id or old.slot: old.revision for old in tasks if old.node_id
+            }
+        requirements = replace(self._derive(task, service, service.spec), is_dependent=True)
+        return replace(requirements, is_idle=True) if service.is_stopped else requirements
+
+    def _derive(self, task: Task, service: Service | None, spec: ServiceSpec) -> TaskRequirements:
         allocated: dict[tuple[int, Protocol, str], set[int]] = {}
         for port in (service.ports if service is not None else None) or ():
             if port.mode is PortMode.HOST and port.published is not None:
@@ -165,9 +239,18 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
 
 
 def is_pinned(view: View, requirements: TaskRequirements | None) -> bool:
-    """Return whether a task has node-local data that prevents it from running anywhere else."""
+    """Return whether a task or its group has node-local data that keeps it on its node."""
     if requirements is None:
         return False
+    if requirements.owners:
+        root = RequirementsReader(view).read(find_root_task(view, requirements.owners[0]))
+        if root is not None and not root.task.owner_task_ids and is_pinned(view, root):
+            return True
+    return any(has_local_data(view, member) for member in (requirements, *requirements.companions))
+
+
+def has_local_data(view: View, requirements: TaskRequirements) -> bool:
+    """Return whether a task itself has node-local data that it must follow."""
     for use in requirements.volumes:
         row = view.named(Volume, use.name)
         places = () if row is None else row.locations
@@ -207,18 +290,16 @@ class CapacityChecker:
         requirements, node = self._reader.read(task), self._view.get(Node, node_id)
         if requirements is None or node is None or not node.runs_tasks:
             return False
-        if requirements.volumes or requirements.path_nodes is not None:
-            requirements = self._places.restrict(requirements)
-            if requirements.nodes is not None and node_id not in requirements.nodes:
+        everyone = requirements, *requirements.companions
+        if any(member.volumes or member.path_nodes is not None for member in everyone):
+            # Whether a dependent could run on the node does not depend on its current owners.
+            unbound = replace(requirements, task=replace(task, owner_task_ids=()))
+            nodes = self._places.restrict(unbound).nodes
+            if nodes is not None and node_id not in nodes:
                 return False
         load = self._count_node(node)
-        replaced = self._by_slot.get((node_id, task.service_id, task.run_slot), ())
-        for old in replaced:
-            load.count(old, old.task, -1)
-        is_fit = first_failed_filter(load, requirements) is None
-        for old in replaced:
-            load.add(old)
-        return is_fit
+        with load.without(self._by_slot.get((node_id, task.service_id, task.run_slot), ())):
+            return first_failed_filter(load, requirements) is None
 
     @functools.cached_property
     def _places(self) -> VolumeLocations:

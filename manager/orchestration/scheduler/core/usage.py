@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterable
 from typing import TypeVar
 
 from skep.domain.base import NodeId, ServiceId, TaskId
+from skep.domain.groups import owners_of
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Problem
@@ -23,6 +24,11 @@ from skep.manager.orchestration.scheduler.core.filters import (
     loads_by_node,
 )
 from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
+from skep.manager.orchestration.scheduler.core.members import (
+    index_groups,
+    list_related,
+    list_waiting,
+)
 from skep.manager.orchestration.scheduler.core.place import (
     count_loads,
     failure_weight,
@@ -58,12 +64,16 @@ class Usage:
         self.unschedulable: dict[Hashable, Problem] = {}
         # Desired tasks that have no node.
         self._waiting: dict[ServiceId, dict[TaskId, None]] = {}
+        # The bound tasks among them, by owner.
+        self._bound: dict[TaskId, dict[TaskId, None]] = {}
         self._failed: dict[TaskId, Task] = {}
         self._pass_started_at_ns = 0
         # The requirements that each revision's tasks were counted with.
         self._requirements: dict[ServiceId, dict[int, TaskRequirements | None]] = {}
         self._new_nodes: dict[NodeId, Node] = {}
         self._changed_services: set[ServiceId] = set()
+        # The names of the services whose groups may have changed.
+        self._regrouped: set[str] = set()
         self._suspicious: frozenset[NodeId] = frozenset()
 
     # ------------------------------------------------------------------------- scheduling passes
@@ -113,11 +123,19 @@ class Usage:
         The node's load already includes the task.
         """
         assert task.node_id is not None
-        self.index.refresh(self.loads[task.node_id], task.service_id)
         _update_list(self._waiting, task.service_id, task.id, -1)
+        for owner_id in task.owner_task_ids:
+            _update_list(self._bound, owner_id, task.id, -1)
+            self.due.pop(task.id, None)
         # Cache the requirements. If the assignment is not committed, they are needed to undo it
         # even if the service has been deleted.
-        self._requirements_of(view, task)
+        if (requirements := self._requirements_of(view, task)) is not None:
+            self.index.refresh_task(self.loads[task.node_id], requirements)
+
+    def wake_dependents(self, owner: Task) -> None:
+        """Queue the tasks that wait for an owner, which has just got a node or an error."""
+        if owner.id in self._bound:
+            self.due.update(self._bound[owner.id])
 
     # ---------------------------------------------------------------------- change handling
 
@@ -134,6 +152,7 @@ class Usage:
             self._changed_services.add(row.service_id)
         elif type(row) is Stack:
             self.may_have_capacity |= isinstance(old, Stack) and old.host_paths != row.host_paths
+            self._change_stack(old, new)  # type: ignore[arg-type]
         else:
             self.may_have_capacity = True
 
@@ -158,6 +177,8 @@ class Usage:
         if task.node_id is None:
             if is_wanted and not is_over:
                 _update_list(self._waiting, task.service_id, task.id, count)
+                for owner_id in task.owner_task_ids:
+                    _update_list(self._bound, owner_id, task.id, count)
                 self.due.pop(task.id, None)
             return
         load = self.loads.get(task.node_id)
@@ -170,7 +191,7 @@ class Usage:
         requirements = self._requirements_of(view, task)
         if requirements is not None:
             load.count(requirements, task, count)
-            self.index.refresh(load, task.service_id)
+            self.index.refresh_task(load, requirements)
 
     def _count_failure(self, load: NodeLoad | None, task: Task, count: int) -> None:
         weight = failure_weight(task)
@@ -212,12 +233,41 @@ class Usage:
         self.may_have_capacity |= has_other_ports
         if has_other_ports or old is None or old.spec != service.spec or old.holds != service.holds:
             self.due.update(self._waiting.get(service.id, {}))
+        if old is None or old is service or _as_member(old) != _as_member(service):
+            specs = (service.spec,) if old is None else (old.spec, service.spec)
+            self._regrouped.update((service.name,), *map(owners_of, specs))
+
+    def _change_stack(self, old: Stack | None, new: Stack | None) -> None:
+        """Note the members of groups whose planned specs have changed."""
+        indexes = [index_groups(row.spec) for row in (old, new) if row is not None]
+        if not any(indexes):
+            return
+        if old is None or new is None or old.spec != new.spec or _is_active(old) != _is_active(new):
+            self._regrouped.update(*indexes)
+            return
+        names = list_waiting(old).keys() ^ list_waiting(new).keys()
+        self._regrouped.update(*(indexes[0][n].members for n in names if n in indexes[0]))
+
+    def _regroup(self, view: View) -> None:
+        """Treat all members of the groups that may have changed as changed."""
+        services: list[Service] = []
+        for name in sorted(self._regrouped):
+            row = view.named(Service, name)
+            services += view.dependents_of(name) if row is None else (row,)
+        for service in services:
+            self._changed_services.add(service.id)
+            for member in list_related(view, service):
+                self._changed_services.add(member.id)
+                self.due.update(self._waiting.get(member.id, {}))
+        self._regrouped.clear()
 
     # ----------------------------------------------------------------- recounting nodes
 
     def settle(self, view: View, at_once: int | None = None) -> bool:
         """Count the tasks on new nodes, and return whether all are counted. See `Index.settle`."""
-        for service_id in self._changed_services & self._requirements.keys():
+        if self._regrouped:
+            self._regroup(view)
+        for service_id in sorted(self._changed_services & self._requirements.keys()):
             self._refresh_requirements(view, service_id)
         self._changed_services.clear()
         nodes = dict(itertools.islice(self._new_nodes.items(), at_once))
@@ -249,6 +299,8 @@ class Usage:
         if remaining:
             self._requirements[service_id] = dict(remaining)
         if any(_held(cached[revision]) != _held(new) for revision, new in renewed.items()):
+            self.may_have_capacity = True
+            self.due.update(self._waiting.get(service_id, {}))
             for task in view.tasks_of_service(service_id, include_extra=True):
                 load = self._remove_load(task.node_id or NodeId(""))
                 if load is not None:
@@ -291,6 +343,8 @@ def equivalence_key(requirements: TaskRequirements) -> Hashable:
         or requirements.awaits_port
         or requirements.is_held
         or requirements.task.pinned_node_id is not None
+        or requirements.task.owner_task_ids
+        or requirements.members
     ):
         return None
     if requirements.spec.placement.max_replicas_per_node is not None:
@@ -318,8 +372,22 @@ def _has_same_status(old: Task, new: Task) -> bool:
 
 
 def _held(requirements: TaskRequirements | None) -> object:
-    """Return the reservations and exclusive resources that a task holds on its node."""
-    return None if requirements is None else (requirements.spec.reservations, held_by(requirements))
+    """Return the resources that a task holds on its node, and those that it keeps for others."""
+    if requirements is None:
+        return None
+    group = requirements.members, requirements.is_dependent
+    return requirements.spec.reservations, held_by(requirements), group
+
+
+def _as_member(service: Service) -> object:
+    """Return the parts of a service that affect the requirements of its group's root."""
+    is_paused = service.update is not None and service.update.state.is_paused
+    states = service.is_stopped, service.is_removing, is_paused
+    return service.spec, service.task_revision, service.ports, service.handover, states
+
+
+def _is_active(stack: Stack) -> bool:
+    return stack.update is not None and stack.update.state.is_active
 
 
 def _update_list(lists: dict[K, dict[TaskId, None]], key: K, task_id: TaskId, count: int) -> None:

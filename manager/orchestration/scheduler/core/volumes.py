@@ -99,8 +99,33 @@ class VolumeLocations:
         """Return the requirements, restricted to the nodes that the task's storage allows.
 
         A pinned task is restricted to its node and uses that node's volumes. The requirements are
-        unchanged if any node is allowed.
+        unchanged if any node is allowed. A bound task is restricted to its owners' node, and the
+        root of a group to the nodes that the storage of every member allows.
         """
+        if requirements.companions:
+            return self._restrict_group(requirements)
+        if requirements.task.owner_task_ids:
+            return self._restrict_to_owners(requirements)
+        return self._restrict_alone(requirements)
+
+    def _restrict_group(self, root: TaskRequirements) -> TaskRequirements:
+        everyone = root, *root.companions
+        restricted = _intersect([self._restrict_alone(member) for member in everyone])
+        if restricted.nodes is None or restricted.nodes:
+            return restricted
+        # The data of any member takes precedence over the wish to be near other services.
+        return _intersect([self._restrict_alone(replace(m, group=None)) for m in everyone])
+
+    def _restrict_to_owners(self, requirements: TaskRequirements) -> TaskRequirements:
+        nodes = frozenset(self._loads.keys() & {find_owners_node(requirements)})
+        if requirements.volumes or requirements.path_nodes is not None:
+            requirements = self._restrict_alone(replace(requirements, group=None))
+        owners = ", ".join(owner.name for owner in requirements.owners)
+        reason = f"it must run with {owners} on {self._names_of(nodes)}"
+        allowed = nodes if requirements.nodes is None else nodes & requirements.nodes
+        return replace(requirements, nodes=allowed, pins=(reason, *requirements.pins))
+
+    def _restrict_alone(self, requirements: TaskRequirements) -> TaskRequirements:
         node_id = requirements.task.target_node_id
         if node_id is not None and requirements.task.role is TaskRole.TRIAL:
             # Without `volumes`, the placement records no locations.
@@ -424,6 +449,33 @@ class VolumeLocations:
         names = sorted(self._loads[node_id].node.name for node_id in nodes)
         shown = ", ".join(names[:_SHOWN_NODES]) + (", ..." if len(names) > _SHOWN_NODES else "")
         return f"node{'s' if len(names) > 1 else ''} {shown}" if names else "no node"
+
+
+def find_owners_node(requirements: TaskRequirements) -> NodeId | None:
+    """Return the node of a bound task's owners, or None unless they all have one and may run."""
+    owners = requirements.owners
+    if len(owners) < len(requirements.task.owner_task_ids):
+        return None
+    node_id = owners[0].node_id
+    for owner in owners:
+        if owner.node_id != node_id or owner.is_terminal or not owner.is_wanted:
+            return None
+    return node_id
+
+
+def _intersect(members: Sequence[TaskRequirements]) -> TaskRequirements:
+    """Return the requirements of a group's root with the restrictions of all members."""
+    root = members[0]
+    for member in members[1:]:
+        if member.nodes is not None:
+            pins = (f"{member.task.service_name}: {pin}" for pin in member.pins)
+            root = replace(
+                root,
+                nodes=member.nodes if root.nodes is None else root.nodes & member.nodes,
+                pins=(*root.pins, *pins),
+                data_nodes=(*root.data_nodes, *member.data_nodes),
+            )
+    return root
 
 
 def encoded_size(places: Sequence[VolumeLocation]) -> int:

@@ -34,7 +34,7 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
         for node in nodes
         for task in view.tasks_of_node(node.id)
         if task.is_wanted
-        and not (task.is_terminal or task.run or task.origin)
+        and not (task.is_terminal or task.run or task.origin or task.owner_task_ids)
         and not (task.pinned_node_id or task.is_extra or is_pinned(view, reader.read(task)))
     }
     drained = {node.id: replace(node, availability=Availability.DRAIN) for node in nodes}

@@ -5,8 +5,6 @@ An unschedulable replica would keep the service from converging, and would fail 
 
 from __future__ import annotations
 
-from collections import Counter
-
 from skep.domain.base import TaskId, replace
 from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.rows.nodes import Node
@@ -18,7 +16,7 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import (
-    explain,
+    Rejections,
     first_failed_filter,
     loads_by_node,
 )
@@ -35,7 +33,7 @@ class CapacitySearch:
         self._view = view
         self._desired = desired
         self._reader = RequirementsReader(view)
-        self._rejections: Counter[str] = Counter()
+        self._rejections = Rejections()
         snapshot = read_snapshot(view, service, now_ns=0)
         waiting = {task.slot for task in snapshot.tasks if task.is_wanted}
         waiting -= {task.slot for task in snapshot.tasks if task.is_wanted and task.node_id}
@@ -75,7 +73,7 @@ class CapacitySearch:
 
     def explain_rejections(self) -> str:
         """Return why the nodes that were searched cannot run another task."""
-        return explain(self._rejections, self._requirements.pins)
+        return self._rejections.explain(self._requirements.pins)
 
     def fill_next_node(self) -> None:
         """Count the replicas that fit on one more node."""
@@ -84,9 +82,13 @@ class CapacitySearch:
         count_loads({load.node.id: load}, tasks, self._reader.without_storage, now_ns=0)
         while self.replicas < self._desired:
             task = replace(self._requirements.task, id=TaskId(str(self._slot)), slot=self._slot)
-            requirements = replace(self._requirements, task=task)
+            companions = tuple(
+                replace(member, task=replace(member.task, slot=self._slot))
+                for member in self._requirements.companions
+            )
+            requirements = replace(self._requirements, task=task, companions=companions)
             if (failed := first_failed_filter(load, requirements)) is not None:
-                self._rejections[failed.name] += 1
+                self._rejections.add(failed)
                 return
             load.add(requirements)
             self._slot += 1

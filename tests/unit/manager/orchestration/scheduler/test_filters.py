@@ -8,9 +8,9 @@ from skep.domain.base import NodeId, pairs, replace
 from skep.domain.rows.nodes import PROCESSES_LABEL, Availability, Node, NodeState
 from skep.domain.spec.service import Placement, Platform, Protocol, Resources, TaskSpec
 from skep.manager.orchestration.scheduler.core.filters import (
+    Rejections,
     TaskRequirements,
     excludes_successor,
-    explain,
     first_failed_filter,
     incompatibility,
     loads_by_node,
@@ -119,14 +119,17 @@ def test_a_task_on_an_encrypted_network_needs_a_node_that_supports_it(
     failed_filter = first_failed_filter(load, TaskRequirements(pending, PLAIN, is_encrypted=True))
     assert (failed_filter is None) is fits
     if failed_filter is not None:
-        assert explain({failed_filter.name: 2}) == (
+        rejections = Rejections()
+        rejections.add(failed_filter)
+        rejections.add(failed_filter)
+        assert rejections.explain() == (
             "no suitable node (encrypted networks not supported on 2 nodes)"
         )
 
 
 def test_a_cluster_without_nodes_has_no_reasons() -> None:
     assert schedule(waiting("a"), [], []) == {"a": "no suitable node"}
-    assert explain({}) == "no suitable node"
+    assert Rejections().explain() == "no suitable node"
 
 
 def test_managers_that_run_no_tasks_are_not_counted() -> None:

@@ -1,0 +1,100 @@
+"""Finds the services that run wherever a group's root runs; see `skep.domain.groups`.
+
+A deploy changes the members of a group one after another, owners first. The root's node must suit
+the members as they are about to be, including those that have not been created yet.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from skep.domain.base import ServiceId, replace
+from skep.domain.groups import Group, find_groups
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.groups import group_of
+
+PLANNED_REVISION = -1
+"""The task revision of a member whose spec a deploy has yet to apply."""
+
+
+class PlannedGroup(NamedTuple):
+    """A group and its members, root first. A member that is not stored has `PLANNED_REVISION`."""
+
+    group: Group
+    services: tuple[Service, ...]
+
+
+def find_planned_group(view: View, service: Service) -> PlannedGroup | None:
+    """Return the group that a service has once the deploy that changed it has finished."""
+    if service.one_off is not None:
+        return None
+    current = group_of(view, service)
+    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
+    update = stack.update if stack and stack.update and stack.update.state.is_active else None
+    planned = index_groups(stack.spec).get(service.name) if stack and update else None
+    if current is None and planned is None:
+        return None
+    names = dict.fromkeys(name for group in (current, planned) if group for name in group.members)
+    rows = {name: row for name in names if (row := view.named(Service, name)) is not None}
+    rows = {name: row for name, row in rows.items() if not (row.is_removing or row.one_off)}
+    if stack and update and service.name not in (waiting := list_waiting(stack)):
+        for name in names:
+            if name in waiting:
+                rows[name] = _plan_service(stack, waiting[name], rows.get(name))
+            elif name in update.removed:
+                rows.pop(name, None)
+    elif current is not None and len(rows) == len(current.members) and planned is None:
+        return PlannedGroup(current, tuple(rows.values()))
+    groups = find_groups(row.spec for row in rows.values())
+    group = next((group for group in groups if service.name in group.owners), None)
+    return group and PlannedGroup(group, tuple(rows[name] for name in group.members))
+
+
+def find_root_task(view: View, task: Task) -> Task:
+    """Return the task that a task is bound to, directly or not, that is itself unbound."""
+    while task.owner_task_ids and (owner := view.get(Task, task.owner_task_ids[0])) is not None:
+        task = owner
+    return task
+
+
+def list_bound(view: View, task: Task) -> list[Task]:
+    """Return the tasks that are bound to a task, directly or not."""
+    bound = {task.id: task}
+    for owner in (pending := [task]):
+        added = {row.id: row for row in view.tasks_bound_to(owner.id) if row.id not in bound}
+        bound |= added
+        pending += added.values()
+    return pending[1:]
+
+
+def list_related(view: View, service: Service) -> list[Service]:
+    """Return the services in a service's current group, and in its group in the stack's spec."""
+    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
+    groups = group_of(view, service), stack and index_groups(stack.spec).get(service.name)
+    names = dict.fromkeys(name for group in groups if group for name in group.members)
+    return [row for name in names if (row := view.named(Service, name)) is not None]
+
+
+def _plan_service(stack: Stack, spec: ServiceSpec, row: Service | None) -> Service:
+    row = row or Service(id=ServiceId(spec.name), name=spec.name, spec=spec, stack_id=stack.id)
+    return replace(row, spec=spec, task_revision=PLANNED_REVISION, update=None, is_stopped=False)
+
+
+def list_waiting(stack: Stack | None) -> dict[str, ServiceSpec]:
+    """Return the specs that a stack's active update has yet to apply, by service name."""
+    if stack is None or stack.update is None or not stack.update.state.is_active:
+        return {}
+    names = {c.name for c in stack.update.services if c.is_waiting and not c.is_restarted}
+    return {spec.name: spec for spec in stack.spec.services if spec.name in names}
+
+
+# Callers query each service of a stack in turn. Specs cache their hashes.
+@functools.lru_cache(maxsize=16)
+def index_groups(spec: StackSpec) -> Mapping[str, Group]:
+    """Return the groups in a stack's spec by member."""
+    return {name: group for group in find_groups(spec.services) for name in group.members}
