@@ -41,6 +41,7 @@ from skep.worker.core.events import (
     TaskEffect,
     VolumesLost,
 )
+from skep.worker.core.groups import Groups
 from skep.worker.core.reports import Reports
 from skep.worker.core.start_blockers import start_blocker
 from skep.worker.core.state import AgentState, Change
@@ -92,6 +93,7 @@ class AgentCore:
         self._is_durable = state == AgentState()
         self._tasks: dict[TaskId, TaskMachine] = {}
         self._orphans: dict[TaskId, ExistingTask] = {}
+        self.groups = Groups(self._tasks, self._orphans)
         self._reports = Reports()
         self._deferred = DeferredCalls()
         self._session: _Session | None = None
@@ -110,7 +112,8 @@ class AgentCore:
         Any other tasks that the engines report keep running until a leader sends its first complete
         assignment set.
         """
-        by_id = self._orphans = {task.task_id: task for task in existing}
+        by_id = self._orphans
+        by_id.update((task.task_id, task) for task in existing)
         statuses = self._saved_state.statuses
         for task_id, assignment in self._saved_state.assignments.items():
             status = statuses.get(task_id, assignment.task.status)
@@ -121,7 +124,7 @@ class AgentCore:
             self._add_task(at, self._tasks[task_id], by_id.pop(task_id, None), is_saved=is_saved)
         if not self._is_durable:
             self._save(at)
-        return self._take_effects()
+        return self._take_effects(at)
 
     def step(  # noqa: C901 - one case per event
         self, at: EventTime, event: AgentEvent
@@ -158,12 +161,12 @@ class AgentCore:
             case _:
                 if machine := self._tasks.get(event.task_id):
                     self._collect_effects(at, event.task_id, machine.step(at, event))
-        return self._take_effects()
+        return self._take_effects(at)
 
     def drop_all(self, at: EventTime) -> list[AgentEffect]:
         """Stop and remove all tasks, because another machine has this node's identity."""
         self._apply(at, AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=0))
-        return self._take_effects()
+        return self._take_effects(at)
 
     @property
     def tasks(self) -> tuple[TaskMachine, ...]:
@@ -285,9 +288,8 @@ class AgentCore:
                 machine = self._create_machine(assignment, assignment.task.status)
                 self._add_task(at, machine, self._orphans.pop(task_id, None))
         if assignment_set.kind is AssignmentKind.COMPLETE:
-            orphans, self._orphans = self._orphans, {}
-            for orphan in orphans.values():
-                self._remove_orphan(at, orphan)
+            for task_id in tuple(self._orphans):
+                self._remove_orphan(at, self._orphans.pop(task_id))
         self._effects.extend(self._deferred.release())
 
     def _create_machine(self, assignment: Assignment, status: TaskStatus) -> TaskMachine:
@@ -297,7 +299,9 @@ class AgentCore:
                 new, self._tasks.values(), self._orphans.values(), has_leader=is_led
             ) or self._storage_blocker(new.assignment)
 
-        return TaskMachine(assignment, status, blocker_of)
+        machine = TaskMachine(assignment, status, blocker_of)
+        self.groups.add(machine)
+        return machine
 
     def _add_task(
         self,
@@ -367,8 +371,10 @@ class AgentCore:
         """Collect a task's effects and record its new status."""
         machine = self._tasks[task_id]
         self._effects.extend(self._deferred.filter_effects(effects))
+        self.groups.note_change(task_id)
         if machine.is_forgotten:
             del self._tasks[task_id]
+            self.groups.forget(task_id)
             self._reports.forget(task_id)
             self._changed.discard(task_id)
             self._removed.add(task_id)
@@ -452,7 +458,10 @@ class AgentCore:
             for batch in self._reports.next_batches():
                 self._effects.append(SendBatch(session.session_id, batch))
 
-    def _take_effects(self) -> list[AgentEffect]:
+    def _take_effects(self, at: EventTime) -> list[AgentEffect]:
+        # This comes last, because one event can add or change several members of a group.
+        for task_id, task_effects in self.groups.reconcile(at):
+            self._collect_effects(at, task_id, task_effects)
         effects, self._effects = self._effects, []
         return effects
 

@@ -4,7 +4,8 @@ A task that was stopped on request is SHUTDOWN, regardless of how its process ex
 exits on its own is COMPLETE if its exit code is 0, and FAILED otherwise. A task that exits before
 its first successful health check is always FAILED, because updates wait for it to become healthy. A
 task stopped by `docker stop` or a Docker engine shutdown is also FAILED: a job has not completed in
-that case, and a service that restarts on failure must be restarted.
+that case, and a service that restarts on failure must be restarted. A dependent that stops
+because of its owner is SHUTDOWN.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ class StopCause(enum.Enum):
     BROKEN = "broken"  # The engine failed to start the task, but part of it may still be running.
     UNPREPARED = "can't be prepared here"
     UNATTEMPTED = "can't be started"  # The agent has not even asked the engine.
+    OWNER = "its owner stopped"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,16 @@ def needs_exit_code(assignment: Assignment) -> bool:
     return spec.task.restart.condition is not RestartCondition.ANY and not is_server
 
 
+def blame_owner(stop: Stop | None, exit_: Exit | None) -> Stop | None:
+    """Return why a task has stopped, given that its owner's exit may have killed it.
+
+    The agent may learn of the owner's exit only afterward, or after a check has failed.
+    """
+    if exit_ is None or not exit_.has_lost_owner or (stop and stop.cause is StopCause.WANTED):
+        return stop
+    return stop if exit_.exit_code == 0 and not exit_.is_interrupted else Stop(StopCause.OWNER)
+
+
 def final_status(
     state: TaskState, stop: Stop | None, exit_: Exit | None, lost: Text, *, is_overdue: bool
 ) -> FinalStatus:
@@ -92,6 +104,8 @@ def final_status(
         is_killed = is_overdue and code == EXIT_KILLED
         reason = TaskReason.KILLED if is_killed else TaskReason.STOPPED
         return FinalStatus(TaskState.SHUTDOWN, "stopped", reason, lost, code)
+    if stop is not None and stop.cause is StopCause.OWNER:
+        return FinalStatus(TaskState.SHUTDOWN, stop.cause.value, TaskReason.OWNER_STOPPED, "", code)
     if stop is not None:
         return _after_failure(stop, code)
     if exit_ is None:

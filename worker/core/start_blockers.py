@@ -36,6 +36,8 @@ def start_blocker(
     old = _predecessor(new, machines) or _orphan_of(new, orphans)
     if old:
         return f"waiting for task {old[:12]} in the same slot to stop"
+    if reason := new.group.find_owner_blocker():
+        return reason
     if writer := _removed_writer(new, machines):
         return f"waiting for {writer} to stop because it writes to the same storage"
     if _has_unrecorded_volumes(new):

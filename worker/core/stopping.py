@@ -122,6 +122,7 @@ def assignment_of_orphan(orphan: ExistingTask) -> Assignment:
         slot=int(slot) if slot.isdecimal() else 0,
         desired_state=DesiredState.REMOVE,
         status=TaskStatus(state=TaskState.STARTING),
+        owner_task_ids=orphan.owner_task_ids,
     )
     run = TaskSpec(run=RunSpec(), engine=orphan.engine)
     spec = ServiceSpec(name=task.service_name, task=run)

@@ -53,11 +53,13 @@ from skep.worker.core.final_status import (
     FinalStatus,
     Stop,
     StopCause,
+    blame_owner,
     final_status,
     needs_exit_code,
 )
 from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of, kill_delay_s
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
+from skep.worker.core.membership import Membership
 from skep.worker.core.memory import with_kills
 from skep.worker.core.stop_check import StopCheck
 from skep.worker.engine.core.causes import classify_health_failure
@@ -108,6 +110,7 @@ class TaskMachine:
         """Whether the engine has removed the task, so that the agent can forget it too."""
         self.history: deque[str] = deque(maxlen=HISTORY_LIMIT)
         self.stop_reason = ""
+        self.group = Membership()
         self._blocker = blocker
         self._is_existing = False
         self._is_acknowledged = False
@@ -145,6 +148,22 @@ class TaskMachine:
         return not self.is_finished and order(self.status.state) >= order(TaskState.STARTING)
 
     @property
+    def has_exited(self) -> bool:
+        """Whether the task is finished, or only its exit code is outstanding."""
+        return self.is_finished or self._exit is not None
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the task is being stopped for any reason."""
+        return self._stop is not None
+
+    @property
+    def can_be_joined(self) -> bool:
+        """Whether the task runs and has become healthy, so that its dependents may start."""
+        is_leaving = self.is_stopping or self.has_exited or self.status.is_unlisted
+        return self._checks.has_passed_health and not is_leaving
+
+    @property
     def should_stop(self) -> bool:
         """Whether the desired state is SHUTDOWN or later."""
         return desired_order(self.desired) >= desired_order(DesiredState.SHUTDOWN)
@@ -154,6 +173,7 @@ class TaskMachine:
         self._trace(at, f"added existing={existing.state.value if existing else None}")
         self._is_existing = existing is not None
         self._has_new_addresses = self._is_existing and addresses.may_have_changed(self.assignment)
+        self.group.is_joined = existing is not None and bool(existing.owner_task_ids)
         if existing is not None and existing.volumes:
             self._update_status(volumes=existing.volumes)
         if self.is_finished:
@@ -217,7 +237,7 @@ class TaskMachine:
         if updated != self.assignment:
             previous, self.assignment = self.assignment, updated
             if Call.STOP in self._calls.busy:
-                self._effects.append(StartCall(Call.STOP, updated))
+                self._effects.append(StartCall(Call.STOP, self.group.limit_grace(updated)))
             for call, timeout_s in _TIMEOUTS_S.items():
                 if call in self._calls.busy or {call, Call.STOP} <= self._calls.due.keys():
                     extension_s = timeout_s(updated) - timeout_s(previous)
@@ -257,8 +277,48 @@ class TaskMachine:
         if self._stop is not None and not self.is_finished:
             self._hooks_done.add(Call.PRE_STOP)
             self._unhealthy_at = None
-            self._call(Call.STOP)
+            if self.group.has_live_dependents():
+                # The managers do not wait for the dependents' grace periods.
+                self._stop_within(at, self.assignment.spec.task.run.stop_grace_ns)
+            else:
+                self._call(Call.STOP)
         return self._flush(at)
+
+    def follow_owner(self, at: EventTime, budget_ns: int | None) -> list[TaskEffect]:
+        """Stop a dependent because of its owner, and kill it after `budget_ns` at the latest."""
+        self.group.is_following = True
+        is_underway = self._stop is not None and self._unhealthy_at is None
+        self._stop = self._stop or Stop(StopCause.OWNER)
+        if budget_ns is not None:
+            self._stop_within(at, budget_ns)
+        elif not is_underway:
+            self._stop_process(at)
+        return self._flush(at)
+
+    def resume_stop(self, at: EventTime) -> list[TaskEffect]:
+        """Continue stopping an owner whose dependents have exited."""
+        self._stop_process(at)
+        return self._flush(at)
+
+    def reject(self, at: EventTime, reason: str) -> list[TaskEffect]:
+        """Reject a task that has not started."""
+        self._stop = Stop(StopCause.UNPREPARED, reason)
+        self._stop_process(at)
+        return self._flush(at)
+
+    def _stop_within(self, at: EventTime, budget_ns: int) -> None:
+        """Stop the task and its dependents within a time limit, without hooks or draining."""
+        if not self.group.is_lower(budget_ns):
+            return
+        self.group.set_budget(at.now, budget_ns)
+        self._hooks_done.add(Call.PRE_STOP)
+        self._unhealthy_at = None
+        if Call.STOP in self._calls.busy:
+            self._effects.append(StartCall(Call.STOP, self.group.limit_grace(self.assignment)))
+        elif self.group.evict(at.now):
+            self._schedule(at, Call.STOP, self.group.signal_at - at.now)
+        else:
+            self._call(Call.STOP)
 
     def fail(self, at: EventTime, reason: str) -> list[TaskEffect]:
         """Stop a starting or running task with an error, so that it is replaced."""
@@ -325,15 +385,27 @@ class TaskMachine:
         match self.status.state:
             case TaskState.ASSIGNED | TaskState.ACCEPTED:
                 self._advance_to(at, TaskState.PREPARING, "assigned")
-                self._call(Call.PREPARE)
+                self._prepare(at)
             case TaskState.READY if self._has_new_addresses:
                 self._has_new_addresses = False
                 self._call(Call.PREPARE)
             case TaskState.READY if (
                 self.desired is DesiredState.RUNNING and not self._wait_if_blocked(at)
             ):
+                if self.group.must_join(self.assignment):
+                    self._call(Call.PREPARE)
+                    return
                 self._transition(at, TaskState.STARTING, "start requested")
                 self._start(at)
+
+    def _prepare(self, at: EventTime) -> None:
+        origin = self.assignment.task.origin
+        # A client attaches to the prepared container, which must then not be replaced.
+        if origin and origin.is_attached and (reason := self.group.find_owner_blocker()):
+            self._update_status(reason=TaskReason.BLOCKED, message=reason)
+            self._schedule(at, Call.PREPARE, BLOCKER_POLL_PERIOD_S)
+        else:
+            self._call(Call.PREPARE)
 
     def _start(self, at: EventTime) -> None:
         """Run the `pre_start` hooks if there are any, or start the process otherwise."""
@@ -344,9 +416,11 @@ class TaskMachine:
         """Stop the process, first running the `pre_stop` hooks if it is still running.
 
         The hooks run only once, and are skipped if the managers are about to replace the task on
-        another node.
+        another node. An owner first waits for its dependents to exit.
         """
         self._unhealthy_at = None
+        if self.group.evict(at.now):
+            return
         if Call.PRE_STOP in self._calls.busy:
             self._warning = PRE_STOP_TIMEOUT_MESSAGE
         may_wait = Call.WAIT in self._calls.busy and not self.stop_reason
@@ -526,8 +600,7 @@ class TaskMachine:
 
     def _get_listen_age_s(self, at: EventTime) -> float | None:
         """Return how long the task has had to listen, or None if its listeners are irrelevant."""
-        has_exited = self.is_finished or self._exit is not None
-        if self._listen_since is None or self._stop is not None or has_exited:
+        if self._listen_since is None or self._stop is not None or self.has_exited:
             return None
         return at.now - self._listen_since
 
@@ -637,6 +710,8 @@ class TaskMachine:
         if tracker := self._checks.tracker(call):
             self._checks.record_start(call, tracker.check, at.now)
         match call:
+            case Call.PREPARE:
+                self._prepare(at)
             case Call.START:
                 self._start(at)
             case Call.STOP:
@@ -679,6 +754,7 @@ class TaskMachine:
         ):
             self._await_exit_code(at, exit_)
             return
+        self._stop = blame_owner(self._stop, exit_)
         if self._stop is None and self.status.listening is Listening.AWAITED:
             # Not every service that declares a port is a server, so the exit code decides.
             self._become_running(at, TaskReason.STARTED, "exited before listening")
@@ -754,10 +830,16 @@ class TaskMachine:
             tracker = self._checks.tracker(call)
             check = tracker.check if tracker else None
             is_prepared = call is Call.PREPARE and self.status.state is TaskState.READY
-            is_repeated = is_prepared and addresses.may_have_changed(self.assignment)
+            is_repeated = is_prepared and (
+                addresses.may_have_changed(self.assignment) or self.group.must_join(self.assignment)
+            )
             volumes = self.status.volumes if call is Call.REMOVE or is_repeated else ()
             retained = stopping.retained_volumes(self.assignment, volumes)
             assignment = addresses.without_pull(self.assignment) if is_repeated else self.assignment
+            if call is Call.PREPARE:
+                assignment = self.group.start_preparing(assignment)
+            elif call is Call.STOP:
+                assignment = self.group.limit_grace(assignment)
             self._effects.append(StartCall(call, assignment, check, retained, is_repeated))
 
     def _schedule(self, at: EventTime, call: Call, delay_s: float) -> None:
@@ -800,6 +882,6 @@ class TaskMachine:
         assert not (self.is_forgotten and self._calls.busy), history
         # A call must be pending unless the task is finished or waiting for the managers (READY).
         is_waiting = self.is_finished or self.status.state is TaskState.READY
-        assert is_waiting or self._calls.are_pending, history
+        assert is_waiting or self.group.awaits_dependents or self._calls.are_pending, history
         is_needed = not self._is_unneeded() or self.is_forgotten
         assert is_needed or self._calls.are_pending, history

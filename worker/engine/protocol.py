@@ -77,6 +77,8 @@ class Exit(Struct, frozen=True, kw_only=True):
     """Whether the exit code is unknown only until the container engine is available again."""
     is_engine_silent: bool = False
     """Whether the container engine did not respond when the task exited."""
+    has_lost_owner: bool = False
+    """Whether a task that it is bound to had exited or was exiting, which may be the cause."""
 
 
 class Healthy(Struct, frozen=True, kw_only=True):
@@ -133,6 +135,8 @@ class ExistingTask(Struct, frozen=True, kw_only=True):
     """If set, the reason the task must be stopped and replaced."""
     volumes: Pairs = ()
     """The container's anonymous volumes, as (target, name) pairs."""
+    owner_task_ids: tuple[TaskId, ...] = ()
+    """The owners with which the task was prepared."""
 
     @property
     def state(self) -> ExistingState:
@@ -372,7 +376,9 @@ class Engine(Protocol):
     ) -> Prepared | None:
         """Prepare a task: validate it, expand templates, create directories and pull images.
 
-        `report` receives progress messages for slow steps.
+        `report` receives progress messages for slow steps. A dependent joins the namespaces of its
+        `owner_task_ids`, which must be running. Without them, it is prepared in isolation, and
+        cannot start.
         """
 
     async def start(self, task_id: TaskId) -> Started:
