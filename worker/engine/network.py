@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from skep.api import codec
 from skep.domain.base import ServiceId, TaskId
+from skep.domain.groups import owner_in
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.messages.attach import (
     AttachmentResult,
@@ -118,6 +119,8 @@ class TaskNetwork:
             Retryable: The netproxy is unavailable, or does not know a network or service yet.
         """
         task, run = assignment.task, assignment.spec.task.run
+        if owner_in(run.container.network_mode):
+            return AttachResponse()
         names = referenced_vips(run)
         needs_namespace = self._plane == KERNEL and run.container.network_mode != "host"
         if not (task.attachments or names or needs_namespace):

@@ -17,6 +17,7 @@ from functools import partial
 from random import Random
 
 from skep.domain.base import SECOND_NS, TaskId, replace
+from skep.domain.groups import owner_in, owners_of
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.listening import Listening
@@ -98,6 +99,7 @@ class _Process:
     started: Started | None = None
     exit: Exit | None = None
     is_stopping: bool = False
+    has_passed_check: bool = False
     is_recorded: bool = True
     """Whether the agent's engine has a record of it."""
     is_listening: bool = False
@@ -168,8 +170,13 @@ class EngineHost:
                 call()
         self._busy.clear()
         if is_power_lost:
-            for task_id in sorted(self.running()):
+            # Owners end first, as it appears to the next agent.
+            for task_id in sorted(sorted(self.running()), key=self._count_owners):
                 self._end(task_id, EXIT_KILLED, "the machine went down")
+
+    def _count_owners(self, task_id: TaskId) -> int:
+        owner_ids = self._tasks[task_id].assignment.task.owner_task_ids
+        return sum(1 + self._count_owners(id_) for id_ in owner_ids if id_ in self._tasks)
 
     def existing(self, engine: str) -> list[ExistingTask]:
         return [
@@ -180,6 +187,7 @@ class EngineHost:
                 exit=task.exit,
                 name=task.assignment.task.name,
                 volumes=self.volumes.list_anonymous(id_),
+                owner_task_ids=task.assignment.task.owner_task_ids,
             )
             for id_, task in self._tasks.items()
             if task.assignment.spec.task.engine == engine and task.is_recorded
@@ -271,7 +279,12 @@ class EngineHost:
         if self.rng.random() < self.behavior.prepare_error:
             raise self._error("can't be prepared")
         self.world.trace.note("engine", f"{self.machine} prepares {assignment.task.id}")
-        self._tasks.setdefault(assignment.task.id, _Process(assignment, files)).files = files
+        self._require_owners(assignment)
+        task = self._tasks.setdefault(assignment.task.id, _Process(assignment, files))
+        task.files = files
+        if task.started is None:
+            bound = replace(task.assignment.task, owner_task_ids=assignment.task.owner_task_ids)
+            task.assignment = replace(task.assignment, task=bound)
         self.volumes.create_container(assignment)
         self.daemon.containers.add(assignment.task.id)
 
@@ -281,8 +294,9 @@ class EngineHost:
             raise Rejected(f"task {task_id} is not prepared")
         if task.started is not None:
             return
-        uses_host_network = task.assignment.spec.task.run.container.network_mode == "host"
-        if not (uses_host_network or self.has_namespace(task_id)):
+        self._join(task)
+        mode = task.assignment.spec.task.run.container.network_mode
+        if not (mode == "host" or owner_in(mode) or self.has_namespace(task_id)):
             raise Retryable("its network is gone")
         steps = per_replica(task.assignment.spec.task.run.pre_start)
         missed = [number for number in range(len(steps)) if task.hooks.get(f"pre_start.{number}")]
@@ -309,6 +323,36 @@ class EngineHost:
             # A job's task does its work and exits.
             self.world.after(self.rng.uniform(*WORK_S), lambda: self._end(task_id, 0, ""))
 
+    def _require_owners(self, assignment: Assignment) -> list[_Process]:
+        if not self.running().issuperset(assignment.task.owner_task_ids):
+            raise Retryable("its owner is not running")
+        return [self._tasks[owner_id] for owner_id in assignment.task.owner_task_ids]
+
+    def _join(self, task: _Process) -> None:
+        """Verify that a process may start in the namespaces of a task's owners."""
+        name, spec = task.assignment.task.full_name, task.assignment.spec
+        if not (task.assignment.task.owner_task_ids or owners_of(spec)):
+            return
+        owners = self._require_owners(task.assignment)
+        joined = {owner.assignment.task.service_name for owner in owners}
+        assert joined.issuperset(owners_of(spec)), f"{name} starts outside its owners' namespaces"
+        for owner in owners:
+            if owner.is_stopping:
+                raise Retryable("its owner is stopping")
+            health = owner.assignment.spec.task.run.health
+            is_healthy = owner.has_passed_check or health is None or not health.has_test
+            assert is_healthy, f"{name} starts before its owner has become healthy"
+
+    def _list_dependents(self, task_id: TaskId) -> list[_Process]:
+        """Return the live processes that are bound to a task and that an agent has started."""
+        return [
+            task
+            for task in self._tasks.values()
+            if task_id in task.assignment.task.owner_task_ids
+            and task.state is ExistingState.RUNNING
+            and task.exit is None
+        ]
+
     def begin_hook(self, task_id: TaskId, run: HookRun) -> None:
         """Start a hook unless it has already run, and kill the previous hook."""
         task = self._tasks.get(task_id)
@@ -320,6 +364,8 @@ class EngineHost:
             ExistingState.PREPARED if run.is_pre_start else ExistingState.RUNNING
         ):
             raise Retryable("the task's main process has exited")
+        if run.is_pre_start:
+            self._join(task)
         self._kill_hooks(task)
         task.hooks[run.name] = None
         self.world.trace.note("engine", f"{self.machine} runs {run.name} of {task_id}")
@@ -359,13 +405,22 @@ class EngineHost:
     def signal(self, task_id: TaskId, policy: StopPolicy | None) -> None:
         """Send the stop signal. The task exits, or is killed after its grace period."""
         task = self._tasks.get(task_id)
-        if task is None or task.state is not ExistingState.RUNNING or task.is_stopping:
+        if task is None or task.state is not ExistingState.RUNNING:
             return
+        prepared = stop_policy(task.assignment.spec.task.run)
+        grace_s = (policy or prepared).grace_ns / SECOND_NS
+        is_hurried = (policy or prepared).grace_ns < prepared.grace_ns
+        if task.is_stopping:
+            if is_hurried and task.assignment.task.owner_task_ids:
+                killed_s = grace_s + self.behavior.unkillable_s
+                self.world.after(killed_s, lambda: self._end(task_id, EXIT_KILLED, "killed"))
+            return
+        assert is_hurried or not any(live.is_recorded for live in self._list_dependents(task_id)), (
+            f"{task.assignment.task.full_name} is signaled before its dependents have exited"
+        )
         task.is_stopping = True
         self.on_signal(task.assignment)
         self.world.trace.note("engine", f"{self.machine} signals {task_id}")
-        prepared = stop_policy(task.assignment.spec.task.run)
-        grace_s = (policy or prepared).grace_ns / SECOND_NS
         ignores_signal = failure_mode(task.assignment.spec) is Bad.STOP
         if ignores_signal or self.rng.random() < self.behavior.ignores_signal:
             killed_s = grace_s + self.behavior.unkillable_s
@@ -444,11 +499,19 @@ class EngineHost:
         task.state, task.is_listening = ExistingState.ENDED, False
         self._kill_hooks(task)
         task.exit = Exit(exit_code=exit_code, finished_at_ns=self._wall_ns(), reason=reason)
+        if owner_ids := task.assignment.task.owner_task_ids:
+            task.exit = replace(task.exit, has_lost_owner=not self.running().issuperset(owner_ids))
         self.world.trace.note("engine", f"{self.machine} {task_id} ended {exit_code}")
         ended, task.ended = task.ended, []
         for waiter in ended:
             if not waiter.done():
                 waiter.set_result(None)
+        # The kernel empties a PID namespace, and the engine's guard a network namespace.
+        for dependent in self._list_dependents(task_id):
+            container = dependent.assignment.spec.task.run.container
+            joined = owner_in(container.network_mode), owner_in(container.pid)
+            if task.assignment.task.service_name in joined:
+                self._end(dependent.assignment.task.id, EXIT_KILLED, "")
 
     def _error(self, text: str) -> Exception:
         self.world.trace.fault("engine_error", f"{self.machine} {text}")
@@ -532,7 +595,7 @@ class FakeEngine:
         if self.name == DOCKER:
             exit_ = await supervision.wait_for_exit(self._env.clock, *self._views(task_id, None))
             await self._settled(task_id)
-            return exit_
+            return replace(exit_, has_lost_owner=bool(task.exit and task.exit.has_lost_owner))
         await self._ended(task)
         assert task.exit is not None
         return task.exit
@@ -567,7 +630,11 @@ class FakeEngine:
         delay_s = min(host.delay_s(), health.timeout_ns / 1e9)
         if health.test not in (READY_CHECK.test, LEADER_CHECK.test, STOP_CHECK.test):
             await host.call(task_id, delay_s, lambda: None)
-            return "sick" if host.is_sick(task_id) else None
+            if host.is_sick(task_id):
+                return "sick"
+            if (task := host.find(task_id)) is not None:
+                task.has_passed_check = True
+            return None
         # These checks do not queue behind the task's other calls.
         await self._env.clock.sleep(delay_s)
         task = host.find(task_id)

@@ -71,6 +71,8 @@ class TrackedTask:
     is_exit_missed: bool = False
     """Whether the engine went down, and has not listed the container as running since."""
     is_stop_requested: bool = False
+    is_evicting: bool = False
+    """Whether the containers in its network namespace are killed, and no others may join it."""
     external_signal: tuple[str, float] | None = None
     """The most recent signal from outside Skep, and its monotonic timestamp."""
     watching: asyncio.Task[None] | None = None
@@ -78,6 +80,8 @@ class TrackedTask:
     stopping: asyncio.Task[None] | None = None
     """The background task that runs `stop`."""
     stop: TaskStop | None = None
+    eviction: asyncio.Task[None] | None = None
+    """The background task that kills the containers in its network namespace."""
     known_listeners: set[int] = field(default_factory=set)
     """Inodes of the listening sockets that built-in probes have attributed to the task."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -58,6 +58,7 @@ from skep.worker.engine.docker.core.description import (
 )
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.mounts import find_node_access
+from skep.worker.engine.docker.core.namespaces import select_owners
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
@@ -280,8 +281,10 @@ class DockerEngine:
         await self._work.wait_for(undo)  # A pending cleanup would undo this attempt's work.
         self._tasks.preparing[task_id] = self._env.now()
         try:
+            owners = self._tasks.groups.require_owners(assignment.task.owner_task_ids)
+            joined = select_owners(assignment.spec.task.run.container, owners)
             attached = await self._preparer.attach(assignment)
-            record = await self._preparer.create(assignment, node, attached, report)
+            record = await self._preparer.create(assignment, node, attached, joined, report)
         except BaseException:
             # An untracked task would never be detached. The next attempt reattaches it.
             self._work.spawn(undo, self._undo_prepare(task_id))
@@ -297,7 +300,8 @@ class DockerEngine:
         if task.record.started is None:
             # A request to an engine that hangs could not be withdrawn if the task must stop.
             await self._api.ping()
-            await self._work.run_shielded(f"docker-start-{task_id}", self._start(task))
+            with self._tasks.groups.joining(task):
+                await self._work.run_shielded(f"docker-start-{task_id}", self._start(task))
         started = get_started(task.record)
         assert started is not None
         return started
@@ -362,7 +366,14 @@ class DockerEngine:
         return await self._ports.watch(probed, started.pid, watch)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
-        return await self._hooks.run(self._get(task_id), run)
+        task = self._get(task_id)
+        if not run.is_pre_start:
+            return await self._hooks.run(task, run)
+        with self._tasks.groups.joining(task):
+            error = await self._hooks.run(task, run)
+        # The step may have been killed because of an owner.
+        self._tasks.groups.require_owners(task.record.owner_task_ids)
+        return error
 
     async def existing(self) -> Sequence[ExistingTask]:
         """Return all existing container tasks.
@@ -506,6 +517,7 @@ class DockerEngine:
             await self._work.in_thread(self._files.write, record)
             try:
                 await self._work.in_thread(self._files.link, record)
+                self._tasks.groups.require_owners(record.owner_task_ids)
                 await self._api.start(record.container_id)
             except ApiError as error:
                 self._preflight.clear_cache()
@@ -630,4 +642,5 @@ def _to_existing_task(record: ContainerRecord) -> ExistingTask:
         started=get_started(record),
         exit=record.exit,
         volumes=record.volumes,
+        owner_task_ids=record.owner_task_ids,
     )

@@ -149,7 +149,7 @@ class PreflightChecker:
         if record.steps:
             # The steps may still write to any of these.
             unknown = [*(mount.target for mount in run.mounts), *creation.image.volumes]
-        body = _without_volumes(create_body(creation, record), creation, volumes)
+        body = _without_volumes(create_body(creation.in_isolation(), record), creation, volumes)
         capabilities = await self._api.get_capabilities()
         async with self._run(capabilities.translate_body(body, record), record) as trial:
             files_id = record.container_id if may_mount else trial.container_id

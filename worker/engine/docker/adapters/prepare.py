@@ -63,6 +63,7 @@ from skep.worker.engine.docker.core.mounts import (
     expand_templates,
     to_engine_volume,
 )
+from skep.worker.engine.docker.core.namespaces import NamespaceOwners
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.project import measure_copies
 from skep.worker.engine.docker.core.records import NODE_LABEL, ContainerRecord, step_name
@@ -109,11 +110,18 @@ class Preparer:
         return attached
 
     async def create(
-        self, assignment: Assignment, node: NodeFacts, attached: AttachResponse, report: Report
+        self,
+        assignment: Assignment,
+        node: NodeFacts,
+        attached: AttachResponse,
+        joined: NamespaceOwners,
+        report: Report,
     ) -> ContainerRecord:
         """Create a task's container and its record. Raises Rejected or Retryable on failure."""
         capabilities = await self.api.get_capabilities()
         values = build_template_values(assignment, node, attached)
+        if joined.network is not None and joined.network.values is not None:
+            values = replace(values, task_address=joined.network.values.task_address)
         run = expand_run(assignment.spec.task.run, values)
         if not assignment.principal.is_admin:
             check_expanded_run(assignment.spec.task.run, run)
@@ -149,7 +157,7 @@ class Preparer:
             defaults = await self.work.in_thread(read_dns_defaults, self.api.url)
             run = replace(run, container=replace(run.container, dns_options=defaults.options))
         creation = ContainerInputs(
-            assignment, run, image, attached, self.config.owner, mounts, values
+            assignment, run, image, attached, self.config.owner, mounts, values, joined=joined
         )
         # The engine creates the container even if this call is canceled.
         creation_work = self._create_containers(creation, capabilities, steps, retained)
@@ -217,7 +225,7 @@ class Preparer:
         is_checkable = can_check_start(creation, creation.run.mounts)
         run = await self._provide_mounts(creation, record)
         creation = dataclasses.replace(creation, run=run)
-        body = create_body(creation, record)
+        body = create_body(creation.in_isolation(), record)
         # Write the record first, so that a restarted agent can find the container.
         await self.work.in_thread(self.files.write, record)
         log_defaults = await self.preflight.get_log_defaults(body, record)
@@ -227,7 +235,8 @@ class Preparer:
             await self.work.in_thread(check_bind_sources, run.mounts)
         is_waiting = creation.assignment.task.desired_state is DesiredState.READY
         if not is_waiting:
-            await self.preflight.check(run, body, record, capabilities)
+            trial = create_body(creation.in_isolation(), record) if record.owner_task_ids else body
+            await self.preflight.check(run, trial, record, capabilities)
         # Creating a container already copies the image's files into empty volumes.
         check = check_definitions if creation.assignment.principal.is_admin else ensure_volumes
         try:

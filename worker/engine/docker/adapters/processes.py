@@ -16,7 +16,7 @@ import select
 import signal
 import struct
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from skep.runtime.pidfd import open_process
@@ -32,6 +32,8 @@ _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3
 _PIDFD_INFO = struct.Struct("Q52xi")
 # The index of `exit_code` in /proc/PID/stat, counted from the field after the command name.
 _STAT_EXIT_CODE = 49
+# The index of `flags`, and the flag of a thread that is exiting.
+_STAT_FLAGS, _PF_EXITING = 6, 0x4
 
 
 class ContainerProcesses:
@@ -51,16 +53,25 @@ class ContainerProcesses:
             self._is_init = False
         self.exit_code: int | None = None
         """The main process's exit code, once `wait` has returned, if the kernel provides it."""
+        self.on_exit: Callable[[], None] | None = None
+        """Called by `wait` as soon as the main process has exited."""
 
     @property
     def has_exited(self) -> bool:
         """Whether the main process has exited."""
         return self._pidfd is None or _has_exited(self._pidfd)
 
+    @property
+    def is_exiting(self) -> bool:
+        """Whether the main process has exited, or is waiting for its PID namespace to empty."""
+        return self.has_exited or _is_exiting(self._pid)
+
     async def wait(self) -> int | None:
         if self._pidfd is not None:
             await _wait_for_exit(self._pidfd)
             self.exit_code = _read_exit_code(self._pid, self._pidfd)
+        if self.on_exit is not None:
+            self.on_exit()
         if not self._is_init:
             await kill_container(self._work, self._container_id)
         return self.exit_code
@@ -73,6 +84,7 @@ class ContainerProcesses:
 
     def close(self) -> None:
         """Release the pidfd. `wait` must not be in progress."""
+        self.on_exit = None
         if self._pidfd is not None:
             os.close(self._pidfd)
             self._pidfd = None
@@ -157,6 +169,17 @@ def _has_threads(pid: int) -> bool:
     has_exited = _has_exited(pidfd)
     os.close(pidfd)
     return not has_exited
+
+
+def _is_exiting(pid: int) -> bool:
+    """Return whether all of a process's remaining threads are exiting."""
+    try:
+        threads = os.listdir(f"/proc/{pid}/task")
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    stats = (kernelfiles.read(f"/proc/{pid}/task/{thread}/stat") for thread in threads)
+    flags = (int(stat.rpartition(")")[2].split()[_STAT_FLAGS]) for stat in stats if stat)
+    return all(value & _PF_EXITING for value in flags)
 
 
 def _has_exited(pidfd: int) -> bool:

@@ -16,13 +16,13 @@ from typing import Any
 from skep.domain.base import TaskId, replace
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.engine import supervision
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters import processes
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.container import EngineClient, EngineContainer, TrackedTask
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths
+from skep.worker.engine.docker.adapters.groups import ContainerGroups
 from skep.worker.engine.docker.adapters.hostpaths import HostPaths
 from skep.worker.engine.docker.adapters.populate import Filler
 from skep.worker.engine.docker.adapters.processes import ContainerProcesses
@@ -82,6 +82,7 @@ class TaskTracker:
         self._node_id = config.owner.node_id
         self._tasks: dict[TaskId, TrackedTask] = {}
         self._by_container: dict[str, TrackedTask] = {}
+        self.groups = ContainerGroups(self.engine, self._tasks)
         self.preparing: dict[TaskId, float] = {}
         """Monotonic start time of each task that is being prepared."""
         self.is_reported = False
@@ -203,6 +204,7 @@ class TaskTracker:
         match event.get("Action"):
             case "kill" if not task.is_stop_requested:
                 task.external_signal = (str(attributes.get("signal", "")), self._env.now())
+                self.groups.note_signal(task, task.external_signal[0])
             case "oom":
                 task.out_of_memory.set()
             case "die":
@@ -327,10 +329,11 @@ class TaskTracker:
     async def _watch(self, task: TrackedTask) -> None:
         container = EngineContainer(self.engine, task)
         if (exit_ := task.record.exit) is None:
-            exit_ = await supervision.wait_for_exit(self._env.clock, task.processes, container)
+            exit_ = await self.groups.wait_for_exit(task)
             await self._record_exit(task, exit_)
         if exit_.is_provisional:
-            await self._record_exit(task, await container.wait())
+            final = replace(await container.wait(), has_lost_owner=exit_.has_lost_owner)
+            await self._record_exit(task, final)
 
     async def _record_exit(self, task: TrackedTask, exit_: Exit) -> None:
         async with task.lock:

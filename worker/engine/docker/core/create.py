@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import posixpath
 from dataclasses import dataclass
+from dataclasses import replace as replaced
 from typing import Any
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.groups import namespace_owners
 from skep.domain.ingress import has_default_user
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
@@ -29,6 +31,11 @@ from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
 from skep.worker.engine.docker.core.logconfig import LogDefaults, build_log_config
 from skep.worker.engine.docker.core.mounts import FileMount, build_mount_config
+from skep.worker.engine.docker.core.namespaces import (
+    CONTAINER_PREFIX,
+    NamespaceOwners,
+    resolve_modes,
+)
 from skep.worker.engine.docker.core.records import (
     CLUSTER_LABEL,
     NODE_LABEL,
@@ -66,6 +73,11 @@ class ContainerInputs:
     files: tuple[FileMount, ...] = ()
     values: TemplateValues | None = None
     log_defaults: LogDefaults = LogDefaults()  # noqa: RUF009 (immutable)
+    joined: NamespaceOwners = NamespaceOwners()  # noqa: RUF009 (immutable)
+
+    def in_isolation(self) -> ContainerInputs:
+        """Return the inputs of a preflight container, which must not affect any owner."""
+        return replaced(self, joined=NamespaceOwners())
 
 
 def cgroup_parent(cgroup: str) -> str:
@@ -92,6 +104,7 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
     signal = inputs.run.stop_signal or image_stop_signal
     for signal_name in (signal, image_stop_signal):
         parse_signal(signal_name, "spec.task.run.stop_signal")
+    network = inputs.joined.network
     return ContainerRecord(
         format=RECORD_FORMAT,
         task_id=task.id,
@@ -102,8 +115,8 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
         health=merge_health_checks(inputs.run.health, inputs.image.health),
         memory_bytes=inputs.assignment.spec.task.limits.memory_bytes,
         pids=inputs.assignment.spec.task.limits.pids,
-        namespace=inputs.attached.namespace,
-        cgroup_parent=cgroup_parent(inputs.attached.cgroup),
+        namespace=network.namespace if network else inputs.attached.namespace,
+        cgroup_parent=network.cgroup_parent if network else cgroup_parent(inputs.attached.cgroup),
         steps=len(per_replica(inputs.run.pre_start)),
         values=inputs.values,
         has_ambient_capabilities=(
@@ -111,6 +124,9 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
         ),
         has_custom_runtime=inputs.run.container.runtime not in ("", RUNTIME),
         storage=_list_storage(inputs),
+        owner_task_ids=task.owner_task_ids,
+        network_owner_id=network.task_id if network else None,
+        is_isolated=bool(namespace_owners(inputs.run.container)) and not task.owner_task_ids,
     )
 
 
@@ -125,7 +141,12 @@ def _list_storage(inputs: ContainerInputs) -> tuple[str, ...]:
 
 def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, Any]:
     """Build the body of POST /containers/create. Raises Rejected if the spec cannot run here."""
-    run, container = inputs.run, inputs.run.container
+    container = resolve_modes(inputs.run.container, inputs.joined)
+    if inputs.assignment.stack and not container.ipc:
+        # A dependent may be added at any time, and must not require a new container for its owner.
+        container = replace(container, ipc="shareable")
+    run = replace(inputs.run, container=container)
+    inputs = replaced(inputs, run=run)
     if not (run.command or run.args or inputs.image.entrypoint or inputs.image.command):
         raise TaskRejected(
             f"image {run.image} has no default command, and the service does not specify one",
@@ -160,7 +181,8 @@ def get_hostname(inputs: ContainerInputs) -> str:
 
 def _sets_hostname(container: ContainerSpec) -> bool:
     uses_host_name = "host" in (container.uts, container.network_mode)
-    return bool(container.hostname) or not uses_host_name
+    has_owner = container.network_mode.startswith(CONTAINER_PREFIX)
+    return bool(container.hostname) or not (uses_host_name or has_owner)
 
 
 def task_labels(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, str]:
@@ -185,6 +207,8 @@ def task_labels(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, s
 def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
     """Return the HostConfig settings that depend on more than one spec option."""
     run, container, task = inputs.run, inputs.run.container, inputs.assignment.spec.task
+    network = inputs.joined.network
+    has_cgroup = inputs.attached.cgroup or (network is not None and network.cgroup_parent)
     return {
         "RestartPolicy": {"Name": "no"},
         "LogConfig": build_log_config(run, inputs.log_defaults),
@@ -199,7 +223,7 @@ def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
             SecurityOpt=list(container.security_opt),
             # Skep's parent cgroup is passed to the runtime instead, because dockerd rejects it when
             # using the systemd cgroup driver.
-            CgroupParent="" if inputs.attached.cgroup else container.cgroup_parent,
+            CgroupParent="" if has_cgroup else container.cgroup_parent,
         ),
     }
 
@@ -207,7 +231,8 @@ def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
 def _network(inputs: ContainerInputs) -> dict[str, Any]:
     container, attached = inputs.run.container, inputs.attached
     hosts = [_extra_host(text) for text in container.extra_hosts]
-    if not attached.namespace:
+    network = inputs.joined.network
+    if not (network.namespace if network else attached.namespace):
         mode = container.network_mode or "bridge"
         return {"NetworkMode": mode, **_omit_empty(Runtime=container.runtime, ExtraHosts=hosts)}
     if container.runtime:
@@ -216,6 +241,10 @@ def _network(inputs: ContainerInputs) -> dict[str, Any]:
             "runtime; use `network_mode: host` or `none`",
             field="spec.task.run.container.runtime",
         )
+    if network is not None:
+        # Only Skep's runtime can apply the cgroup that virtual IPs need. It also refuses to start
+        # the container behind the agent's back.
+        return {"NetworkMode": container.network_mode, "Runtime": RUNTIME}
     has_ndots = any(option.startswith("ndots:") for option in container.dns_options)
     return {
         "NetworkMode": "none",

@@ -60,7 +60,8 @@ def translate_body(body: Body, record: ContainerRecord) -> Body:
     _check_paths(host)
     if host.get("Runtime") == RUNTIME:
         del host["Runtime"]
-        host["NetworkMode"] = f"ns:{record.namespace}"
+        if record.network_owner_id is None:
+            host["NetworkMode"] = f"ns:{record.namespace}"
         if record.cgroup_parent:
             host["CgroupParent"] = record.cgroup_parent
     if host.get("LogConfig", {}).get("Type") == "local":

@@ -89,6 +89,17 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     """ID of the pre-start container that was started last."""
     storage: tuple[str, ...] | None = None
     """The named volumes and host paths that the task can write to, or None if they are unknown."""
+    owner_task_ids: tuple[TaskId, ...] = ()
+    """The tasks that must be running when the container starts."""
+    network_owner_id: TaskId | None = None
+    """The task whose network namespace the container has joined."""
+    is_isolated: bool = False
+    """Whether the container stands in for a dependent's, and must not start; see `namespaces`."""
+
+    @property
+    def service_name(self) -> str:
+        """The name of the task's service."""
+        return self.name.rsplit(".", 2)[0]
 
     @property
     def may_hold_data(self) -> bool:
