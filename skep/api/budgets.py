@@ -154,6 +154,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "check_error": TEXT,
         "session_id": WORD,
         "container_id": WORD,
+        "open_ports": Budget(items=64),
         "volumes": Budget(length=8 * KIB, items=256, total=64_000),
     },
     "StopCheckResult": {"message": TEXT},

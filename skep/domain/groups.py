@@ -36,6 +36,11 @@ def owners_of(spec: ServiceSpec) -> tuple[str, ...]:
     return namespace_owners(spec.task.run.container)
 
 
+def network_owner_of(spec: ServiceSpec) -> str:
+    """Return the service whose network namespace a service joins, or ""."""
+    return owner_in(spec.task.run.container.network_mode)
+
+
 @dataclass(frozen=True)
 class Group:
     """The services of a group, by name."""

@@ -3,6 +3,9 @@
 Workers apply the rule (`skep.worker.core.listening`), and report its result like that of a check.
 No other component waits for a port. The leader records which revisions listen, and tells workers
 how long to wait (`skep.manager.orchestration.services.listening`).
+
+In a shared network namespace, each member without a check watches the owner's ports. The server may
+be another member, which starts only after the owner is healthy, so the result delays only traffic.
 """
 
 from __future__ import annotations
@@ -13,6 +16,8 @@ from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import ExposedPort, Port, Protocol, ServiceSpec
 
+# Most servers listen sooner than this, and are never reported as not ready.
+REPORT_AFTER_S = 2.0
 _PORTS_SHOWN = 3
 
 
@@ -25,14 +30,22 @@ def find_awaited_ports(spec: ServiceSpec) -> tuple[int, ...] | None:
     """
     if spec.mode.is_job or spec.task.run.has_startup_test:
         return None
+    ports = list_declared_ports(spec)
+    return ports if ports or wakes_on_connection(spec) else None
+
+
+def list_declared_ports(spec: ServiceSpec) -> tuple[int, ...]:
+    """Return the TCP ports that a service publishes, exposes or routes to, in ascending order."""
     declared: Iterable[Port | ExposedPort] = (*spec.ports, *spec.exposed)
     ports = {port.target for port in declared if port.protocol is Protocol.TCP}
     ports.update(routing_of(spec).ports)
-    return tuple(sorted(ports)) if ports or wakes_on_connection(spec) else None
+    return tuple(sorted(ports))
 
 
-def describe_ports(ports: Sequence[int]) -> str:
+def describe_ports(ports: Sequence[int], unreachable_address: str = "") -> str:
     """Return a phrase such as "port 80 or 443" for the result of `find_awaited_ports`."""
+    if address := unreachable_address:
+        return f"{describe_ports(ports)}, except on {address}, which clients cannot reach"
     if not ports:
         return "any TCP port"
     if len(ports) > _PORTS_SHOWN:

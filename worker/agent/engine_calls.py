@@ -186,7 +186,7 @@ class EngineCalls:
             case Call.DRAIN:
                 if self.network is not None:
                     await self.network.wait_until_idle(
-                        assignment.task, lambda count: self.report(DrainProgressed(task_id, count))
+                        assignment, lambda count: self.report(DrainProgressed(task_id, count))
                     )
             case Call.STOP:
                 await engine.stop(task_id, policy_of(assignment))

@@ -8,21 +8,27 @@ from __future__ import annotations
 import math
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.listening import describe_ports
+from skep.domain.listening import REPORT_AFTER_S, describe_ports
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.listening import Listening, ListenPolicy
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
+from skep.worker.core import shared_ports
 from skep.worker.engine.protocol import PortState, PortWatch
 
-# Most servers listen sooner than this, and are never reported as not ready.
-REPORT_AFTER_S = 2.0
+
+def needs_restart(old: ListenPolicy | None, new: ListenPolicy | None) -> bool:
+    """Return whether a new policy invalidates what is known about a running task's listeners."""
+    if old is None or new is None:
+        return old is not new
+    is_released = new.is_shared and old.is_required and not new.is_required
+    return (old.ports, old.is_shared) != (new.ports, new.is_shared) or is_released
 
 
-def get_ports(assignment: Assignment) -> tuple[int, ...] | None:
-    """Return the ports that a task is awaited on, or None if it is not awaited."""
-    return None if assignment.listen is None else assignment.listen.ports
+def delays_start(policy: ListenPolicy | None, status: TaskStatus) -> bool:
+    """Return whether a started task must stay STARTING because it does not listen yet."""
+    return status.listening is Listening.AWAITED and not (policy and policy.is_shared)
 
 
 def begin(policy: ListenPolicy | None, status: TaskStatus) -> TaskStatus:
@@ -40,13 +46,15 @@ def begin(policy: ListenPolicy | None, status: TaskStatus) -> TaskStatus:
 def forget(status: TaskStatus) -> TaskStatus:
     """Return a task's status without any effect of its listeners."""
     is_known = status.listening is not Listening.UNKNOWN
-    return _as_ready(status, Listening.UNKNOWN) if is_known else status
+    return _as_ready(replace(status, open_ports=()), Listening.UNKNOWN) if is_known else status
 
 
 def build_watch(assignment: Assignment, status: TaskStatus, age_s: float) -> PortWatch:
     """Return the next request to the engine for a task that started `age_s` ago."""
     policy, timeout_s = assignment.listen, None
     assert policy is not None, assignment.task.id
+    if policy.is_shared:
+        return shared_ports.build_watch(policy, status, age_s)
     if status.listening is Listening.AWAITED:
         wait_s = _get_wait_s(policy)
         until_s = wait_s if status.awaits_readiness else min(wait_s, REPORT_AFTER_S)
@@ -64,6 +72,8 @@ def record_state(
     policy: ListenPolicy, status: TaskStatus, state: PortState, age_s: float
 ) -> TaskStatus:
     """Return a task's status after an inspection of its sockets."""
+    if policy.is_shared:
+        return shared_ports.record_state(policy, status, state, age_s)
     if state.is_listening:
         return _as_ready(status, Listening.YES)
     if status.listening in (Listening.YES, Listening.STOPPED):
@@ -77,9 +87,14 @@ def record_state(
     return _as_ready(status, Listening.WAIVED)
 
 
+def is_response(policy: ListenPolicy, state: PortState) -> bool:
+    """Return whether an inspection was made for the current policy."""
+    return state.ports == policy.ports or (policy.is_shared and {*state.ports} < {*policy.ports})
+
+
 def find_failure(policy: ListenPolicy, status: TaskStatus, state: PortState, age_s: float) -> str:
     """Return the error of a task that had to listen by now, or "" for any other task."""
-    if status.listening is not Listening.AWAITED or not _is_over(policy, age_s):
+    if not delays_start(policy, status) or not _is_over(policy, age_s):
         return ""
     return (
         f"unlike earlier tasks, it did not listen within {_get_wait_s(policy):g} s on "
@@ -97,8 +112,7 @@ def _is_over(policy: ListenPolicy, age_s: float) -> bool:
 
 
 def _describe(state: PortState) -> str:
-    ports, address = describe_ports(state.ports), state.unreachable_address
-    return f"{ports}, except on {address}, which clients cannot reach" if address else ports
+    return describe_ports(state.ports, state.unreachable_address)
 
 
 def _as_ready(status: TaskStatus, listening: Listening) -> TaskStatus:

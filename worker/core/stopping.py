@@ -64,7 +64,9 @@ def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
     spec, policy = assignment.spec, stop_policy(latest.spec.task.run)
     run = with_stop_policy(spec.task.run, policy)
     spec = replace(spec, task=replace(spec.task, run=run))
-    assignment = replace(assignment, is_routed=latest.is_routed)
+    assignment = replace(
+        assignment, is_routed=latest.is_routed, endpoint_task_id=latest.endpoint_task_id
+    )
     # The new hooks may have been written by a different user.
     return replace(
         assignment, spec=spec, principal=latest.principal, staggers_kills=latest.staggers_kills
@@ -95,7 +97,9 @@ def is_overdue(assignment: Assignment, signaled_at: float | None, now: float) ->
 
 def has_clients(assignment: Assignment, state: TaskState) -> bool:
     """Return whether a task may have clients, through published ports or networks."""
-    is_reachable = assignment.spec.ports or assignment.task.attachments
+    is_reachable = (
+        assignment.spec.ports or assignment.task.attachments or assignment.endpoint_task_id
+    )
     return state is TaskState.RUNNING and bool(is_reachable) and assignment.task.origin is None
 
 

@@ -590,7 +590,8 @@ class TaskMachine:
 
     def _apply_listening(self, at: EventTime, status: TaskStatus, *, watch: bool = True) -> None:
         """Set the status of a task without a check, and keep watching its ports."""
-        if status.state is TaskState.STARTING and status.listening is not Listening.AWAITED:
+        is_delayed = listening.delays_start(self.assignment.listen, status)
+        if status.state is TaskState.STARTING and not is_delayed:
             self.status = status
             self._become_running(at, TaskReason.STARTED)
         else:
@@ -612,7 +613,7 @@ class TaskMachine:
 
     def _ports_changed(self, at: EventTime, state: PortState) -> None:
         policy, age_s = self.assignment.listen, self._get_listen_age_s(at)
-        if policy is None or age_s is None or state.ports != policy.ports:
+        if policy is None or age_s is None or not listening.is_response(policy, state):
             return
         status = listening.record_state(policy, self.status, state, age_s)
         if error := listening.find_failure(policy, status, state, age_s):
@@ -630,7 +631,7 @@ class TaskMachine:
             self._schedule(at, failure.call, delay_s)
 
     def _set_listen_policy(self, at: EventTime, latest: Assignment) -> None:
-        has_new_ports = listening.get_ports(latest) != listening.get_ports(self.assignment)
+        has_new_ports = listening.needs_restart(self.assignment.listen, latest.listen)
         self.assignment = replace(self.assignment, listen=latest.listen)
         if has_new_ports and self._get_listen_age_s(at) is not None:
             self._apply_listening(at, listening.begin(latest.listen, listening.forget(self.status)))

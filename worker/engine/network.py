@@ -38,7 +38,6 @@ from skep.domain.options.confinement import is_network_admin
 from skep.domain.options.templates import referenced_vips
 from skep.domain.own_names import needs_own_names, serves_dns
 from skep.domain.principal import CLUSTER_PRINCIPAL
-from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError, Retryable
@@ -192,13 +191,19 @@ class TaskNetwork:
             log.warning("task=%s detached=no why=%r", task_id, error.message)
             self._start_hold()
 
-    async def wait_until_idle(self, task: Task, report: Callable[[int], Awaitable[None]]) -> None:
+    async def wait_until_idle(
+        self, assignment: Assignment, report: Callable[[int], Awaitable[None]]
+    ) -> None:
         """Wait until a task has no in-flight requests. `report` gets the busy connection count.
+
+        A dependent waits for the clients of the network namespace that it shares.
 
         Gives up if netproxy does not respond for `UNRESPONSIVE_TIMEOUT_S`. Raises Retryable if the
         node has no netproxy.
         """
-        request = codec.encode(CheckBusyRequest(task_id=task.id, address=task.address))
+        task = assignment.task
+        task_id = assignment.endpoint_task_id or task.id
+        request = codec.encode(CheckBusyRequest(task_id=task_id, address=task.address))
         last_response_at, reported = self._env.now(), 0
         reusable_until = self._env.now() + REUSE_WAIT_S
         while self._env.now() - last_response_at < UNRESPONSIVE_TIMEOUT_S:

@@ -103,6 +103,8 @@ class PortWatch(Struct, frozen=True, kw_only=True):
     """How long the task has been expected to listen. Younger tasks are inspected more often."""
     timeout_s: float | None = None
     """How long to wait for a task that is AWAITED."""
+    is_shared: bool = False
+    """Whether the listeners of other containers in the task's network namespace count."""
 
 
 class PortState(Struct, frozen=True, kw_only=True):
@@ -112,6 +114,8 @@ class PortState(Struct, frozen=True, kw_only=True):
     is_listening: bool
     unreachable_address: str = ""
     """Otherwise, an address on which it listens in vain, such as "127.0.0.1"."""
+    open_ports: tuple[int, ...] = ()
+    """With `PortWatch.is_shared`, the ports that have such a listener."""
 
 
 class ExistingState(enum.Enum):

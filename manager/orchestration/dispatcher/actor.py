@@ -81,7 +81,7 @@ from skep.manager.orchestration.dispatcher.session import (
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.identity.core.joining import record_bootstrap_worker
 from skep.manager.orchestration.mesh import list_manager_addresses
-from skep.manager.orchestration.services.listening import affects_ports
+from skep.manager.orchestration.services.listening import affects_ports, list_affected_members
 from skep.manager.orchestration.services.revisions import affects_stopping
 from skep.runtime.actor import Actor, Mailbox
 from skep.runtime.env import Env, SendReply, Stream, Timer
@@ -462,18 +462,24 @@ class Dispatcher(Actor[Tick]):
                 case Task(node_id=node_id) as task if node_id in self._sessions:
                     if affects_worker(task, change.old):
                         self._sessions[node_id].changed()
-                case Service() as service if isinstance(change.old, Service) and (
-                    affects_stopping(change.old, service) or affects_ports(change.old, service)
-                ):
-                    for task in self._store.tables.tasks_of_service(service.id, include_extra=True):
-                        if task.node_id in self._sessions:
-                            self._sessions[task.node_id].changed(has_new_policies=True)
+                case Service() as service:
+                    self._service_changed(service, change.old)
                 case Node() as node:
                     self._node_changed(node, change.old)
                 case Volume() as volume:
                     self._volume_changed(volume, change.old)
                 case Registry(name=name):
                     self._credentials_changed(name)
+
+    def _service_changed(self, service: Service, old: Object | None) -> None:
+        tables, before = self._store.tables, old if isinstance(old, Service) else None
+        affected = list_affected_members(tables, before, service)
+        if before and (affects_stopping(before, service) or affects_ports(before, service)):
+            affected.append(service)
+        for service_id in dict.fromkeys(row.id for row in affected):
+            for task in tables.tasks_of_service(service_id, include_extra=True):
+                if task.node_id in self._sessions:
+                    self._sessions[task.node_id].changed(has_new_policies=True)
 
     def _credentials_changed(self, name: str) -> None:
         """Send registry credentials to the tasks and image copies that may be waiting for them."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.routing import routing_of
@@ -19,6 +19,8 @@ from skep.manager.orchestration.dispatcher.core.drain import (
     runs_router,
 )
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
+from skep.manager.orchestration.services.instances import are_instances_current
+from skep.manager.orchestration.services.shared_networks import list_network_owners
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,18 +63,28 @@ class DrainCoordinator:
             and task.id not in already_drained
             and not task.is_terminal
         ]
-        ready = tuple(
-            task.id
-            for task in stopping
-            if not self._feed.has_endpoint(task) and self.is_applied_everywhere(task.service_id)
-            if not self._awaits_routers(task.service_id)
-        )
+        ready = tuple(task.id for task in stopping if self._is_drained(task))
         return DrainedTasks(ready, is_waiting=len(ready) < len(stopping))
 
     def ingress_problems(self, service_name: str) -> tuple[Problem, ...]:
         """Return the problems that make a service's published ports unreachable on some nodes."""
         tables, nodes = self._store.tables, self._netproxy_nodes()
         return port_problems(tables, self._tracker, self._now(), service_name, nodes)
+
+    def _is_drained(self, task: Task) -> bool:
+        """Return whether every load balancer has applied the stop of a task.
+
+        A dependent's clients connect to its owner. The owner's endpoint is withdrawn unless it is
+        the last resort, or the dependent no longer counts; see `instances`.
+        """
+        if self._feed.has_endpoint(task):
+            return False
+        if task.owner_task_ids and (owners := list_network_owners(self._store.tables, task)):
+            if not are_instances_current(self._store.tables, (owner.id for owner in owners)):
+                return False
+            task = owners[-1]
+        service_id = task.service_id
+        return self.is_applied_everywhere(service_id) and not self._awaits_routers(service_id)
 
     def _awaits_routers(self, service_id: ServiceId) -> bool:
         """Return whether a service has routes, and some router may have outdated ones."""

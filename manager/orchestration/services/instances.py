@@ -11,17 +11,18 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from skep.domain.base import ServiceId, TaskId, replace
-from skep.domain.groups import owners_of
+from skep.domain.groups import network_owner_of, owners_of
 from skep.domain.rows.instances import InstanceStatus
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Object, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import RestartCondition
+from skep.domain.spec.service import RestartCondition, ServiceSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.groups import group_of
 
-Pending = Mapping[str, Sequence[str]]
+Pending = Mapping[str, Sequence[ServiceSpec]]
 """By owner, the dependents that a deploy has not applied yet."""
 
 
@@ -44,7 +45,9 @@ def find_dependents(view: View, service: Service, pending: Pending) -> Dependent
     rows = [row for name in names if (row := view.named(Service, name)) and _is_active(row)]
     return Dependents(
         tuple(row for row in rows if not row.awaits_dependencies),
-        tuple(pending.get(service.name, ())) if service.update is None else (),
+        tuple(spec.name for spec in pending.get(service.name, ()))
+        if service.update is None
+        else (),
     )
 
 
@@ -55,12 +58,12 @@ def find_pending(view: View, stack_id: str | None) -> Pending:
         return {}
     specs = [spec for spec in stack.spec.services if owners_of(spec) and not spec.mode.is_job]
     waiting = {change.name for change in stack.update.services if specs and change.is_waiting}
-    pending: dict[str, list[str]] = {}
+    pending: dict[str, list[ServiceSpec]] = {}
     for spec in specs:
         row = view.named(Service, spec.name)
         if spec.name in waiting or (row is not None and row.awaits_dependencies):
             for owner in owners_of(spec):
-                pending.setdefault(owner, []).append(spec.name)
+                pending.setdefault(owner, []).append(spec)
     return pending
 
 
@@ -72,27 +75,55 @@ def evaluate_instance(
     view: View, task: Task, dependents: Dependents, now_ns: int
 ) -> InstanceStatus | None:
     """Return the current value of `Task.instance`, given the result of `find_dependents`."""
+    if not (dependents.services or dependents.pending):
+        return None
     old = task.instance or InstanceStatus()
-    if not (dependents.services or dependents.pending or old.members):
-        return task.instance
-    bound = list(view.tasks_bound_to(task.id))
-    available: dict[str, list[Task]] = {name: [] for name in dependents.pending}
+    bound: dict[str, list[Task]] = {name: [] for name in dependents.pending}
+    all_bound = list(view.tasks_bound_to(task.id))
     for service in dependents.services:
-        tasks = [other for other in bound if other.service_id == service.id]
+        tasks = [other for other in all_bound if other.service_id == service.id]
         if not _has_completed(service, tasks):
-            available[service.name] = list(filter(_may_be_available, tasks))
-    if task.may_be_available and task.healthy_at_ns != now_ns:
+            bound[service.name] = tasks
+    available = {name: list(filter(_may_be_available, tasks)) for name, tasks in bound.items()}
+    is_serving = task.may_be_available and task.healthy_at_ns != now_ns
+    if is_serving:
         available = {n: tasks for n, tasks in available.items() if tasks or n in old.members}
     awaited = tuple(sorted(name for name, tasks in available.items() if not tasks))
-    new = InstanceStatus(
+    servers = [
+        row
+        for row in dependents.services
+        if row.name in available and network_owner_of(row.spec) == task.service_name
+    ]
+    missing = [(row, bound[row.name]) for row in servers if row.name in awaited]
+    listening = {
+        other.status.listening
+        for other in (task, *(other for row in servers for other in available[row.name]))
+    }
+    return InstanceStatus(
         members=tuple(sorted(available)),
         awaited=awaited,
         is_health_unknown=any(
             tasks and not any(other.is_available for other in tasks) for tasks in available.values()
         ),
+        has_served=old.has_served or is_serving or (task.status.may_be_available and not awaited),
+        awaits_check=any(_has_check(*member) for member in missing),
+        is_unready=any(_is_unready(other) for _, tasks in missing for other in tasks),
+        has_no_listener=not awaited and listening - {Listening.UNKNOWN} == {Listening.WAIVED},
         changed_at_ns=old.changed_at_ns if bool(awaited) == bool(old.awaited) else now_ns,
     )
-    return task.instance if new == old else new
+
+
+def _has_check(service: Service, tasks: Sequence[Task]) -> bool:
+    return service.spec.task.run.has_startup_test or any(
+        task.status.has_image_check or (task.instance and task.instance.awaits_check)
+        for task in tasks
+    )
+
+
+def _is_unready(task: Task) -> bool:
+    has_started = task.status.state in (TaskState.STARTING, TaskState.RUNNING)
+    is_unready = not task.status.is_ready or bool(task.instance and task.instance.is_unready)
+    return has_started and task.is_wanted and is_unready
 
 
 def _may_be_available(task: Task) -> bool:
@@ -146,3 +177,10 @@ def update_instances(tx: Transaction, task_ids: Iterable[TaskId]) -> None:
         if instance != task.instance:
             tx.update(replace(task, instance=instance))
             queue += task.owner_task_ids
+
+
+def are_instances_current(view: View, task_ids: Iterable[TaskId]) -> bool:
+    """Return whether `update_instances` would change nothing, as it does after a lost trigger."""
+    probe = Transaction(view, 0)
+    update_instances(probe, task_ids)
+    return probe.is_empty

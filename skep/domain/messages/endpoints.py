@@ -57,8 +57,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     hostname: str = ""
     """The container's hostname, if the service sets one."""
     is_starting: bool = False
-    """Whether the task is a stack's container that has not passed its health check yet, or a task
-    without a check that is not listening yet.
+    """Whether the task is a stack's container that has not passed its health check yet, a task
+    without a check that is not listening yet, or an owner that waits for its dependents.
     """
     name_rank: int = 0
     """For a task that does not serve traffic, its rank among such tasks of its slot, from 1. The

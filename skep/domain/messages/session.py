@@ -218,6 +218,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """How to wait for the task to listen, unless its image has a health check."""
     is_routed: bool = False
     """Whether the service has routes, which it may have gained after this revision."""
+    endpoint_task_id: TaskId | None = None
+    """For a dependent, the task through whose addresses clients reach it, if there is one."""
     shipments: tuple[Shipment, ...] = ()
     """The project files that the task's mounts have, and that their volumes should have too."""
 

@@ -16,5 +16,13 @@ class InstanceStatus(Struct, frozen=True, kw_only=True):
     """The members that have no available task bound to this one, and keep it from serving."""
     is_health_unknown: bool = False
     """Whether a member was available, but its health can no longer be confirmed."""
+    has_served: bool = False
+    """Whether the task has been available together with all of its members."""
+    awaits_check: bool = False
+    """Whether an awaited member shares the task's network, and has a health or readiness check."""
+    is_unready: bool = False
+    """Whether such a member has started, and has not passed its readiness check."""
+    has_no_listener: bool = False
+    """Whether the instance counts as ready although nothing has listened on the task's ports."""
     changed_at_ns: int = 0
     """When `awaited` last became empty or stopped being empty."""

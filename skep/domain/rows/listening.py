@@ -30,6 +30,12 @@ class ListenPolicy(Struct, frozen=True, kw_only=True):
     """How long after its start the task is awaited, or None for no limit."""
     is_required: bool = False
     """Whether the task fails at the end of the wait. Otherwise, it becomes ready."""
+    is_shared: bool = False
+    """Whether the ports belong to a network namespace that several services share. A listener of
+    any of them counts, and the result delays only traffic: the task stays ready, and never fails.
+    """
+    expected_ports: tuple[int, ...] = ()
+    """With `is_shared`, the ports that earlier tasks found open. All of them are awaited."""
 
 
 class ListenRecord(Struct, frozen=True, kw_only=True):
@@ -40,3 +46,5 @@ class ListenRecord(Struct, frozen=True, kw_only=True):
     """Whether any task has listened."""
     waived_slots: tuple[int, ...] = ()
     """The first few slots in which a task became ready without listening, and none has since."""
+    open_ports: tuple[int, ...] = ()
+    """The latest `TaskStatus.open_ports`."""

@@ -482,7 +482,11 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     `is_healthy`, `is_ready` and `is_leader` then hold the last known values.
     """
     listening: Listening = Listening.UNKNOWN
-    """For a task without a check, whether it listens. This determines `is_ready`."""
+    """For a task without a check, whether it listens. This determines `is_ready`, unless the task
+    shares its network namespace.
+    """
+    open_ports: tuple[int, ...] = ()
+    """In a shared network namespace, the awaited ports on which a listener has been found."""
     stop_check: StopCheckResult | None = None
     """The last reported result of the safe-to-stop check. See `Task.stop_check_result`."""
     is_unlisted: bool = False

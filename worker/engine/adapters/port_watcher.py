@@ -114,14 +114,15 @@ class PortWatcher:
             raise Rejected("the agent is not permitted to access the task's network") from None
         except RuntimeError as error:  # No thread could be started.
             raise Retryable(str(error)) from None
-        is_shared = task.list_pids is not None
-        inodes = {
-            listener.inode
-            for listener in listeners
-            if is_reachable(listener, watch.address if is_shared else None)
-        }
-        other = "" if inodes or not listeners else listeners[0].address
-        state = PortState(ports=watch.ports, is_listening=bool(inodes), unreachable_address=other)
+        address = None if task.list_pids is None or watch.is_shared else watch.address
+        reachable = [listener for listener in listeners if is_reachable(listener, address)]
+        inodes = {listener.inode for listener in reachable}
+        state = PortState(
+            ports=watch.ports,
+            is_listening=bool(inodes),
+            unreachable_address="" if inodes or not listeners else listeners[0].address,
+            open_ports=tuple(sorted({item.port for item in reachable})) if watch.is_shared else (),
+        )
         return state, inodes
 
     async def _wait_for_sweep(self, descriptor: _Socket | None) -> None:
@@ -160,7 +161,7 @@ def _list_own_listeners(task: ProbedTask, pid: int, watch: PortWatch) -> list[Li
         for listener in listeners
         if (listener.port in ports or not ports) and listener.address != TASK_DNS
     ]
-    if task.list_pids is None or not listeners:
+    if task.list_pids is None or watch.is_shared or not listeners:
         return listeners
     if dedicated := [listener for listener in listeners if listener.address == watch.address]:
         return dedicated

@@ -38,10 +38,11 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services import listening, shipments
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
+from skep.manager.orchestration.services.shared_networks import list_network_owners
 from skep.manager.orchestration.volumes.copies import expect_copy, list_read_paths
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
 
-LiveSettings = tuple[StopPolicy | None, tuple[int, ...] | None]
+LiveSettings = tuple[StopPolicy | None, listening.AwaitedPorts | None]
 """A task's stop policy, and the ports on which it is awaited."""
 
 
@@ -65,7 +66,18 @@ class Dependencies:
             return _build_stop_request(task, cached.spec.task.engine)
         if cached is not None and task.stop_check is not None:
             cached = self._with_stop_check(cached, task.stop_check.revision)
+        if cached is not None and task.owner_task_ids:
+            cached = self._with_endpoint(cached, task)
         return None if cached is None else replace(cached, task=task, copies=self.copies(task))
+
+    def _with_endpoint(self, assignment: Assignment, task: Task) -> Assignment:
+        """Return the assignment of a dependent with what it needs to drain its owner's clients."""
+        owners = list_network_owners(self.view, task)
+        if not owners or not owners[-1].attachments:
+            return assignment
+        service = self.view.get(Service, owners[-1].service_id)
+        is_routed = service is not None and bool(routing_of(service.spec).ports)
+        return replace(assignment, endpoint_task_id=owners[-1].id, is_routed=is_routed)
 
     def _with_stop_check(self, assignment: Assignment, number: int) -> Assignment:
         """Return an assignment with the safe-to-stop check and the author of another revision."""

@@ -71,6 +71,8 @@ def project_service(
             budget_group=group,
         )
     placed = _with_last_resort(service, placed, context.mass_lost_nodes)
+    if any(task.instance for task in placed):
+        placed = _with_incomplete_instances(placed)
     withheld, split = divide_traffic(service, placed, is_routed=bool(routing.ports))
     unnamed: tuple[Endpoint, ...] = ()
     if withheld:
@@ -121,6 +123,22 @@ def _with_last_resort(service: Service, tasks: list[Task], mass_lost: Set[NodeId
     ]
 
 
+def _with_incomplete_instances(tasks: list[Task]) -> list[Task]:
+    """Treat the owners that lack a dependent as serving if no task is, unless that skips a check.
+
+    The owner may be the server, which the update or crash of a sidecar must not take offline. If
+    the dependent is the server, clients get an error either way.
+    """
+    if any(map(is_serving, tasks)):
+        return tasks
+    return [
+        replace(task, instance=None)
+        if task.instance and task.instance.has_served and not task.instance.awaits_check
+        else task
+        for task in tasks
+    ]
+
+
 def _project_others(
     service: Service, tasks: Iterable[Task], context: ServiceContext
 ) -> Iterator[Endpoint]:
@@ -157,6 +175,11 @@ def _endpoint(task: Task, hostname: str = "") -> Endpoint:
 
 def _is_starting(task: Task, is_stack_container: bool) -> bool:
     # A readiness check is an explicit request to get no traffic until it passes.
+    if task.status.may_be_available and task.awaits_instance:
+        # A dependent may need the owner's name to start, directly or through another service.
+        is_unready = task.instance is not None and task.instance.is_unready
+        is_live = task.desired_state is DesiredState.RUNNING and task.lost_at_ns is None
+        return is_live and not is_unready
     awaits_health = is_stack_container and task.status.is_ready
     return (
         task.desired_state is DesiredState.RUNNING

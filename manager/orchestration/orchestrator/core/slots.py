@@ -132,9 +132,7 @@ def is_progressing(task: Task) -> bool:
 def is_running(task: Task) -> bool:
     """Return whether a task is desired and available: running, healthy and ready."""
     return (
-        task.desired_state is DesiredState.RUNNING
-        and task.status.is_available
-        and task.lost_at_ns is None
+        task.desired_state is DesiredState.RUNNING and task.is_available and task.lost_at_ns is None
     )
 
 

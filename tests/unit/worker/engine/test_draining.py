@@ -23,6 +23,7 @@ from tests.unit.worker.fakes import assignment
 
 ADDRESS = "unix:/run/attach.sock"
 TASK = replace(assignment().task, address="127.32.16.5")
+ASSIGNMENT = replace(assignment(), task=TASK)
 
 
 async def ignore(count: int) -> None:
@@ -33,7 +34,7 @@ async def wait(env: Env, handler: Callable[[bytes], Coroutine[None, None, bytes]
     """Wait for the task's requests to finish and return the elapsed time in seconds."""
     await env.transport.listen(ADDRESS, Service({"skep.v1.Netproxy/CheckBusy": handler}))
     started_at = env.now()
-    await TaskNetwork(env, ADDRESS).wait_until_idle(TASK, ignore)
+    await TaskNetwork(env, ADDRESS).wait_until_idle(ASSIGNMENT, ignore)
     return env.now() - started_at
 
 
@@ -89,7 +90,7 @@ def test_request_is_retried_after_netproxy_restart() -> None:
         await listener.close()
         network = TaskNetwork(env, ADDRESS)
         counts = asyncio.Queue[int]()
-        waiting = env.spawn("wait", network.wait_until_idle(TASK, counts.put))
+        waiting = env.spawn("wait", network.wait_until_idle(ASSIGNMENT, counts.put))
         await env.clock.sleep(UNRESPONSIVE_TIMEOUT_S / 2)
         responses = iter((3, 3, 1, 0))
 
@@ -107,6 +108,6 @@ def test_request_is_retried_after_netproxy_restart() -> None:
 def test_wait_fails_without_netproxy() -> None:
     async def body(env: Env) -> None:
         with pytest.raises(Retryable):
-            await TaskNetwork(env).wait_until_idle(TASK, ignore)
+            await TaskNetwork(env).wait_until_idle(ASSIGNMENT, ignore)
 
     in_simulation(body)

@@ -122,7 +122,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "StatusBatch": {SCALAR: "number", NESTED: "reports"},
     "TaskReport": {MATCHED: "task_id", NESTED: "status"},
     "TaskStatus": {
-        VALIDATED: "state counter start_bound_ns volumes is_health_unknown busy_connections",
+        VALIDATED: "state counter start_bound_ns volumes is_health_unknown busy_connections "
+        "open_ports",
         DERIVED: "session_id",
         BOUNDED: "message error written_file container_id check_error",
         SCALAR: "since_ns reason exit_code pid is_healthy has_image_check memory_kills "

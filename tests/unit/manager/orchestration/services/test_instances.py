@@ -35,6 +35,8 @@ def build_spec(name: str, network: str = "", pid: str = "", **fields: Any) -> Se
 class Instance:
     """One slot of a group. Each write is followed by what the leader's trigger adds to it."""
 
+    NODE_ID = NodeId("n")
+
     def __init__(self, *specs: ServiceSpec) -> None:
         self.store = MemoryStore()
         for spec in specs:
@@ -78,7 +80,7 @@ class Instance:
             service_name=service.name,
             revision=service.task_revision,
             slot=1,
-            node_id=NodeId("n"),
+            node_id=self.NODE_ID,
             owner_task_ids=tuple(map(TaskId, owners)),
         )
         self.write(task)
