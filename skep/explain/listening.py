@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from skep.domain.listening import describe_ports, find_awaited_ports
+from skep.domain.listening import describe_ports, list_declared_ports
 from skep.domain.messages.control import ServiceView
+from skep.domain.sleep import wakes_on_connection
 
 ADVICE = (
     "make the application listen on that port on all addresses; if it is not meant to, remove the "
@@ -13,8 +14,10 @@ ADVICE = (
 
 def describe_unused_ports(view: ServiceView) -> str:
     """Describe the tasks that count as running without ever having listened, or return ""."""
-    ports = find_awaited_ports(view.service.spec) if view.not_listening else None
-    if ports is None:
+    if not view.not_listening:
+        return ""
+    ports = list_declared_ports(view.service.spec)
+    if not (ports or wakes_on_connection(view.service.spec)):
         return ""
     is_all = view.not_listening >= view.running
     subject = "" if is_all else f"{view.not_listening} of {view.running} tasks "

@@ -21,7 +21,7 @@ from skep.domain.spec.service import RestartCondition, UpdateOrder
 from skep.domain.storage import has_writable_storage
 from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES, SYSTEM_MEMORY_LABEL
 from skep.domain.tasktext import Text
-from skep.explain import drains, memory, remedies
+from skep.explain import drains, instances, memory, remedies
 from skep.explain.advice import (
     Advice,
     command,
@@ -137,7 +137,7 @@ def _is_serving(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> b
     node = nodes.get(task.node_id) if task.node_id else None
     return (
         task.is_wanted
-        and task.status.is_available
+        and task.is_available
         and task.lost_at_ns is None
         and task.revision == service.task_revision
         and not task.steady_after_ns
@@ -207,8 +207,14 @@ def _diagnose_running(
     if task.status.is_unready:
         since = format_duration(now_ns - (task.ready_changed_at_ns or task.updated_at_ns))
         return _diagnose_unready(f"has not been ready for {since}", task, service, nodes)
-    if task.revision == service.task_revision or task.run:
-        return None
+    if instances.is_incomplete(task):
+        what = f"{_name_task(task, nodes)} is running, but is not ready"
+        return f"{what}: {instances.describe_wait(task)}", instances.advise(task)
+    is_current = task.revision == service.task_revision or task.run
+    return None if is_current else _diagnose_outdated(task, service)
+
+
+def _diagnose_outdated(task: Task, service: Service) -> SlotProblem:
     update = service.update
     if update is not None and not update.state.is_paused and task.slot in update.failed_slots:
         return (

@@ -16,6 +16,7 @@ from skep.domain.spec.service import ServiceSpec, TaskSpec
 from skep.domain.tasktext import Text
 from skep.explain import autoscale, canary
 from skep.explain.conditions import describe_status, omits_exit_code
+from skep.explain.instances import describe_wait, is_incomplete, list_awaited
 from skep.explain.memory import killed_text
 from skep.explain.sleep import describe_sleep_change
 from skep.explain.stacks import failure
@@ -81,6 +82,7 @@ def describe_task(old: Task | None, new: Task) -> list[str]:
         phrases.append("healthy again" if status.is_healthy else "unhealthy")
     if old is not None and not new.is_terminal:
         phrases += _describe_checks(old.status, status)
+        phrases += _describe_instance(old, new)
     kills = status.memory_kills - (0 if old is None else old.status.memory_kills)
     if kills > 0:
         phrases.append(killed_text(kills))
@@ -107,6 +109,14 @@ def _describe_checks(old: TaskStatus, new: TaskStatus) -> list[str]:
     if old.is_leader != new.is_leader:
         phrases.append("leader check passing" if new.is_leader else "no longer the leader")
     return phrases
+
+
+def _describe_instance(old: Task, new: Task) -> list[str]:
+    """Describe how the other members of its group affect whether a task serves."""
+    if is_incomplete(new):
+        is_new = not is_incomplete(old) or list_awaited(old) != list_awaited(new)
+        return [str(describe_wait(new))] if is_new else []
+    return ["ready"] if is_incomplete(old) and new.may_be_available else []
 
 
 def is_step(new: Task) -> bool:

@@ -17,6 +17,7 @@ from skep.domain.spec.imagename import without_digest
 from skep.domain.spec.service import Port, PortMode, ServiceSpec
 from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_delay, describe_status
+from skep.explain.instances import describe_wait, is_incomplete
 from skep.explain.mass_loss import PACED
 from skep.explain.text import ago, fit, printable, to_seconds
 from skep.listing.fields import Field, Fields, listing
@@ -238,10 +239,10 @@ def _details(context: _TaskContext) -> Fields[Task]:
         Field("slot", "", lambda task: task.slot),
         Field("state", "", lambda task: task.status.state.value),
         Field("healthy", "", _is_healthy),
-        Field("ready", "", lambda task: task.status.is_available),
+        Field("ready", "", lambda task: task.is_available),
         Field("leader", "", lambda task: task.id in context.leaders),
         Field("since", "", _since),
-        Field("message", "", lambda task: describe_status(task.status)),
+        Field("message", "", lambda task: describe_wait(task) or describe_status(task.status)),
         Field("exit_code", "", lambda task: task.status.exit_code),
         Field("address", "", lambda task: task.address),
         Field("revision", "", lambda task: task.revision),
@@ -266,7 +267,7 @@ def state_text(task: Task, *, is_leader: bool = False) -> str:
     notes = {
         "leader": is_leader,
         "unhealthy": task.status.is_up and not task.status.is_healthy,
-        "not ready": task.status.is_unready,
+        "not ready": task.status.is_unready or is_incomplete(task),
         "health unknown": bool(describe_unknown(task.status)),
     }
     if any(notes.values()):
@@ -278,6 +279,8 @@ def _severity(task: Task) -> str:
     state = task.status.state
     if state in (TaskState.FAILED, TaskState.REJECTED):
         return "bad"
+    if is_incomplete(task):
+        return "busy"
     if task.status.is_up and not (task.status.is_unready or task.status.is_health_unknown):
         return "good" if task.status.is_healthy else "bad"
     return "busy" if task.is_wanted and not task.is_terminal else ""
@@ -305,8 +308,8 @@ def _diagnostic_message(task: Task) -> str:
 
     This is what users look for when a service is stuck or an update is slow.
     """
-    if unknown := describe_unknown(task.status):
-        return str(unknown)
+    if reason := describe_unknown(task.status) or describe_wait(task):
+        return str(reason)
     state, message = task.status.state, describe_delay(task.status)
     is_stuck = state in (TaskState.PREPARING, TaskState.STARTING)
     is_killed = state is TaskState.SHUTDOWN and task.status.exit_code == EXIT_KILLED

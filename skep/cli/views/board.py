@@ -19,6 +19,7 @@ from skep.domain.rows.states import TaskState
 from skep.explain import drains, series
 from skep.explain import state as state_words
 from skep.explain.changes import Change
+from skep.explain.instances import is_incomplete
 from skep.explain.text import fit, pad, pluralize, printable, width
 
 # Minimum section height: a blank line, the heading, one row and the count of omitted rows.
@@ -231,7 +232,7 @@ def _by_state(tasks: Sequence[Task]) -> str:
     for task in tasks:
         is_ok = task.status.is_healthy or task.status.state is not TaskState.RUNNING
         name = task.status.state.value if is_ok else "unhealthy"
-        if task.status.is_unready:
+        if task.status.is_unready or is_incomplete(task):
             name = "not ready"
         if not task.is_wanted:
             name = "stopping"

@@ -108,10 +108,8 @@ def _update_text(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task])
 def count_updates(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
     """Count the updated slots, the slots with a starting task, and the remaining old tasks."""
     current = [task for task in tasks if task.revision == view.service.task_revision]
-    healthy = {task.slot for task in current if task.is_wanted and task.status.is_available}
-    starting = {
-        task.slot for task in current if task.is_wanted and not task.status.is_available
-    } - healthy
+    healthy = {task.slot for task in current if task.is_wanted and task.is_available}
+    starting = {task.slot for task in current if task.is_wanted and not task.is_available} - healthy
     return len(healthy), len(starting), len(tasks) - len(current)
 
 
@@ -259,7 +257,7 @@ def failing_task(service: Service, tasks: Iterable[Task], reported: str) -> Task
     failed = [t for t in candidates if t.status.state in FAILURES]
     failed = [task for task in failed if short_id(task.id) in reported] or failed
     placed = [t for t in candidates if t.is_wanted and t.node_id is not None and not t.is_terminal]
-    pending = [task for task in placed if not task.status.is_available]
+    pending = [task for task in placed if not task.is_available]
     return max(
         failed or pending, key=lambda t: (t.status.since_ns, t.created_at_ns, t.id), default=None
     )

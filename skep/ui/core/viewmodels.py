@@ -22,6 +22,7 @@ from skep.explain.changes import AnyRow, Change
 from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_status
 from skep.explain.host_networks import describe_conflicts
+from skep.explain.instances import describe_wait, is_incomplete
 from skep.explain.stacks import status_line
 
 
@@ -227,7 +228,7 @@ def has_process(task: Task) -> bool:
 
 def is_serving(task: Task) -> bool:
     """Return whether a task is running, healthy and ready."""
-    return has_process(task) and task.status.is_available
+    return has_process(task) and task.is_available
 
 
 def display_state(task: Task) -> str:
@@ -243,7 +244,7 @@ def display_state(task: Task) -> str:
         return "stopping"
     if describe_unknown(task.status):
         return "unknown"
-    if task.status.is_unready:
+    if task.status.is_unready or is_incomplete(task):
         return "unready"
     if state in STARTING and not task.status.is_up:
         is_waiting = task.node_id is None or task.desired_state is DesiredState.READY
@@ -265,7 +266,7 @@ def build_task(task: Task) -> TaskModel:
         node=task.node_id or "",
         revision=task.revision,
         since=to_seconds(status_ns),
-        error=str(describe_unknown(task.status) or error),
+        error=str(describe_unknown(task.status) or describe_wait(task) or error),
         is_at_work=task.is_active_job_task,
     )
 

@@ -17,10 +17,13 @@ from skep.domain.spec.service import StackSpec
 from skep.domain.stackstatus import has_failed
 from skep.explain import failing_requests
 from skep.explain.canary import describe_release
+from skep.explain.instances import is_incomplete, list_awaited
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.diagnosis import describe_service
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running, may_serve, slots_of
+from skep.manager.orchestration.services.shared_networks import find_shared_network
+from skep.manager.workloads.resources.core.readiness import as_alone
 
 # Longer than a restart, and than the detection of a lost node that would explain the failure.
 FAILURE_DELAY_S = 30.0
@@ -133,6 +136,8 @@ class Workloads:
         tasks = list(self._view.tasks_of_service(service.id))
         if service.canary is not None and not service.canary.share:
             tasks = [task for task in tasks if not service.is_canary_task(task)]
+        if any(map(is_incomplete, tasks)):
+            tasks = self._without_other_members(service, tasks)
         is_up, is_looping = any(map(is_running, tasks)), _is_crash_looping(service, tasks)
         if service.is_sleeping or (is_up and not is_looping):
             return Condition(key, State.HEALTHY, f"Service {service.name} has recovered")
@@ -157,6 +162,12 @@ class Workloads:
             delay_s = FAILURE_DELAY_S
         title = f"Service {service.name} is {'crash-looping' if is_looping else 'down'}"
         return Condition(key, State.FAILING, title, self._describe(service), delay_s)
+
+    def _without_other_members(self, service: Service, tasks: list[Task]) -> list[Task]:
+        """Return tasks without the problems that a dependent reports, or that a user has caused."""
+        network = find_shared_network(self._view, service, service.spec)
+        is_expected = network is not None and any(row.is_stopped for row in network.members)
+        return [as_alone(task) if is_expected or list_awaited(task) else task for task in tasks]
 
     def _check_routes(self, service: Service, stack: Stack | None, health: State) -> Condition:
         key = f"route/{service.id}"

@@ -18,6 +18,8 @@ from skep.domain.spec.service import StackSpec
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.orchestration.services.groups import group_of
+from skep.manager.workloads.resources.core.readiness import as_alone
 
 # Failures that start later than this after a rollout are not attributed to it.
 ONSET_NS = 3600 * SECOND_NS
@@ -80,7 +82,7 @@ def _precedes(service: Service, since_ns: int, within_ns: int) -> bool:
 
 
 def _is_down(view: View, service: Service) -> bool:
-    tasks = tuple(view.tasks_of_service(service.id))
+    tasks = tuple(map(as_alone, view.tasks_of_service(service.id)))
     is_done = bool(tasks) and all(task.status.state is TaskState.COMPLETE for task in tasks)
     return not (service.is_sleeping or is_done or any(map(is_running, tasks)))
 
@@ -109,4 +111,11 @@ def _list_dependencies(view: View, service: Service) -> list[Service]:
         view.tasks_of_service,
         lambda node_id: view.get(Node, node_id),
     )
-    return list(finder.find_dependencies(service.spec))
+    # The requests of an owner's routes may be served by its dependents.
+    group = group_of(view, service)
+    members = [
+        row for name in (group.members if group else ()) if (row := view.named(Service, name))
+    ]
+    servers = [service, *(row for row in members if not row.is_stopped)]
+    rows = [*servers, *(row for server in servers for row in finder.find_dependencies(server.spec))]
+    return list({row.id: row for row in rows if row.id != service.id}.values())

@@ -2,30 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from skep.domain.base import replace
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Problem
 from skep.domain.tasktext import Text
 from skep.explain.conditions import describe_status
+from skep.explain.instances import describe_wait, is_incomplete
 
 
 def unready_tasks(tasks: Iterable[Task]) -> list[Task]:
-    """Return the desired tasks that fail their readiness check, in slot order."""
+    """Return the desired tasks that fail their readiness check or lack a member, in slot order."""
     unready = (
         task
         for task in tasks
-        if task.status.is_unready and task.is_wanted and task.lost_at_ns is None
+        if (task.status.is_unready and task.is_wanted and task.lost_at_ns is None)
+        or is_incomplete(task)
     )
     return sorted(unready, key=lambda task: (task.slot, task.created_at_ns))
 
 
-def readiness_problems(tasks: Iterable[Task], slots_limit: int) -> tuple[Problem, ...]:
-    """Return each distinct output of a failing readiness check, with its first few slots."""
+def readiness_problems(tasks: Sequence[Task], slots_limit: int) -> tuple[Problem, ...]:
+    """Return each distinct reason why tasks are not ready, with its first few slots."""
     names: dict[Text, list[str]] = {}
     for task in unready_tasks(tasks):
-        names.setdefault(describe_status(task.status), []).append(task.name)
+        names.setdefault(describe_wait(task) or describe_status(task.status), []).append(task.name)
+    for task in tasks:
+        if task.owner_task_ids and not task.status.is_up and (wait := describe_wait(task)):
+            names.setdefault(wait, []).append(task.name)
     return tuple(
         Problem(slots=tuple(slots[:slots_limit]), text=text, is_unready=True)
         for text, slots in names.items()
     )
+
+
+def as_alone(task: Task) -> Task:
+    """Return a task as it would be if it needed nothing from the other members of its group."""
+    if not task.status.may_be_available or not (task.instance or task.awaits_instance):
+        return task
+    return replace(task, instance=None, status=replace(task.status, listening=Listening.UNKNOWN))
+
+
+def has_no_listener(task: Task) -> bool:
+    """Return whether a task is ready without a listener. A shared port counts for its owner."""
+    if task.instance is not None and (task.instance.members or task.instance.has_no_listener):
+        return task.instance.has_no_listener
+    return task.status.listening is Listening.WAIVED

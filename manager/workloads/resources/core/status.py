@@ -5,13 +5,14 @@ This is the only place that decides a service's status. `skep.explain.state` for
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Mapping
 
 from skep.domain.base import NodeId, replace
+from skep.domain.groups import network_owner_of
 from skep.domain.ingress import survives_drain
 from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
-from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, Problem, ProblemCode
@@ -57,7 +58,11 @@ from skep.manager.orchestration.scheduler.core.requirements import RequirementsR
 from skep.manager.orchestration.services.oneshots import is_repeating
 from skep.manager.workloads.resources.core.killed import list_killed
 from skep.manager.workloads.resources.core.outages import outage_problems
-from skep.manager.workloads.resources.core.readiness import readiness_problems
+from skep.manager.workloads.resources.core.readiness import (
+    as_alone,
+    has_no_listener,
+    readiness_problems,
+)
 
 # Maximum number of distinct problems per service, and of slots listed per problem.
 PROBLEMS_LIMIT = 5
@@ -100,11 +105,16 @@ def _phase(view: ServiceView) -> Phase:
     return Phase.GAVE_UP if view.given_up and is_stuck else Phase.STARTING
 
 
-def service_view(view: View, service: Service) -> ServiceView:
-    """Compute a service's status from its tasks."""
+def service_view(view: View, service: Service, *, alone: bool = False) -> ServiceView:
+    """Compute a service's status from its tasks.
+
+    With `alone`, the member of a group does not wait for its dependents or their ports.
+    """
     if service.spec.mode.is_job:
         return _job_view(view, service, tuple(view.tasks_of_service(service.id)))
     snapshot = read_snapshot(view, service, now_ns=0)
+    if alone:
+        snapshot = dataclasses.replace(snapshot, tasks=tuple(map(as_alone, snapshot.tasks)))
     all_tasks = snapshot.tasks
     if service.is_stopped and not service.is_removing:
         return _stopped_view(snapshot)
@@ -167,9 +177,9 @@ def service_view(view: View, service: Service) -> ServiceView:
         leader_slot=leader.slot if (leader := find_leader(all_tasks)) else None,
         killed=list_killed(view, snapshot),
         is_repeating=is_repeating(service, all_tasks),
-        not_listening=sum(
-            task.status.listening is Listening.WAIVED and task.id in up_to_date for task in tasks
-        ),
+        not_listening=sum(has_no_listener(task) for task in tasks if task.id in up_to_date)
+        if not network_owner_of(service.spec)
+        else 0,
     )
     if service.canary is not None and service.canary.phase.is_undecided:
         status = _with_stable_track(status, *split_tracks(snapshot, service.canary))

@@ -21,11 +21,13 @@ from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text, join_text
+from skep.explain.instances import is_incomplete
 from skep.explain.state import problem_text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
+from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.services.handovers import is_prepared_early, leaves_gap
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks
@@ -318,12 +320,33 @@ class DependencyChecker:
             return self._find_unmet_behind(on)
         if status is None:
             return message if on in self.specs and dependency.is_required else ""
+        # The other members of its group may be waiting for this very dependency.
+        status = self._get_status_alone(status)
         if self._is_met(status, condition, is_changed=change is not None):
             return ""
         has_failed = status.phase in (*_FAILED, Phase.GAVE_UP) or bool(
             self._timeout_reason(change, status)
         )
         return "" if has_failed and not dependency.is_required else message
+
+    def _get_status_alone(self, status: ServiceView) -> ServiceView:
+        """Return a service's status without regard to its dependents and their ports."""
+        tasks = self._view.tasks_of_service(status.service.id)
+        if not any(map(is_incomplete, tasks)):
+            return status
+        return service_view(self._view, status.service, alone=True)
+
+    def _awaits_other_member(self, status: ServiceView) -> bool:
+        """Return whether a service lacks only members whose own changes have deadlines."""
+        group = group_of(self._view, status.service)
+        if group is None or not self._is_healthy(self._get_status_alone(status)):
+            return False
+        later = group.members[group.members.index(status.service.name) + 1 :]
+        changes = (self._changes[name] for name in group.members if name in self._changes)
+        return any(
+            change.is_waiting or (change.name in later and not self.is_done(change))
+            for change in changes
+        )
 
     def _find_unmet_behind(self, name: str) -> str:
         """Return which of the update's services an absent service would still be waiting for."""
@@ -399,6 +422,8 @@ class DependencyChecker:
             return ""
         if not _has_deadline(status) or self._now_ns < self._deadline_at_ns(change, status):
             return ""
+        if self._awaits_other_member(status):
+            return ""
         limit_s = status.service.spec.update.healthy_deadline_ns / SECOND_NS
         goal = "ready" if self._unready_tasks(status) else "healthy"
         return f"not {goal} after {limit_s:g} s (" + (_problems(status) or "still starting") + ")"
@@ -412,7 +437,10 @@ class DependencyChecker:
         if row is not None and row.updated_at_ns > row.created_at_ns:
             since_ns = max(since_ns, row.updated_at_ns)
         # A task that was ready gets the full time to recover, however long the deploy has run.
-        unready_at_ns = (task.ready_changed_at_ns for task in self._unready_tasks(status))
+        unready_at_ns = (
+            max(task.ready_changed_at_ns, task.instance.changed_at_ns if task.instance else 0)
+            for task in self._unready_tasks(status)
+        )
         since_ns = max(since_ns, self._update.started_at_ns, self._resumed_at_ns)
         since_ns = max(since_ns, status.service.hold_ended_at_ns, *unready_at_ns)
         return since_ns + spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns
