@@ -167,7 +167,7 @@ def _describe_unusable(spec: ServiceSpec, key: str, name: str, owner: ServiceSpe
     mode = getattr(owner.task.run.container, key)
     if mode == "host":
         return f"{name!r} uses the host's namespace; set '{key}: host' for {spec.name!r} instead"
-    if key == "ipc" and mode != "shareable" and not owner_in(mode):
+    if key == "ipc" and mode in ("private", "none"):
         return f"{spec.name!r} cannot join a private namespace; set 'ipc: shareable' for {name!r}"
     return ""
 

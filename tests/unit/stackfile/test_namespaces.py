@@ -95,7 +95,7 @@ AUTOSCALE = "x-autoscale: {min: 1, max: 4, cpu: 50%}"
         (pair(app=f"{JOIN}, extra_hosts: ['a:10.0.0.1']"), "move 'extra_hosts' to"),
         (pair(app=f"{JOIN}, sysctls: [net.ipv4.ip_forward=1]"), "move the 'net.' sysctls to"),
         (pair(app=f"{JOIN}, pre_start: [{{command: a}}]"), "set 'per_replica: true'"),
-        (pair(app="ipc: 'service:vpn'"), "set 'ipc: shareable' for 'shop_vpn'"),
+        (pair("ipc: private", "ipc: 'service:vpn'"), "set 'ipc: shareable' for 'shop_vpn'"),
         (pair("ipc: shareable", "ipc: 'service:vpn', shm_size: 1g"), "move 'shm_size' to"),
         (pair("network_mode: host"), "set 'network_mode: host' for 'shop_app' instead"),
         (pair("x-engine: process, command: a"), "'shop_vpn' is a host process"),
