@@ -60,6 +60,13 @@ class Group:
         """All members, in the order in which they start."""
         return tuple(self.owners)
 
+    def find_owners(self, name: str) -> tuple[str, ...]:
+        """Return the members that a member is bound to, directly or not."""
+        owners = list(self.owners[name])
+        for owner in owners:
+            owners += [other for other in self.owners[owner] if other not in owners]
+        return tuple(owners)
+
     def dependents_of(self, name: str) -> tuple[str, ...]:
         """Return the members that are bound directly to a member."""
         return tuple(member for member, owners in self.owners.items() if name in owners)

@@ -47,6 +47,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
     record_storage,
 )
 from skep.manager.orchestration.services import ahead, canary, failed_images, released
+from skep.manager.orchestration.services.group_rules import pair_restored_counts
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT, retire_numbers
 from skep.manager.orchestration.services.revisions import (
     RollbackGuard,
@@ -421,6 +422,7 @@ def _roll_back(tx: Transaction, service: Service, reason: Text, guard: RollbackG
         audit_deferred(tx, "AutomaticRollback", service.name)
         downgrades.cancel_unstarted(tx, service)
         roll_back(tx, service, base, reason, automatic=True)
+        pair_restored_counts(tx, service.name)
         return
     assert service.update is not None, service
     paused = replace(

@@ -34,6 +34,7 @@ from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images, released, shipments
+from skep.manager.orchestration.services.group_rules import find_restore_problem
 from skep.manager.orchestration.services.numbering import evaluate_ending, next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
@@ -333,7 +334,7 @@ def rollback_target(tx: Transaction, service: Service) -> Revision | None:
 def find_rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
     """Return why an earlier spec cannot be restored, or "" if it can."""
     conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
-    return missing_file(tx, spec) if conflict is None else conflict[1]
+    return conflict[1] if conflict else missing_file(tx, spec) or find_restore_problem(tx, spec)
 
 
 def published_port_conflict(

@@ -15,6 +15,8 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.order import Condition
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.groups import group_of
 
 
 def as_started(service: Service, now_ns: int) -> Service:
@@ -27,6 +29,14 @@ def as_started(service: Service, now_ns: int) -> Service:
 def as_stopped(service: Service, now_ns: int) -> Service:
     """Return the service queued to stop."""
     return replace(service, is_stopped=True, queued_at_ns=_queue_time(service, now_ns))
+
+
+def start_owners(tx: Transaction, service: Service) -> None:
+    """Start the stopped owners of a service that is not stopped, since it cannot run otherwise."""
+    group = None if service.is_stopped else group_of(tx, service)
+    for name in () if group is None else group.find_owners(service.name):
+        if (owner := tx.named(Service, name)) is not None and owner.is_stopped:
+            tx.update(as_started(owner, tx.now_ns))
 
 
 def _queue_time(service: Service, now_ns: int) -> int | None:

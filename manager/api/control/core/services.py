@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from skep.domain.base import ServiceId, StackId, TaskId, replace
 from skep.domain.checks.service import check_service
 from skep.domain.fencing import with_default_fencing, with_fencing_of, without_default_fencing
+from skep.domain.groups import owners_of
 from skep.domain.ingress import is_router
 from skep.domain.messages.control import (
     CreateServiceRequest,
@@ -21,12 +22,14 @@ from skep.domain.releases import with_preserved_fields
 from skep.domain.revisions import is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field, port_details
 from skep.explain.mounts import mount_notes
 from skep.explain.port_override import can_override, is_http
+from skep.explain.text import join_names
 from skep.manager.api.control.core import autoscale
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.rpc.errors import failed_precondition
@@ -46,7 +49,9 @@ from skep.manager.orchestration.services.runs import (
     check_manual_run,
 )
 from skep.manager.orchestration.services.scaling import with_count_of
+from skep.manager.orchestration.services.stopped import start_owners
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.resources.core import groups
 from skep.manager.workloads.resources.core.canary import check_not_withdrawn, check_release
 from skep.manager.workloads.resources.core.checks import (
     check_name_free,
@@ -93,6 +98,9 @@ def create_service(
     _check_group(request.spec, stack)
     spec = with_drivers(tx, with_ids(tx, request.spec, "spec"), "spec", stack)
     spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
+    if owners_of(spec) and (row := tx.named(Stack, request.stack)) is not None:
+        joining = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=row.id)
+        spec = groups.with_group_count(tx, joining, unspecified=1)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
     stack_id, release = write_spec(tx, request.stack, spec, new_id) if request.stack else (None, 0)
@@ -121,6 +129,9 @@ def update_service(
     if spec.task.force_update != service.spec.task.force_update:
         check_manual_run(replace(service, spec=spec))
     spec = autoscale.with_requested_count(spec, service.spec, request.spec.replicas)
+    if owners_of(spec) != owners_of(service.spec):
+        joining = replace(service, spec=spec)
+        spec = groups.with_group_count(tx, joining, unspecified=service.spec.replicas)
     stack = revisions.stack_name(tx, service)
     _check_group(spec, request.stack or revisions.stack_name(tx, replace(service, spec=spec)))
     spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
@@ -144,12 +155,15 @@ def update_service(
 def _check_neighbors(
     tx: Transaction, service: Service, old: ServiceSpec | None, *, is_rollback: bool = False
 ) -> Service:
-    """Apply `check_other_writers` to a written service, and return it with all warnings."""
+    """Check a written service against others, update its group, and return it with all notes."""
     notes = check_other_writers(
         tx, {service.name: old}, adoption.authorize, is_rollback=is_rollback
     )
     if old is None or replace(old, replicas=service.spec.replicas) != service.spec:
         notes += list_consequences(tx, {service.name: old})
+    if scaled := groups.scale_partners(tx, service):
+        notes += (f"note: also scaled the rest of its group: {join_names(scaled)}",)
+    start_owners(tx, service)
     return replace(service, notes=(*service.notes, *notes)) if notes else service
 
 

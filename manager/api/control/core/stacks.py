@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import nullcontext
 from functools import partial
 
@@ -43,6 +43,8 @@ from skep.manager.orchestration.services import failed_images
 from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
+from skep.manager.orchestration.services.stopped import start_owners
+from skep.manager.workloads.resources.core import groups
 from skep.manager.workloads.resources.core.checks import check_in_stack
 from skep.manager.workloads.resources.core.consequences import list_consequences
 from skep.manager.workloads.resources.core.evidence_sources import warn_of_missing_evidence
@@ -133,7 +135,7 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
     if request.reject_downgrade:
         partial_rollback.reject_downgrades(tx, old, request.spec, scope.written)
     project_mounts.record_roots(tx, request.spec, new_id)
-    request = replace(request, spec=_complete_spec(tx, request))
+    request = replace(request, spec=_complete_spec(tx, request, scope))
     specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
     names = tuple(sorted(service.name for service in _find_orphans(tx, request.spec)))
     pending = provenance.read_pending(tx, old)
@@ -161,6 +163,7 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
     writer = _ServiceWriter(tx, stack, request, new_id)
     # Later checks rely on the rows, for example to authorize the caller.
     written = {field: spec for field, spec in written.items() if writer.try_write(spec, field)}
+    writer.update_partners(skipped={*applied, *removed})
     project_mounts.check_read_only_paths(tx, stack, written.values(), paths)
     evidence_notes = warn_of_missing_evidence(tx, writer.updated)
     if len(written) == len(applied) and (
@@ -292,6 +295,12 @@ class _ServiceWriter:
         del self.old[spec.name]
         return False
 
+    def update_partners(self, skipped: Container[str]) -> None:
+        """Scale and start the services outside the deploy that the written services need."""
+        for service in filter(None, (self._tx.named(Service, name) for name in self.before)):
+            groups.scale_partners(self._tx, service, skipped)
+            start_owners(self._tx, service)
+
     def _write(self, spec: ServiceSpec, field: str) -> None:
         service = self._tx.named(Service, spec.name)
         self.old[spec.name] = None if service is None else service.spec
@@ -358,7 +367,7 @@ def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     return RemoveResponse(id=stack.id, name=stack.name)
 
 
-def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
+def _complete_spec(tx: Transaction, request: DeployStackRequest, scope: DeployScope) -> StackSpec:
     """Return the request's spec, filled in from the cluster state.
 
     This adds config and secret IDs, volume drivers and default fencing. Existing services also keep
@@ -379,6 +388,7 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
             service_spec = with_default_fencing(service_spec, nodes)
         services.append(service_spec)
     spec, old = replace(spec, services=tuple(services)), tx.named(Stack, spec.name)
+    spec = groups.pair_counts(tx, spec, scope.is_written, is_rollback=request.rollback)
     return spec if old is None or request.rollback else with_releases_of(spec, old.spec)
 
 

@@ -32,7 +32,7 @@ from skep.manager.workloads.authorization.core import (
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.previews import admission
-from skep.manager.workloads.resources.core import quotas, restarts
+from skep.manager.workloads.resources.core import groups, quotas, restarts
 
 
 def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
@@ -63,6 +63,8 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
             # The remaining errors describe objects that the user may not be allowed to use.
             return
     oneoffs.check_writes(tx, user)
+    with rejections.attempt(tx):
+        groups.check_groups(tx)
     with rejections.attempt(tx):
         admission.check_writes(tx, user)
         external.check_writes(tx, user)

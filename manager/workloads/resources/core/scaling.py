@@ -13,6 +13,7 @@ from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.rows.users import User
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.group_rules import list_partners, scale_partners
 from skep.manager.orchestration.services.scaling import scale
 from skep.manager.workloads.resources.core import quotas
 
@@ -55,6 +56,7 @@ def apply_decision(  # noqa: PLR0913 - independent options
         )
         status = replace(status, decisions=(*status.decisions, decision)[-DECISIONS_LIMIT:])
         service = scale(tx, service, replicas)
+        scale_partners(tx, service)
     if status != before:
         service = replace(service, autoscale=status)
         tx.update(service)
@@ -85,7 +87,8 @@ def _fit_quota(tx: Transaction, service: Service, replicas: int, check: Check) -
         # Waking and reaching the minimum matter more than the next release.
         reserved = releasable if count > max(min_replicas, 1) else []
         rows = {service.id: service} | {row.id: _in_release(row) for row in reserved}
-        rows[service.id] = replace(rows[service.id], spec=replace(service.spec, replicas=count))
+        for row in (rows[service.id], *list_partners(tx, service)):
+            rows[row.id] = replace(row, spec=replace(row.spec, replicas=count))
         trial = Transaction(tx, tx.now_ns)
         for row in rows.values():
             trial.update(row)

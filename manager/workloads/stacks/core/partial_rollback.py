@@ -12,8 +12,10 @@ from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 
 from skep.domain.base import replace
+from skep.domain.checks.groups import find_problems
 from skep.domain.checks.service import ports_collide
 from skep.domain.exposure import get_declared, subtract
+from skep.domain.groups import owners_of
 from skep.domain.messages.planning import PlannedService
 from skep.domain.releases import is_file_edit, is_same_version, step_jobs
 from skep.domain.reverts import by_name
@@ -77,6 +79,8 @@ def plan_rollback(
     ]
     for name in superseded:
         _retain_successors(view, update, previous[name], retained, reasons)
+    kept = {name: spec for name, spec in previous.items() if name not in superseded}
+    _retain_partners(view, update, kept, retained, reasons)
     # The pre-start jobs of a service are derived from its spec, so they are rolled back or retained
     # with it.
     for name in (*reasons, *superseded):
@@ -271,6 +275,26 @@ def _retain_successors(
         if subtract(lost, get_declared(row.spec)) != lost:
             retained[change.name] = row
             reasons[change.name] = f"it has taken over the traffic of {old.name}"
+
+
+def _retain_partners(
+    view: View,
+    update: StackUpdate,
+    previous: Mapping[str, ServiceSpec],
+    retained: dict[str, Revision],
+    reasons: dict[str, str],
+) -> None:
+    """Also retain the services without whose new version a group could not run."""
+    while retained:
+        specs = {**previous, **{name: row.spec for name, row in retained.items()}}
+        problems = find_problems(tuple(specs.values()))
+        involved = {name for p in problems for name in (p.service, *owners_of(specs[p.service]))}
+        names = [change.name for change in update.services if change.name in involved]
+        rows = {name: row for name in names if (row := _current_revision(view, name))}
+        if not (added := {name: row for name, row in rows.items() if name not in retained}):
+            return
+        retained |= added
+        reasons |= dict.fromkeys(added, "it shares namespaces with a service that is not restored")
 
 
 def _is_superseded(

@@ -9,12 +9,15 @@ from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
+from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import NAMESPACE, ServiceSpec
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import R, Transaction
 from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.group_rules import list_partners, list_unpaired
 from skep.manager.workloads.resources.core.canary import check_release
+from skep.manager.workloads.resources.core.groups import scale_partners
 from skep.manager.workloads.resources.core.other_writers import find_second_instance
 from skep.manager.workloads.resources.core.writers import find_writer_problem
 
@@ -66,13 +69,29 @@ def apply_change(
         return problem
     if service is None:
         new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
+        if spec.name in stack.spec.preserve_replicas and (partners := list_partners(tx, new)):
+            new = replace(new, spec=with_replicas(spec, partners[0].spec.replicas))
         if problem := find_second_instance(tx, new, None):
             return problem
         revisions.create(tx, new, release)
     elif service.is_removing:
         return "it is being removed"
-    else:
-        return _change_service(tx, service, spec, release)
+    elif problem := _change_service(tx, service, spec, release):
+        return problem
+    return _scale_partners(tx, stack, spec.name)
+
+
+def _scale_partners(tx: Transaction, stack: Stack, name: str) -> str:
+    """Pair a group's counts again, in case it was scaled while a member's change was waiting."""
+    service, update = tx.named(Service, name), stack.update
+    assert service is not None, name
+    if update is None or not list_unpaired(tx, service):
+        return ""
+    waiting = {change.name for change in update.services if change.is_waiting}
+    try:
+        scale_partners(tx, service, {*waiting, *update.removed})
+    except CallError as error:
+        return error.message
     return ""
 
 

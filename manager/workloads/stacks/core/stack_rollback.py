@@ -21,6 +21,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.orchestration.services import failed_images, revisions, shipments
+from skep.manager.orchestration.services.group_rules import pair_restored_counts
 from skep.manager.orchestration.services.numbering import (
     automatic_rollback_number,
     find_revision_after,
@@ -186,6 +187,8 @@ def _roll_back_services(
     for scaled, count in counts.items():
         if scaled not in plan.retained and (service := tx.named(Service, scaled)) is not None:
             scale(tx, service, count)
+    for change in update.services:
+        pair_restored_counts(tx, change.name)
     # Recreating a removed job would run it again, unless it has triggers.
     services = {spec.name for spec in plan.spec.services if not spec.runs_on_deploy}
     return changes + tuple(

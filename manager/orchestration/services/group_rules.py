@@ -1,0 +1,143 @@
+"""Applies the rules of `skep.domain.checks.groups` to the database, and pairs replica counts.
+
+A deploy changes its services one after another, so the rules apply to the specs that a stack will
+have once its update has finished. Until then, a dependent without an owner only waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from skep.domain.checks.groups import GroupProblem, find_problems
+from skep.domain.groups import owners_of
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.scaling import scale
+
+
+def may_share(view: View, service: Service) -> bool:
+    """Return whether a service has an owner or a dependent, now or in its stack's spec."""
+    if service.one_off is not None:
+        return False
+    if owners_of(service.spec) or any(True for _ in view.dependents_of(service.name)):
+        return True
+    stack = view.get(Stack, service.stack_id or "")
+    return stack is not None and any(
+        service.name in owners_of(spec) for spec in _list_waiting(stack).values()
+    )
+
+
+def list_changed_stacks(tx: Transaction) -> list[Stack]:
+    """Return the stacks in which a transaction may change a group, now or in its later steps."""
+    ids: dict[str, None] = {}
+    for before, after in tx.rows():
+        if isinstance(after, Stack):
+            old = before.spec.services if isinstance(before, Stack) else ()
+            leaving = (*after.leaving, *(() if after.update is None else after.update.removed))
+            rows = (tx.get(Service, ref) or tx.named(Service, ref) for ref in leaving)
+            if any(map(owners_of, (*old, *after.spec.services))) or any(
+                row and may_share(tx, row) for row in rows
+            ):
+                ids[after.id] = None
+        elif isinstance(after, Service) and after.stack_id and after.stack_id not in ids:
+            previous = before if isinstance(before, Service) else None
+            if previous and (previous.spec, previous.is_removing) == (
+                after.spec,
+                after.is_removing,
+            ):
+                continue
+            if may_share(tx, after) or (previous and owners_of(previous.spec)):
+                ids[after.stack_id] = None
+    stacks = (tx.get(Stack, stack_id) for stack_id in ids)
+    return [stack for stack in stacks if stack is not None and not stack.is_removing]
+
+
+def list_final_specs(view: View, stack: Stack | None) -> dict[str, ServiceSpec]:
+    """Return the specs of a stack's services as they will be after its update and its teardown."""
+    if stack is None:
+        return {}
+    update = stack.update
+    pruned = update.removed if update is not None and update.state.is_active else ()
+    return {
+        row.name: row.spec
+        for row in view.all(Service)
+        if row.stack_id == stack.id
+        if not (row.is_removing or row.name in pruned or row.id in stack.leaving)
+        if row.handover is None or not row.handover.is_pruned or not _is_updating(stack)
+    } | _list_waiting(stack)
+
+
+def _is_updating(stack: Stack) -> bool:
+    return stack.update is not None and stack.update.state.is_active
+
+
+def _list_waiting(stack: Stack) -> dict[str, ServiceSpec]:
+    if stack.update is None or not _is_updating(stack):
+        return {}
+    changes = stack.update.services
+    names = {change.name for change in changes if change.is_waiting and not change.is_restarted}
+    return {spec.name: spec for spec in stack.spec.services if spec.name in names} if names else {}
+
+
+def find_new_problem(
+    stack: Stack, before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
+) -> GroupProblem | None:
+    """Return a problem that a change to a stack's services introduces.
+
+    A paused update can leave a problem behind, which must not block the changes that resolve it.
+    """
+    order = [item for item in stack.spec.dependencies if {item.service, item.on} <= after.keys()]
+    known = set(find_problems(tuple(before.values()), order))
+    problems = find_problems(tuple(after.values()), order)
+    return next((problem for problem in problems if problem not in known), None)
+
+
+def find_restore_problem(view: View, spec: ServiceSpec) -> str:
+    """Return why a service's group does not allow one of its earlier specs, or "" if it does."""
+    service = view.named(Service, spec.name)
+    if service is None or not (owners_of(spec) or may_share(view, service)):
+        return ""
+    if (stack := view.get(Stack, service.stack_id or "")) is None:
+        return ""
+    specs = list_final_specs(view, stack)
+    problem = find_new_problem(stack, specs, specs | {spec.name: spec})
+    return "" if problem is None else problem.message
+
+
+def list_partners(view: View, service: Service) -> list[Service]:
+    """Return the other members of a service's group that are not being removed, owners first."""
+    group = group_of(view, service)
+    names = () if group is None else group.members
+    rows = (view.named(Service, name) for name in names if name != service.name)
+    return [row for row in rows if row is not None and not row.is_removing]
+
+
+def list_unpaired(view: View, service: Service) -> list[Service]:
+    """Return the partners of a service that have a different replica count."""
+    return [
+        row
+        for row in list_partners(view, service)
+        if row.spec.mode is service.spec.mode and row.spec.replicas != service.spec.replicas
+    ]
+
+
+def scale_partners(tx: Transaction, service: Service) -> None:
+    """Give a service's partners its replica count. The caller checks that they allow it."""
+    for row in list_unpaired(tx, service):
+        scale(tx, row, service.spec.replicas)
+
+
+def pair_restored_counts(tx: Transaction, name: str) -> None:
+    """Give the members of a service's group one count after an automatic rollback.
+
+    Unless one of them is autoscaled, it is the lowest, which needs no quota and adds no writer.
+    """
+    service = tx.named(Service, name)
+    if service is not None and not service.is_removing and list_unpaired(tx, service):
+        members = (service, *list_partners(tx, service))
+        lead = min(members, key=lambda row: (row.spec.autoscale is None, row.spec.replicas))
+        scale_partners(tx, lead)

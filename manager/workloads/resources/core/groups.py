@@ -1,0 +1,158 @@
+"""The checks that every change to a group passes; see `skep.domain.groups`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+
+from skep.domain.base import replace
+from skep.domain.checks.groups import find_count_problems
+from skep.domain.groups import find_groups, owners_of
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.modes import scaling_error, with_replicas
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.errors import invalid_field
+from skep.explain.text import join_names
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core import rejections
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import group_rules
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.services.scaling import scale
+from skep.manager.workloads.resources.core.members import check_members
+from skep.manager.workloads.resources.core.writers import find_writer_problem
+
+
+def check_groups(tx: Transaction) -> None:
+    """Raise CallError if a transaction would leave a group that cannot run.
+
+    `writes.check_writes` applies this to all API calls, and to the deferred steps of deploys.
+    """
+    for _, after in tx.rows():
+        if not isinstance(after, Service) or after.stack_id or after.one_off or after.is_removing:
+            continue
+        if owners_of(after.spec):
+            raise failed_precondition(
+                f"service {after.name!r} is not in a stack, and namespaces can be shared only "
+                "within a stack; deploy it from a stack file"
+            )
+    for stack in group_rules.list_changed_stacks(tx):
+        before = group_rules.list_final_specs(tx.base, tx.base.get(Stack, stack.id))
+        after_specs = group_rules.list_final_specs(tx, stack)
+        for name in sorted(before.keys() - after_specs.keys()):
+            if users := [spec.name for spec in after_specs.values() if name in owners_of(spec)]:
+                raise failed_precondition(
+                    f"cannot remove service {name!r}, because its namespaces are used by "
+                    f"{join_names(sorted(users))}; remove the dependents first"
+                )
+        if problem := group_rules.find_new_problem(stack, before, after_specs):
+            raise failed_precondition(problem.message)
+        _check_autoscaled_writers(tx, tuple(after_specs.values()), before)
+
+
+def _check_autoscaled_writers(
+    view: View, specs: Sequence[ServiceSpec], before: dict[str, ServiceSpec]
+) -> None:
+    """Reject a group whose autoscaler could give a member's storage a second writer."""
+    by_name = {spec.name: spec for spec in specs}
+    for group in find_groups(specs):
+        members = [by_name[name] for name in group.members]
+        lead = next((spec for spec in members if spec.autoscale), None)
+        if lead is None or all(before.get(spec.name) == spec for spec in members):
+            continue
+        assert lead.autoscale is not None, lead.name
+        for spec in (spec for spec in members if spec is not lead):
+            row = view.named(Service, spec.name)
+            largest = replace(spec, replicas=lead.autoscale.max_replicas)
+            if row is not None and (problem := find_writer_problem(view, row, largest)):
+                raise failed_precondition(f"{spec.name} is autoscaled with {lead.name}: {problem}")
+
+
+def scale_partners(tx: Transaction, service: Service, skipped: Container[str] = ()) -> list[str]:
+    """Give a service's partners its replica count, and return the names of those that changed.
+
+    Raises:
+        CallError: A partner cannot have that count.
+    """
+    count = service.spec.replicas
+    rows = [row for row in group_rules.list_unpaired(tx, service) if row.name not in skipped]
+    for row in rows:
+        spec = replace(row.spec, replicas=count)
+        if problem := scaling_error(row.spec, count) or find_writer_problem(tx, row, spec):
+            message = (
+                f"{service.name} and {row.name} share namespaces and scale together: {problem}"
+            )
+            rejections.reject(tx, failed_precondition(message))
+        check_members(tx, stack_name(tx, row), {"spec": spec})
+        scale(tx, row, count)
+    return [row.name for row in rows]
+
+
+def with_group_count(view: View, service: Service, *, unspecified: int) -> ServiceSpec:
+    """Return the spec of a service that joins a group, with the group's count.
+
+    `service` has the requested spec. A count of `unspecified` follows the group.
+
+    Raises:
+        Rejected: The spec has another count.
+    """
+    spec = service.spec
+    partners = group_rules.list_partners(view, service) if owners_of(spec) else []
+    if not partners or partners[0].spec.mode is not spec.mode:
+        return spec
+    count = partners[0].spec.replicas
+    if spec.replicas not in (count, unspecified):
+        raise invalid_field(
+            "spec.replicas",
+            f"services that share namespaces run in pairs; use {count}, like {partners[0].name!r}",
+        )
+    return with_replicas(spec, count)
+
+
+def pair_counts(
+    view: View, stack: StackSpec, is_written: Callable[[str], bool], *, is_rollback: bool
+) -> StackSpec:
+    """Return a stack's spec in which the members of each group have the same count.
+
+    An autoscaled member decides, then the counts that the deploy sets, and then a running member.
+
+    Raises:
+        Rejected: The deploy sets different counts. A rollback uses the lowest instead.
+    """
+    groups = find_groups(stack.services)
+    if not groups:
+        return stack
+    specs, kept = (
+        {spec.name: spec for spec in stack.services},
+        dict.fromkeys(stack.preserve_replicas),
+    )
+    for group in groups:
+        members = [specs[name] for name in group.members]
+        explicit = [spec for spec in members if is_written(spec.name) and spec.name not in kept]
+        rows = filter(None, (view.named(Service, name) for name in group.members))
+        running = next((row.spec for row in rows), members[0])
+        if lead := next((spec for spec in members if spec.autoscale), None):
+            own = view.named(Service, lead.name)
+            count = with_replicas(lead, (own.spec if own else running).replicas).replicas
+            kept |= dict.fromkeys(spec.name for spec in members if spec is not lead)
+        elif explicit:
+            count = min(spec.replicas for spec in explicit)
+            if not is_rollback:
+                _check_counts(stack, members, explicit)
+            if any(spec.replicas != count for spec in members if spec.name in kept):
+                kept = {name: None for name in kept if name not in group.owners}
+        else:
+            count = running.replicas
+        specs |= {spec.name: replace(spec, replicas=count) for spec in members}
+    return replace(stack, services=tuple(specs.values()), preserve_replicas=tuple(kept))
+
+
+def _check_counts(
+    stack: StackSpec, members: Sequence[ServiceSpec], explicit: Sequence[ServiceSpec]
+) -> None:
+    count = explicit[0].replicas
+    paired = [spec if spec in explicit else replace(spec, replicas=count) for spec in members]
+    for problem in find_count_problems(paired):
+        index = [spec.name for spec in stack.services].index(problem.service)
+        raise invalid_field(f"spec.services[{index}].{problem.field}", problem.message)
