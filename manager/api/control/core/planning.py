@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
 
 from skep.domain.base import TaskId, pairs, replace
+from skep.domain.groups import find_groups
 from skep.domain.members import keeps_members_up
 from skep.domain.messages.control import MountOutcome
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
@@ -73,6 +74,7 @@ def plan_stack(
         for name, change in changes.items()
         if name in (*response.created, *response.updated) or change.is_restarted
     }
+    planned = _with_followers(tx, response.stack.spec, planned)
     # Dependencies are updated first.
     order = _sort_by_dependencies(response.stack.spec, planned)
     ordered = [planned.get(name) or _unchanged(tx, name) for name in order]
@@ -218,6 +220,23 @@ def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -
         is_canary=kind is PlannedChange.REPLACE and service.canary is not None,
         budget_wait=_predict_budget_wait(tx, service) if is_replacing else "",
     )
+
+
+def _with_followers(
+    tx: Transaction, stack: StackSpec, planned: dict[str, PlannedService]
+) -> dict[str, PlannedService]:
+    """Add the restarts of the dependents whose owners get new tasks."""
+    replacing = (PlannedChange.REPLACE, PlannedChange.RESTART)
+    for group in find_groups(stack.services):
+        for name, owners in group.owners.items():
+            causes = [planned[n] for n in owners if n in planned and planned[n].change in replacing]
+            own = planned.get(name) or _unchanged(tx, name)
+            if causes and own.old and own.change in (PlannedChange.NONE, PlannedChange.ADJUST):
+                is_interrupted = any(cause.is_interrupted for cause in causes)
+                planned[name] = replace(
+                    own, change=PlannedChange.RESTART, is_interrupted=is_interrupted
+                )
+    return planned
 
 
 def _predict_budget_wait(tx: Transaction, service: Service) -> str:

@@ -32,6 +32,7 @@ from skep.manager.orchestration.services.handovers import is_prepared_early, lea
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core.group_order import GroupOrder
 from skep.manager.workloads.stacks.core.overlap import MonitorOverlap
 
 _NEEDS = {
@@ -64,7 +65,10 @@ class DependencyChecker:
         self._dependents: dict[str, list[Dependency]] = {}
         # A deploy does not run a job that has triggers, so nothing waits for such a job.
         triggered = {spec.name for spec in stack.spec.services if spec.schedule is not None}
-        for dependency in (item for item in stack.spec.dependencies if item.on not in triggered):
+        self._groups = GroupOrder(stack.spec, {change.name for change in update.services})
+        for dependency in stack.spec.dependencies:
+            if dependency.on in triggered or self._groups.is_left_to_nodes(dependency):
+                continue
             self._dependencies.setdefault(dependency.service, []).append(dependency)
             self._dependents.setdefault(dependency.on, []).append(dependency)
         self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
@@ -97,14 +101,24 @@ class DependencyChecker:
     def wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
         """Return why a service must wait, or "" if its change can start.
 
-        `old` is the service's spec before the change.
+        `old` is the service's spec before the change. See also `group_order`.
         """
+        if reason := self._own_wait_reason(change, old):
+            return reason
+        for name in filter(self.is_waiting, self._groups.list_companions(change.name)):
+            row = self._view.named(Service, name)
+            if reason := self._own_wait_reason(self._changes[name], row and row.spec):
+                return f"{reason}, together with {name}"
+        return ""
+
+    def _own_wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
         is_same = old is not None and not needs_new_tasks(old, self.specs[change.name])
         if is_same and not change.is_restarted:
             # The change only scales or relabels a revision, and its dependencies were already met.
             return ""
         reason = next(filter(None, map(self._unmet_reason, self._dependencies_of(change.name))), "")
-        if not reason and (monitored := self._overlap.find_awaited(change.name)):
+        owners = self._groups.list_owners(change.name)
+        if not reason and (monitored := self._overlap.find_awaited(change.name, owners)):
             reason = f"waiting for the monitor period of {monitored} to end"
         if reason:
             # Otherwise, the earlier release would run again until the dependency is met.
@@ -369,6 +383,8 @@ class DependencyChecker:
             return status.phase is Phase.COMPLETED
         if status.service.is_sleeping:
             return False  # The waiting service wakes it.
+        if self._is_up_without_dependents(status):
+            return True
         if is_changed and status.service.update is not None:
             is_required = not self.is_optional(status.service.name)
             return self._is_healthy(status) or (is_required and self._overlap.may_follow(status))
@@ -377,6 +393,17 @@ class DependencyChecker:
         if condition is Condition.HEALTHY:
             return not is_changed and status.running > 0
         return status.running > 0 or self._has_started(status)
+
+    def _is_up_without_dependents(self, status: ServiceView) -> bool:
+        """Return whether an owner is healthy, apart from dependents that may be waiting for it."""
+        service = status.service
+        if not self._groups.has_dependents(service.name):
+            return False
+        if service.update is not None and service.update.state.is_active:
+            return False
+        tasks = [task for task in self._view.tasks_of_service(service.id) if task.is_wanted]
+        slots = {task.slot for task in tasks if task.status.is_available}
+        return not service.is_rolled_back and len(slots) >= max(status.desired, 1)
 
     def _has_started(self, status: ServiceView) -> bool:
         """Return whether a task has finished `post_start` and is not ready yet."""
@@ -443,7 +470,12 @@ class DependencyChecker:
         )
         since_ns = max(since_ns, self._update.started_at_ns, self._resumed_at_ns)
         since_ns = max(since_ns, status.service.hold_ended_at_ns, *unready_at_ns)
-        return since_ns + spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns
+        # A dependent starts only after the owners that are updated along with it.
+        names = (name for name in self._groups.list_owners(spec.name) if name in self._changes)
+        return since_ns + sum(
+            item.task.run.start_bound_ns + item.update.healthy_deadline_ns
+            for item in (spec, *(self.specs[name] for name in names))
+        )
 
 
 def _has_no_node(task: Task) -> bool:

@@ -54,9 +54,12 @@ class MonitorOverlap:
             and self._is_reversible(service.name)
         )
 
-    def find_awaited(self, name: str) -> str:
-        """Return a dependency whose monitor period a service's change must wait for, or ""."""
-        unfinished = self._monitored | self._upcoming
+    def find_awaited(self, name: str, owners: Collection[str] = ()) -> str:
+        """Return a dependency whose monitor period a service's change must wait for, or "".
+
+        A service changes together with its `owners`.
+        """
+        unfinished = (self._monitored | self._upcoming).difference(owners)
         if not (upstream := unfinished and unfinished & self._graph.find_dependencies(name)):
             return ""
         # A failure undoes only the deploy that introduced the failed change.

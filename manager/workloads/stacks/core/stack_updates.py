@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from skep.domain.base import replace
+from skep.domain.groups import owners_of
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.reverts import by_name
 from skep.domain.revisions import is_same_release
@@ -29,6 +30,7 @@ from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import record_failure, record_removals
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.group_order import list_displaced
 from skep.manager.workloads.stacks.core.handover import early
 from skep.manager.workloads.stacks.core.handover.steps import (
     advance_handovers,
@@ -177,6 +179,8 @@ def _restarts(
         # Restarting a job with triggers would run it.
         if service.is_stopped or service.spec.schedule is not None:
             continue
+        if dependency.on in owners_of(service.spec):
+            continue  # It follows its owner anyway.
         number = before.get(dependency.on)
         on = tx.named(Service, dependency.on)
         row = None if on is None else tx.get(Revision, revision_id(on.id, number or 0))
@@ -320,6 +324,7 @@ def _continue_update(
             change = early.start_if_due(tx, change, checker)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
+    _retire_displaced(tx, changed)
     if all(map(checker.is_done, changes)):
         complete(tx, replace(stack, update=changed))
         return None
@@ -331,6 +336,15 @@ def _continue_update(
     if changed != update:
         tx.update(replace(stack, update=changed))
     return checker.next_deadline_at_ns(changes)
+
+
+def _retire_displaced(tx: Transaction, update: StackUpdate) -> None:
+    """Remove the pruned dependents of the groups whose new tasks are starting."""
+    for change in update.services if update.removed else ():
+        service = None if change.is_waiting else tx.named(Service, change.name)
+        if service is not None and (change.before or 0) < service.task_revision:
+            for row in list_displaced(tx, service, update.removed):
+                retire(tx, row)
 
 
 def complete(tx: Transaction, stack: Stack) -> None:

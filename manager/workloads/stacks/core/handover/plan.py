@@ -9,6 +9,7 @@ from skep.domain.base import replace
 from skep.domain.checks.service import ports_overlap
 from skep.domain.claims import ALL_HOSTS, host_of
 from skep.domain.exposure import combine, find_served, get_declared, subtract
+from skep.domain.groups import find_groups
 from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandover, Successor
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -283,6 +284,10 @@ def _with_delays(
         for new in handover.successors:
             if new.is_stop_first:
                 waits.setdefault((new.name, _READY), []).append((name, _APPLIED))
+    # The members of a group get their specs together.
+    for group in find_groups(spec.services):
+        for name in group.members:
+            waits.setdefault((name, _APPLIED), []).extend((n, _APPLIED) for n in group.members)
     result = dict(handovers)
     for name, handover in handovers.items():
         if not handover.delays_update:
