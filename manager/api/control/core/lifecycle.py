@@ -17,9 +17,11 @@ from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.group_rules import list_partners
+from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.runs import mark_runs_replaced
-from skep.manager.orchestration.services.stopped import as_started, as_stopped
+from skep.manager.orchestration.services.stopped import as_started, as_stopped, start_owners
 from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.workloads.resources.core.status import service_view
@@ -30,7 +32,8 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
     """Stop services, keeping their specs, replica counts and volumes.
 
     Active job runs are ended, and schedules start no new runs. An update that is blocked by a
-    disruption budget or by lost data may never finish, so it is paused.
+    disruption budget or by lost data may never finish, so it is paused. The services that use
+    the namespaces of a stopped service stop with it.
 
     Raises:
         CallError: A service does not exist or is being updated, or a run that must not be
@@ -38,8 +41,9 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
     """
     if _find_stack(tx, request).is_down and not request.services:
         return StackServicesResponse()
-    _pause_blocked_updates(tx, *_select(tx, request, allow_update=True))
-    _, services = _select(tx, request)
+    stack, services = _select(tx, request, allow_update=True)
+    _pause_blocked_updates(tx, stack, _with_dependents(tx, services))
+    services = _with_dependents(tx, _select(tx, request)[1])
     changed = []
     for service in services:
         if service.is_awaiting_promotion:
@@ -110,7 +114,12 @@ def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServices
     for dependency in stack.spec.dependencies:
         if dependency.is_required:
             needs.setdefault(dependency.service, []).append(dependency.on)
-    names = [service.name for service in services]
+    for row in _services_of(tx, stack):
+        needs.setdefault(row.name, []).extend(_list_owners(tx, row))
+    # The dependents of an owner have stopped with it.
+    stopped = _with_dependents(tx, [service for service in services if service.is_stopped])
+    names = [row.name for row in stopped if row.name not in request.excluded]
+    names += [service.name for service in services]
     for name in names:
         names += needs.pop(name, [])
     required = set(names)
@@ -130,7 +139,8 @@ def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServices
 def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
     """Replace the tasks of services with rolling updates, and start stopped services.
 
-    Jobs never run, and a one-shot service runs again only if the request names it.
+    Jobs never run, and a one-shot service runs again only if the request names it. A dependent
+    restarts only once, with its owner.
 
     Raises:
         CallError: A service does not exist or is a job.
@@ -142,17 +152,22 @@ def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServic
         item.service for item in stack.spec.dependencies if item.is_restarted and item.on in names
     }.difference(request.excluded)
     changed, number = [], next_stack_number(tx, stack)
+    stopped = _with_dependents(tx, [service for service in services if service.is_stopped])
+    names.update(row.name for row in stopped if row.name not in request.excluded)
     for service in _services_of(tx, stack):
-        is_named = bool(request.services) and service.name in names
+        is_named = bool(request.services) and service in services
         if service.name not in names and (service.name not in dependents or service.is_stopped):
             continue
-        if service.spec.mode.is_job or (not is_named and _has_run_once(tx, service)):
+        follows = any(name in names or name in dependents for name in _list_owners(tx, service))
+        if follows or service.spec.mode.is_job or (not is_named and _has_run_once(tx, service)):
             restarted = as_started(service, tx.now_ns)
         else:
             restarted = _as_restarted(tx, service, number)
-        if restarted is not service:
+        if follows or restarted is not service:
             tx.update(restarted)
             changed.append(restarted)
+    for service in changed:
+        start_owners(tx, service)
     return _respond(changed, services)
 
 
@@ -169,6 +184,7 @@ def take_down_stack(tx: Transaction, request: StackServicesRequest) -> StackServ
     live = _services_of(tx, stack)
     specs = {spec.name: spec for spec in (*stack.spec.services, *(row.spec for row in live))}
     named = {_resolve_name(stack, name, specs) for name in request.services}
+    named |= {row.name for row in _with_dependents(tx, [row for row in live if row.name in named])}
     names = {*named, *(job.name for name in named for job in step_jobs(specs[name]))}
     teardown.check_not_updating(stack, names)
     services = [row for row in live if row.name in names or not named]
@@ -178,6 +194,20 @@ def take_down_stack(tx: Transaction, request: StackServicesRequest) -> StackServ
     teardown.take_down(tx, stack, services, is_all=is_all)
     changed = tuple(row.name for row in services)
     return StackServicesResponse(changed=changed, unchanged=tuple(sorted(named - {*changed})))
+
+
+def _list_owners(tx: Transaction, service: Service) -> tuple[str, ...]:
+    group = group_of(tx, service)
+    return () if group is None else group.find_owners(service.name)
+
+
+def _with_dependents(tx: Transaction, services: list[Service]) -> list[Service]:
+    """Return the services, and those that cannot run without their namespaces."""
+    rows = {service.name: service for service in services}
+    for service in services:
+        partners = list_partners(tx, service)
+        rows |= {row.name: row for row in partners if service.name in _list_owners(tx, row)}
+    return list(rows.values())
 
 
 def _as_restarted(tx: Transaction, service: Service, number: int) -> Service:

@@ -7,6 +7,7 @@ can therefore reach a database while its dump is loading, and a crash is never h
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.groups import owner_in
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.restores import Restore, RestorePart
@@ -132,7 +133,9 @@ def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestoreP
         run = replace(original, mounts=run.mounts, stop_grace_ns=grace_ns)
         run = replace(run, ready=None, leader=None, safe_to_stop=None)
     if task.engine == DOCKER:
-        run = replace(run, container=replace(run.container, network_mode="none", mac_address=""))
+        shared = {key: "" for key in ("pid", "ipc") if owner_in(getattr(run.container, key))}
+        container = replace(run.container, network_mode="none", mac_address="", **shared)
+        run = replace(run, container=container)
     placement = Placement(constraints=(f"node.id=={restore.node_id}",))
     return replace(task, run=run, networks=(), placement=placement, reservations=Resources())
 
