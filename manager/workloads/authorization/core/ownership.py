@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
+from skep.domain.base import replace
 from skep.domain.claims import ALL_HOSTS, hosts_of, open_routes_of
+from skep.domain.groups import owners_of
 from skep.domain.members import find_slot_in_name
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
@@ -24,12 +26,13 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
-from skep.domain.spec.service import PROCESS
+from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import R, Transaction
+from skep.manager.orchestration.services.revisions import list_fallback_revisions, spec_of
 from skep.manager.workloads.images.core.copies import stack_of
 
 
@@ -128,6 +131,47 @@ class Owners:
             services.setdefault(self.stack_of(service) or "", []).append(service)
         return services
 
+    def list_partners(self, service: Service) -> list[Service]:
+        """Return the services whose tasks may share namespaces with the tasks of `service.spec`.
+
+        A service is listed once for each spec that it has, before or after the transaction, or that
+        its tasks may still run. This includes one-off runs, and services that are being removed.
+        """
+        pending = [service.name, *owners_of(service.spec)]
+        stack, seen, partners = self.stack_of(service), set(pending), list[Service]()
+        for name in pending:
+            names = [row.name for row in self._list_dependents(name) if self.stack_of(row) == stack]
+            if name != service.name:
+                versions = [row for row in self._list_versions(name) if self.stack_of(row) == stack]
+                partners += versions
+                names += (owner for row in versions for owner in owners_of(row.spec))
+            pending += (other for other in dict.fromkeys(names) if other not in seen)
+            seen.update(names)
+        return partners
+
+    def _list_dependents(self, name: str) -> Iterator[Service]:
+        yield from self.before.dependents_of(name)
+        yield from self.after.dependents_of(name)
+        yield from self._former_dependents.get(name, ())
+
+    def _list_versions(self, name: str) -> Iterator[Service]:
+        old, new = self.before.named(Service, name), self.after.named(Service, name)
+        if old is not None:
+            yield from (replace(old, spec=spec) for spec in _list_live_specs(self.before, old))
+        if new is not None and (old is None or new.spec != old.spec):
+            yield new
+
+    @cached_property
+    def _former_dependents(self) -> Mapping[str, Sequence[Service]]:
+        """By owner, the services whose unfinished update may still have tasks in its namespaces."""
+        dependents: dict[str, list[Service]] = {}
+        for row in self.before.all(Service):
+            if (update := row.update) and (update.state.is_active or update.state.is_paused):
+                for spec in _list_live_specs(self.before, row):
+                    for name in owners_of(spec):
+                        dependents.setdefault(name, []).append(row)
+        return dependents
+
     def find_admin_backing(self, name: str) -> str:
         """Describe the admin-only driver or options behind a volume name or template, or return "".
 
@@ -164,6 +208,14 @@ class Owners:
     def _stacks(self) -> list[str]:
         names = {stack.name for stack in self.before.all(Stack)}
         return sorted(names.union(self.services_by_stack) - {""})
+
+
+def _list_live_specs(view: View, service: Service) -> list[ServiceSpec]:
+    """Return a service's spec, and the earlier specs that its tasks run or may return to."""
+    tasks = view.tasks_of_service(service.id, include_extra=True)
+    numbers = {task.revision for task in tasks if not task.is_terminal}
+    numbers = (numbers | list_fallback_revisions(view, service)) - {service.task_revision}
+    return [service.spec, *filter(None, (spec_of(view, service.id, n) for n in sorted(numbers)))]
 
 
 def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:

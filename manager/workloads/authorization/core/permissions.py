@@ -38,7 +38,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity import permissions
 from skep.manager.orchestration.services.revisions import same_tasks, spec_of
-from skep.manager.workloads.authorization.core import starts
+from skep.manager.workloads.authorization.core import groups, starts
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
 from skep.manager.workloads.authorization.core.hosts import check_hosts
 from skep.manager.workloads.authorization.core.naming import check_label, check_name
@@ -104,6 +104,7 @@ def check_writes(tx: Transaction, user: User) -> None:
         if isinstance(after, Volume):
             _check_options(user, after)
     _check_stored_specs(tx, user, owners, errors)
+    groups.check_removals(tx, user)
 
 
 def _check_stored_specs(tx: Transaction, user: User, owners: Owners, errors: int) -> None:

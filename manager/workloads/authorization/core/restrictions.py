@@ -9,7 +9,7 @@ them in any spec.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from skep.domain.options.confinement import find_unsafe_process_target
@@ -49,8 +49,40 @@ class Restriction(NamedTuple):
     data: DataRestriction = ADMIN_ONLY
     """Who may read the data that a service with this part provides."""
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether it is a part of another member of the service's group."""
+        return self.key[0] == "group"
+
 
 def list_restrictions(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
+    """Yield everything that the user may not deploy in `service.spec` and in its group.
+
+    Services that share namespaces can read each other's traffic, processes or memory.
+    """
+    yield from list_own_restrictions(owners, user, service)
+    yield from list_group_restrictions(owners, user, service, owners.list_partners(service))
+
+
+def list_group_restrictions(
+    owners: Owners, user: User, service: Service, partners: Iterable[Service]
+) -> Iterator[Restriction]:
+    """Yield the restrictions that a service has because of its partners."""
+    for partner in partners:
+        for item in list_own_restrictions(owners, user, partner):
+            description = (
+                f"a namespace in common with {partner.name!r}, which has {item.description}"
+            )
+            message = (
+                f"{describe_user(user)} may not change service {service.name!r}, because it has "
+                f"{description}; ask an admin"
+            )
+            yield Restriction(
+                ("group", partner.name, *item.key), description, message, data=item.data
+            )
+
+
+def list_own_restrictions(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
     """Yield everything in `service.spec` that the user may not deploy.
 
     This covers admin-only options, and the volumes, secrets, configs, networks and images that the

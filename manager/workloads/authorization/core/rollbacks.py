@@ -13,10 +13,14 @@ from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.users import User, UserRole
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.group_rules import list_partners
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
 from skep.manager.workloads.authorization.core.ownership import Owners, denied
 from skep.manager.workloads.authorization.core.permissions import stack_deployer
-from skep.manager.workloads.authorization.core.restrictions import list_data_restrictions
+from skep.manager.workloads.authorization.core.restrictions import (
+    list_data_restrictions,
+    list_group_restrictions,
+)
 from skep.manager.workloads.authorization.core.spec_permissions import check_spec
 
 
@@ -49,7 +53,11 @@ def check_restored(view: View, old: Service | None, new: Service, author: Princi
         # Rollbacks must keep working after a user has been removed or restricted.
         user = stack_deployer(stack)
     if old is not None:
-        check_spec(owners, user, old, new)
+        check_spec(owners, user, old, new, is_automatic=True)
+        # The members that the same rollback removes or restores never meet the restored spec.
+        partners = list_partners(view, new)
+        for restriction in list_group_restrictions(owners, user, new, partners):
+            raise denied(restriction.message)
         return
     for restriction in list_data_restrictions(owners, user, new):
         raise denied(restriction.message, restriction.field)
