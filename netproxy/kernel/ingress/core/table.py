@@ -50,6 +50,9 @@ PortKey = tuple[int, int]
 # Other nodes test the ingress network by connecting to this port. The input chain refuses them
 # before the host's firewall can drop them.
 PROBE_PORT = 9
+# A task's VPN may use the same port as the node's. Responses to that port would bypass conntrack,
+# so it is masqueraded as one of these.
+EPHEMERAL_PORTS = "32768-49151"
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +175,7 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
 {map_of(map_type)}{writer.GUARD_CHAINS}{confinement.chains_of(interface)}\
   chain carried_in {{
     type filter hook prerouting priority -300
-    udp dport @untracked notrack
+    udp dport @untracked iifname != "{HOST_GATEWAY}" notrack
   }}
   chain carried_out {{
     type filter hook output priority {priority}
@@ -206,6 +209,7 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
   chain masquerading {{
     type nat hook postrouting priority 100
     ip saddr @gateways ct status dnat masquerade
+    ip saddr @gateways ip daddr != @overlays udp sport @untracked masquerade to :{EPHEMERAL_PORTS}
     ip saddr @gateways ip daddr != @overlays ip daddr != @gateways masquerade
   }}
 """
@@ -213,7 +217,7 @@ def body_of(interface: str, map_type: str, mesh_port: int = 0) -> str:
 
 # The number of rules in the base chains of `body_of`. Fewer rules mean that another process has
 # modified the table.
-BASE_RULE_COUNT = 18
+BASE_RULE_COUNT = 19
 
 
 def chain_of(key: PortKey) -> str:
