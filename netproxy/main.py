@@ -170,7 +170,7 @@ async def serve(options: Options) -> int:
     network.holder.create = partial(_start_holder, env, plane, relay, router, progress, post)
     supervisor.start()
 
-    _connect_checks(network, plane.host, partial(post, RetryReached()))
+    _connect_checks(network, names, plane.host, partial(post, RetryReached()))
     background = (
         env.spawn("audit", network.audit()),
         env.spawn("losses", network.dead_nodes.run()),
@@ -245,11 +245,17 @@ def _start_probes(
         network.paths.on_round = mesh.handle_round
 
 
-def _connect_checks(network: NodeNetwork, host: Host | None, on_change: Callable[[], None]) -> None:
+def _connect_checks(
+    network: NodeNetwork, names: DnsClient, host: Host | None, on_change: Callable[[], None]
+) -> None:
     network.checks.on_drift_changed = network.paths.on_change = on_change
     if host is not None:
+
+        async def find_warnings() -> tuple[str, ...]:
+            return (*await host.warnings(), *names.warnings())
+
         host.on_changed = network.checks.request_check
-        network.find_warnings = host.warnings
+        network.find_warnings = find_warnings
         network.on_lost_nodes = host.set_lost_nodes
 
 

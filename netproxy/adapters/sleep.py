@@ -30,9 +30,13 @@ def create_sockets(
     streams = Streams(env, relay.config.connection_limit // 2)
     if plane.name != "kernel":
         return RelaySockets(streams, relay, router)
+    from skep.netproxy.kernel.adapters.plane import KernelPlane
     from skep.netproxy.sleep.adapters.kernel import KernelSockets
 
-    return KernelSockets(streams, plane)
+    assert isinstance(plane, KernelPlane)
+    sockets = KernelSockets(streams, plane)
+    plane.controlled.restorers.append(sockets.restore)
+    return sockets
 
 
 def start_monitor(

@@ -11,6 +11,7 @@ import ctypes
 import errno
 import fcntl
 import os
+import socket
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -42,6 +43,21 @@ def run_in_thread(work: Callable[[], T]) -> T:
     """Run `work` in a new thread, and return its result or propagate its exception."""
     with ThreadPoolExecutor(1, "netns") as pool:
         return pool.submit(work).result()
+
+
+def socket_of(user: int, family: socket.AddressFamily, kind: socket.SocketKind) -> socket.socket:
+    """Return a socket that firewall and routing rules attribute to this user and group ID.
+
+    A task's firewall may exempt root, as which its VPN runs. Traffic that Skep sends on behalf of
+    other processes must not have that exemption. Raises OSError.
+    """
+    # Unlike setuid(2) in the C library, these calls affect only the calling thread.
+    group_before, user_before = _libc.setfsgid(user), _libc.setfsuid(user)
+    try:
+        return socket.socket(family, kind)
+    finally:
+        _libc.setfsuid(user_before)
+        _libc.setfsgid(group_before)
 
 
 def run_inside(namespace: Path | str | None, work: Callable[[], T]) -> T:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Protocol, TypeVar
 
-from skep.domain.base import ClusterId, NetworkId, NodeId, TaskId, encode
+from skep.domain.base import ClusterId, NetworkId, NodeId, Pairs, TaskId, encode
 from skep.domain.messages.attach import AttachRequest, AttachResponse
 from skep.domain.messages.endpoints import (
     Diagnosis,
@@ -244,18 +244,21 @@ class NodeNetwork:
         """Attach a task to its networks.
 
         Raises:
-            CallError: UNAVAILABLE if a network or service is not known on this node yet.
+            CallError: UNAVAILABLE if a network, service or owner is not known on this node yet.
             Retryable: A local operation failed.
         """
+        if request.joins:
+            async with self._lock:
+                return await self._join(request)
         with contextlib.suppress(TimeoutError):
             await self._env.clock.within(NETWORK_WAIT_S, self._await_networks(request))
         async with self._lock:
             if (missing := self._missing_network(request)) is not None:
                 reason = f"network {missing} is not known on this node yet"
                 raise CallError(Code.UNAVAILABLE, reason)
-            request = with_current_address(
-                request, self.attached.by_task.get(request.task_id), self._snapshot
-            )
+            current = self.attached.by_task.get(request.task_id)
+            request = with_current_address(request, current, self._snapshot)
+            request = request if current is None else request.with_needs_of(current.request)
             if request.names:
                 # This may be the stack's first task on this node.
                 stacks = self.attached.stacks() | stacks_of(request)
@@ -271,23 +274,35 @@ class NodeNetwork:
             if previous is not None and previous.request.attachments != request.attachments:
                 # The task has inherited its slot's addresses before it started.
                 await self._detach((request.task_id,))
-            attached = self.attached.by_task.get(request.task_id)
-            if attached is None or attached.request != request:
-                networks = (self._snapshot.networks[a.network_id] for a in request.attachments)
-                attached = self.attached.add(request, networks)
-                self._update(self._snapshot)
-                self._is_saved = False
-            await self._save()
-            result = await self._plane.attach(request, self._snapshot)
-            self._results[request.task_id] = result
-            await self.holder.sync_tasks()
-            self.paths.set_snapshot(self._snapshot)
-            errors = await self._apply_names()
-            scope = self._dns.scope_id(attached)
-            if scope in errors:
-                raise Retryable(f"cannot serve DNS for the task: {errors[scope]}")
-            log.info("task=%s attached=%d", request.task_id, len(request.attachments))
-            return self._response(attached, result, vips)
+            return await self._attach(request, vips)
+
+    async def _join(self, dependent: AttachRequest) -> AttachResponse:
+        """Prepare an owner's namespace for a dependent. A namespace is never created for it."""
+        owners = (i for i, result in self._results.items() if result.namespace == dependent.joins)
+        if (owner_id := next(owners, None)) is None:
+            raise CallError(Code.UNAVAILABLE, "the task's owner is not attached on this node")
+        return await self._attach(
+            self.attached.by_task[owner_id].request.with_needs_of(dependent), ()
+        )
+
+    async def _attach(self, request: AttachRequest, vips: Pairs) -> AttachResponse:
+        attached = self.attached.by_task.get(request.task_id)
+        if attached is None or attached.request != request:
+            networks = (self._snapshot.networks[a.network_id] for a in request.attachments)
+            attached = self.attached.add(request, networks)
+            self._update(self._snapshot)
+            self._is_saved = False
+        await self._save()
+        result = await self._plane.attach(request, self._snapshot)
+        self._results[request.task_id] = result
+        await self.holder.sync_tasks()
+        self.paths.set_snapshot(self._snapshot)
+        errors = await self._apply_names()
+        scope = self._dns.scope_id(attached)
+        if scope in errors:
+            raise Retryable(f"cannot serve DNS for the task: {errors[scope]}")
+        log.info("task=%s attached=%d", request.task_id, len(request.attachments))
+        return self._response(attached, result, vips)
 
     async def detach(self, task_ids: tuple[TaskId, ...]) -> None:
         """Detach tasks and remove all of their network resources.

@@ -111,7 +111,9 @@ class TaskNetwork:
         """The node's data plane."""
         return self._plane
 
-    async def attach(self, assignment: Assignment) -> AttachResponse:
+    async def attach(
+        self, assignment: Assignment, *, has_dependents: bool = False
+    ) -> AttachResponse:
         """Attach a task to its networks. The response is empty if the task needs no networking.
 
         Raises:
@@ -139,8 +141,25 @@ class TaskNetwork:
             resolvers=run.container.dns or default_resolvers,
             needs_own_names=needs_own_names(assignment.spec),
             is_network_admin=is_network_admin(run.container),
+            has_dependents=has_dependents,
         )
         self._live.add(task.id)
+        return await self._send_attach(request)
+
+    async def join(self, assignment: Assignment, namespace: str, image: ImageNeeds) -> None:
+        """Prepare an owner's namespace before a dependent joins it. Raises Retryable."""
+        task, spec = assignment.task, assignment.spec
+        request = AttachRequest(
+            task_id=task.id,
+            service_id=ServiceId(task.service_id),
+            service_name=task.service_name,
+            serves_dns=image.serves_dns or serves_dns(spec),
+            is_network_admin=is_network_admin(spec.task.run.container),
+            joins=namespace,
+        )
+        await self._send_attach(request)
+
+    async def _send_attach(self, request: AttachRequest) -> AttachResponse:
         try:
             async with self._lock:
                 data = await self._call("Attach", codec.encode(request), CALL_DEADLINE_S)
@@ -309,7 +328,8 @@ class TaskNetwork:
             try:
                 if assignment is None:
                     raise Retryable("the task's assignment has not been received yet")
-                await self.attach(assignment)
+                # Dependents may have joined before this agent started.
+                await self.attach(assignment, has_dependents=True)
                 log.info("task=%s attached=again", task_id)
             except Retryable as error:
                 log.warning("task=%s attached=no why=%s", task_id, error)

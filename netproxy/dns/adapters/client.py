@@ -13,12 +13,14 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from skep.domain.base import replace
 from skep.errors import Rejected, Retryable
 from skep.netproxy.dns.adapters.connection import DnsConnection, Unresponsive, kill_unreachable
 from skep.netproxy.dns.adapters.sockets import identify_namespaces, open_scopes
 from skep.netproxy.dns.core import protocol
 from skep.netproxy.dns.core.protocol import (
     Applied,
+    Confinement,
     GetStatus,
     Listen,
     ScopeError,
@@ -26,6 +28,7 @@ from skep.netproxy.dns.core.protocol import (
     SetScopes,
     Status,
 )
+from skep.netproxy.dns.core.resolv import find_routable_resolvers
 from skep.netproxy.dns.core.zones import NetworkZone, validate_zone
 from skep.netproxy.ipc.adapters.client import SOCKET_PATH_LIMIT_BYTES
 from skep.runtime import quarantine
@@ -36,6 +39,7 @@ log = logging.getLogger(__name__)
 
 MODULE = "skep.netproxy.dns.main"
 LOG_FILE = "dns.log"
+SYSTEMD_RESOLV_CONF = Path("/run/systemd/resolve/resolv.conf")
 IN_USE = 3  # Exit status when another process, possibly exiting, holds the state directory.
 # Startup takes 0.2 s on an idle machine.
 START_DEADLINE_S = 20.0
@@ -144,6 +148,19 @@ class DnsClient:
         async with self._lock:
             return await (await self._ensure_connected()).call(GetStatus(), Status)
 
+    def warnings(self) -> tuple[str, ...]:
+        """Return a warning if tasks cannot resolve external names with the node's resolvers."""
+        scopes = self._with_node_resolvers(self._scopes).values()
+        return tuple(
+            f"task {listen.scope.scope_id} and its dependents cannot resolve external names: "
+            f"their queries must pass its firewall, and {self._resolv_conf} lists no IPv4 name "
+            "server outside this machine; set 'dns' on its service"
+            for listen in scopes
+            if listen.confinement is Confinement.REQUIRED
+            and listen.needs_node_resolvers
+            and not listen.node_resolvers
+        )
+
     async def close(self, *, leave: bool = True) -> None:
         """Disconnect from the DNS process, and also stop it unless `leave` is set.
 
@@ -181,7 +198,8 @@ class DnsClient:
     async def _send_changes(self) -> None:
         async with self._lock:
             connection = await self._ensure_connected()
-            zones, scopes, version = self._zones, self._scopes, self._version
+            zones, version = self._zones, self._version
+            scopes = self._with_node_resolvers(self._scopes)
             if zones is None:
                 return
             sent_zones, sent_scopes = self._sent_zones, self._sent_scopes
@@ -208,6 +226,16 @@ class DnsClient:
             failed = {error.scope_id for error in self.errors}
             self._sent_scopes = {key: at for key, at in scopes.items() if key not in failed}
 
+    def _with_node_resolvers(self, scopes: dict[str, Listen]) -> dict[str, Listen]:
+        """Return the scopes, with the node's current resolvers in those that need them."""
+        confined = {key: listen for key, listen in scopes.items() if listen.needs_node_resolvers}
+        if not confined:
+            return scopes
+        resolvers = find_routable_resolvers(_read(self._resolv_conf), _read(SYSTEMD_RESOLV_CONF))
+        return scopes | {
+            key: replace(listen, node_resolvers=resolvers) for key, listen in confined.items()
+        }
+
     def _record_errors(self, errors: tuple[ScopeError, ...]) -> None:
         if errors != self.errors:
             for error in errors:
@@ -215,17 +243,19 @@ class DnsClient:
         self.errors = errors
 
     async def _sync_loop(self) -> None:
-        """Resend the state whenever the process exits or hangs, or a socket fails to open."""
+        """Resend the state after the process or a socket fails, or the node's resolvers change."""
         backoff_s, ping_at = FIRST_BACKOFF_S, self._env.now() + PING_S
         while True:
             if (connection := self._connection) is not None:
                 with contextlib.suppress(TimeoutError):
                     await self._env.clock.within(RETRY_S, connection.lost.wait())
+                is_current = not self.errors
                 if self._env.now() >= ping_at:
                     with contextlib.suppress(Retryable):  # A failure closes the connection.
                         await connection.call(SetScopes(), Applied)
                     ping_at = self._env.now() + PING_S
-                if not connection.lost.is_set() and not self.errors:
+                    is_current &= self._with_node_resolvers(self._scopes) == self._sent_scopes
+                if is_current and not connection.lost.is_set():
                     continue
             try:
                 await self._send_changes()
@@ -312,3 +342,10 @@ async def _set_scopes(connection: DnsConnection, request: SetScopes) -> tuple[Sc
         for addition, sockets in additions:
             await connection.call(addition, Applied, sockets)
     return tuple(errors)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""

@@ -11,6 +11,7 @@ import os
 import socket
 from collections.abc import Generator, Iterable
 
+from skep.domain.system_users import DNS_UID
 from skep.netproxy.dns.core.protocol import (
     UPSTREAM_SOCKETS,
     AddSockets,
@@ -74,7 +75,7 @@ def _open_scope(
         resolvers = tuple(filter(_is_supported, listen.task_resolvers))
         for host in resolvers:
             for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM) * UPSTREAM_SOCKETS:
-                sockets.append(opened.enter_context(socket.socket(_family(host), kind)))
+                sockets.append(opened.enter_context(netns.socket_of(DNS_UID, _family(host), kind)))
         namespace = None if listen.namespace is None else _identify(str(netns.OWN))
         request = AddSockets(
             listen=listen, namespace=namespace, has_listeners=has_listeners, resolvers=resolvers

@@ -1,9 +1,10 @@
 """Forwards queries to upstream resolvers.
 
 A query to the node's resolvers uses the node's routes and never an overlay network. A query to a
-task's own resolvers is sent from the task's namespace, through a `SocketPool`. Each attempt uses a
-newly connected socket, which gets a random source port and accepts responses only from the queried
-resolver. If a pool runs out of UDP sockets, attempts share them.
+task's own resolvers, or from a confined scope, is sent from the task's namespace, through a
+`SocketPool`. Each attempt uses a newly connected socket, which gets a random source port and
+accepts responses only from the queried resolver. If a pool runs out of UDP sockets, attempts share
+them.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from skep.netproxy.dns.core.forward import (
     Send,
     SetDeadline,
 )
-from skep.netproxy.dns.core.protocol import UPSTREAM_SOCKETS, Listen
+from skep.netproxy.dns.core.protocol import UPSTREAM_SOCKETS, Confinement, Listen
 from skep.netproxy.dns.core.resolv import (
     DNS_PORT,
     RESOLVER_LIMIT,
@@ -47,6 +48,8 @@ log = logging.getLogger(__name__)
 
 # No valid resolv.conf is larger than this.
 RESOLV_CONF_LIMIT_BYTES = 64 << 10
+# A scope that does not retry after a timeout prefers its other resolvers for this long.
+AVOID_SILENT_S = 30.0
 _ID_BYTES = 2
 _STREAM, _DATAGRAM = socket.SOCK_STREAM, socket.SOCK_DGRAM
 
@@ -93,6 +96,7 @@ class _Source:
 
     pool: SocketPool
     channels: dict[Resolver, list[_Channel]] = field(default_factory=dict)
+    avoided_until: dict[Resolver, float] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -154,13 +158,17 @@ class Upstream:
         listen, query, is_udp = request
         scope = listen.scope
         source = self._sources.get(scope.scope_id)
-        if listen.task_resolvers:
+        now, is_confined = self._loop.now(), listen.confinement is Confinement.REQUIRED
+        if listen.task_resolvers or is_confined:
             resolvers = source.pool.resolvers if source else ()
+            if source and is_confined:
+                until = source.avoided_until
+                resolvers = tuple(sorted(resolvers, key=lambda item: max(until.get(item, 0), now)))
         else:
             own = tuple(Resolver(host, DNS_PORT) for host in scope.resolvers[:RESOLVER_LIMIT])
             resolvers = own or self.resolvers()
         self._exchanges[key] = _Exchange(reply, source)
-        event = QueryReceived(self._loop.now(), key, scope.scope_id, query, is_udp, resolvers)
+        event = QueryReceived(now, key, scope.scope_id, query, is_udp, resolvers, not is_confined)
         self._perform(self._core.step(event))
 
     def drop(self, key: int) -> None:
@@ -195,6 +203,10 @@ class Upstream:
             exchange.deadline.cancel()
 
         def on_deadline() -> None:
+            if exchange.source is not None:
+                for number, channel in exchange.channels.items():
+                    resolver = channel.sends[key, number].resolver
+                    exchange.source.avoided_until[resolver] = self._loop.now() + AVOID_SILENT_S
             self._perform(self._core.step(DeadlineReached(self._loop.now(), key)))
 
         exchange.deadline = self._loop.call_later(at - self._loop.now(), on_deadline)

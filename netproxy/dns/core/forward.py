@@ -48,6 +48,8 @@ class QueryReceived:
     query: Query
     is_udp: bool
     resolvers: tuple[Resolver, ...]
+    retries_after_timeout: bool = True
+    """If unset, the query fails when a resolver is silent, and its client has to repeat it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,8 +170,10 @@ class Forwarder:
 
     def _query_next(self, now: float, pending: _Pending) -> list[Effect]:
         send = self._send(pending, pending.remaining.pop(0), is_tcp=False)
-        pending.next_at = now + TRY_S / len(pending.request.resolvers)
-        return [send, SetDeadline(pending.request.key, pending.next_at)]
+        request = pending.request
+        attempts = len(request.resolvers) if request.retries_after_timeout else 1
+        pending.next_at = now + TRY_S / attempts
+        return [send, SetDeadline(request.key, pending.next_at)]
 
     def _send(self, pending: _Pending, resolver: Resolver, *, is_tcp: bool) -> Send:
         identifier = self._rng.getrandbits(16)
@@ -214,7 +218,9 @@ class Forwarder:
     def _on_deadline(self, now: float, pending: _Pending) -> list[Effect]:
         if now < pending.next_at:
             return [SetDeadline(pending.request.key, pending.next_at)]
-        return self._query_next(now, pending) if pending.remaining else self._give_up(pending)
+        if pending.remaining and pending.request.retries_after_timeout:
+            return self._query_next(now, pending)
+        return self._give_up(pending)
 
     def _give_up(self, pending: _Pending) -> list[Effect]:
         query = pending.request.query

@@ -7,6 +7,7 @@ full state (`is_complete`), and the DNS process applies only the differences.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 
 import msgspec
@@ -16,7 +17,7 @@ from skep.netproxy.core.deltamap import changed
 from skep.netproxy.dns.core.resolv import DNS_PORT, RESOLVER_LIMIT
 from skep.netproxy.dns.core.zones import NetworkChange, NetworkZone, Scope
 
-FORMAT = 2
+FORMAT = 3
 # The number of UDP sockets, and of TCP sockets, for each of a task's own resolvers. Further UDP
 # queries share them. TCP is needed only for large responses.
 UPSTREAM_SOCKETS = 4
@@ -44,6 +45,19 @@ class SetNetworks(Struct, frozen=True, kw_only=True, tag=True):
     is_complete: bool = False
 
 
+class Confinement(enum.Enum):
+    """Whether queries for the node's resolvers are subject to the routes and rules of a task."""
+
+    NONE = "none"
+    """They leave from the node's namespace."""
+    PREFERRED = "preferred"
+    """They leave from the task's namespace, unless only the node can reach its resolvers."""
+    REQUIRED = "required"
+    """They leave from the task's namespace or fail. A query is not repeated after a timeout,
+    because its client may have exited by then, and the task may have removed its rules.
+    """
+
+
 class Listen(Struct, frozen=True, kw_only=True):
     """A scope and the address at which it is served over UDP and TCP.
 
@@ -55,11 +69,21 @@ class Listen(Struct, frozen=True, kw_only=True):
     address: str
     port: int = DNS_PORT
     namespace: str | None = None
+    confinement: Confinement = Confinement.NONE
+    node_resolvers: tuple[str, ...] = ()
+    """For a confined scope, the node's resolvers that are reachable from another namespace."""
 
     @property
     def task_resolvers(self) -> tuple[str, ...]:
         """The upstream resolvers that are queried from the scope's namespace."""
-        return () if self.namespace is None else self.scope.resolvers[:RESOLVER_LIMIT]
+        resolvers = self.scope.resolvers or self.node_resolvers
+        return () if self.namespace is None else resolvers[:RESOLVER_LIMIT]
+
+    @property
+    def needs_node_resolvers(self) -> bool:
+        """Whether the scope queries the node's resolvers from its own namespace."""
+        is_confined = self.confinement is not Confinement.NONE
+        return is_confined and self.scope.forwards and not self.scope.resolvers
 
 
 class SetScopes(Struct, frozen=True, kw_only=True, tag=True):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from typing import NamedTuple
 
 DNS_PORT = 53
 # The same limit as the C library's MAXNS.
 RESOLVER_LIMIT = 3
+_SYSTEMD_STUBS = ("127.0.0.53", "127.0.0.54")
 _WITH_PORT = re.compile(r"\[(?P<host>[^]]+)\]:(?P<port>[0-9]{1,5})")
 _HOST = re.compile(r"[0-9a-fA-F.:]+(%[0-9A-Za-z_.-]+)?")
 
@@ -52,3 +54,26 @@ def usable_resolvers(
 ) -> tuple[Resolver, ...]:
     """Return the resolvers to use, excluding this process's addresses to avoid a loop."""
     return tuple(resolver for resolver in candidates if resolver not in own)[:RESOLVER_LIMIT]
+
+
+def find_routable_resolvers(text: str, systemd_text: str) -> tuple[str, ...]:
+    """Return the resolvers in the node's resolv.conf that a task can query from its namespace.
+
+    Args:
+        text: The node's resolv.conf.
+        systemd_text: The file in which systemd-resolved lists its upstream servers. They replace
+            its stub resolver, as in Docker.
+    """
+    resolvers = parse_resolvers(text)
+    if any(resolver.host in _SYSTEMD_STUBS for resolver in resolvers):
+        resolvers = (*parse_resolvers(systemd_text), *resolvers)
+    hosts = (host for host, port in resolvers if port == DNS_PORT and _is_routable(host))
+    return tuple(dict.fromkeys(hosts))[:RESOLVER_LIMIT]
+
+
+def _is_routable(host: str) -> bool:
+    try:
+        address = ipaddress.IPv4Address(host)
+    except ValueError:
+        return False  # Networks carry only IPv4.
+    return not (address.is_loopback or address.is_unspecified)

@@ -167,7 +167,7 @@ def _delete_tagged_links(node: str) -> None:
     with Netlink() as netlink:
         for link in messages.links(netlink):
             is_unfinished = link.name == interface_name(WIREGUARD, node)
-            if is_unfinished or parse_tag(link.alias, node) is not None:
+            if is_unfinished or (link.name != "lo" and parse_tag(link.alias, node) is not None):
                 # Delete links individually, because this namespace may already use link groups.
                 netlink.execute([messages.drop_link(link.index)], ignore=(errno.ENODEV,))
 

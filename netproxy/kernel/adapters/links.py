@@ -117,6 +117,7 @@ class Links:
         *,
         has_egress: bool,
         allow_any_source: bool = False,
+        is_controlled: bool = False,
     ) -> TaskNamespace:
         """Set up a task's namespace and links; see `Tasks.attach`.
 
@@ -125,7 +126,11 @@ class Links:
         self._leaving = set()  # later detach calls must run after this attach
         return await self._run(
             lambda: self._parts[2].attach(
-                task_id, links, has_egress=has_egress, allow_any_source=allow_any_source
+                task_id,
+                links,
+                has_egress=has_egress,
+                allow_any_source=allow_any_source,
+                is_controlled=is_controlled,
             )
         )
 
@@ -151,13 +156,16 @@ class Links:
         return await self._run(self._parts[0].read)
 
     async def differences(
-        self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]]
+        self,
+        plan: KernelPlan,
+        tasks: Mapping[str, Sequence[TaskLink]],
+        controlled: Collection[str] = (),
     ) -> tuple[NetproxyError, ...]:
         """Reread the kernel state and describe how it differs from the plan and the tasks' links.
 
-        Raises OSError.
+        The tasks in `controlled` may have deleted their links. Raises OSError.
         """
-        return await self._run(self._differences, plan, tasks)
+        return await self._run(self._differences, plan, tasks, controlled)
 
     # ----------------------------------------------------------------------- on the worker thread
 
@@ -227,7 +235,7 @@ class Links:
         leaving.difference_update(batch)
 
     def _differences(
-        self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]]
+        self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]], controlled: Collection[str]
     ) -> tuple[NetproxyError, ...]:
         sandbox, egress, namespaces = self._parts
         observed = sandbox.read()
@@ -250,10 +258,9 @@ class Links:
         problems += _network_errors(
             plan, (OverlayError(step.network_id, reason(step)) for step in steps)
         )
-        problems.extend(
-            map(
-                node_error, _task_differences(tasks, observed.ports.values(), namespaces.attached())
-            )
+        ports = observed.ports.values()
+        problems += map(
+            node_error, _task_differences(tasks, ports, namespaces.attached(), controlled)
         )
         return tuple(problems)
 
@@ -270,6 +277,7 @@ def _task_differences(
     desired: Mapping[str, Sequence[TaskLink]],
     ports: Iterable[Port],
     namespaces: Sequence[TaskNamespace],
+    controlled: Collection[str],
 ) -> Iterator[str]:
     by_task = {namespace.task_id: namespace for namespace in namespaces}
     linked = {(port.task_id, port.network_id): port for port in ports if port.task_id}
@@ -278,7 +286,7 @@ def _task_differences(
             yield f"task {task_id}: network namespace is missing"
         for link in links:
             port = linked.pop((task_id, link.network_id), None)
-            if port is None or port.address != link.address:
+            if task_id not in controlled and (port is None or port.address != link.address):
                 yield f"task {task_id}: {link.address} is not attached to network {link.network_id}"
     for task_id, network_id in sorted(linked):
         yield f"task {task_id}: unexpected attachment to network {network_id}"

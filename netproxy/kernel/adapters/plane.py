@@ -38,6 +38,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot, check_encryption, has_e
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.kernel.adapters.connections import TaskConnections
 from skep.netproxy.kernel.adapters.connectivity import Connectivity
+from skep.netproxy.kernel.adapters.controlled import ControlledNamespaces
 from skep.netproxy.kernel.adapters.counters import Counters, Owners
 from skep.netproxy.kernel.adapters.dns_port import redirect_dns_port
 from skep.netproxy.kernel.adapters.links import UNTRIED, Links
@@ -127,6 +128,7 @@ class KernelPlane:
         # Kernel state must not be garbage collected before the first `apply`.
         self._is_applied = False
         self._keep_alive = KeepAliveTasks(env, lambda: self._tasks)
+        self.controlled = ControlledNamespaces(env, lambda: self._tasks, self._restore)
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
     async def open(
@@ -169,6 +171,7 @@ class KernelPlane:
         self.mode_descriptions = (modes.describe(vips), ports_description)
         self._background.append(self._env.spawn("host", host.watch()))
         self._background.append(self._env.spawn("keep-alive", self._keep_alive.run()))
+        self._background.append(self._env.spawn("controlled", self.controlled.watch()))
         log.info("plane=kernel node=%s means=%r", node, self.mode_descriptions)
 
     @property
@@ -230,6 +233,7 @@ class KernelPlane:
                 await self._blocking(self._parts.vips.attach, task.scope, self._plan.vips)
             self._tasks[request.task_id] = task
             self._keep_alive.on_attached(request.task_id)
+            self.controlled.on_attached(task)
         if self._is_applied:
             self._env.spawn("attached", self._complete())
         return AttachResult(namespace=task.scope.path, cgroup=self._parts.vips.cgroup)
@@ -280,11 +284,13 @@ class KernelPlane:
         return await time_connection(address, port, deadline_s, task.scope.path)
 
     async def differences(self) -> tuple[NetproxyError, ...]:
+        await self.controlled.check()
         async with self._lock:
             plan, tasks = self._plan, dict(self._tasks)
             links: dict[str, tuple[TaskLink, ...]] = {i: tasks[i].links for i in tasks}
+            controlled = {task_id for task_id, task in tasks.items() if task.is_controlled}
             try:
-                problems = await self._parts.links.differences(plan, links)
+                problems = await self._parts.links.differences(plan, links, controlled)
                 problems += await self.host.differences() if self._is_applied else ()
                 problems += await self._blocking(self._rule_differences, plan, tasks)
             except (OSError, Rejected, Retryable) as error:
@@ -387,8 +393,9 @@ class KernelPlane:
                 # Ingress preserves client addresses, so the inbound path differs from the route to
                 # the source.
                 allow_any_source=ingress is not None,
+                is_controlled=request.is_network_admin,
             )
-            if request.serves_dns:
+            if request.needs_dns_port:
                 await self._blocking(redirect_dns_port, namespace.path)
         except (OSError, Rejected) as error:
             # Invalidate the cached link state so that the next call rereads it.
@@ -406,6 +413,21 @@ class KernelPlane:
             failures, _ = await self._blocking(self._write_rules, self._plan, dict(self._tasks))
             for failure in failures:
                 log.warning("attached=incomplete why=%r", failure)
+
+    async def _restore(self, task_id: TaskId) -> None:
+        """Reread and rewrite Skep's own tables and routing rules in a controlled namespace."""
+        async with self._lock:
+            if (task := self._tasks.get(task_id)) is None:
+                return
+            await self._blocking(redirect_dns_port, task.scope.path)
+            if not self._is_applied:
+                raise Retryable("no snapshot has been applied yet")
+            await self._blocking(self._parts.ingress.forget_task, task.scope.path)
+            if self._parts.vips.name == modes.NFT:
+                await self._blocking(self._parts.vips.detach, task.scope)
+            failures, _ = await self._blocking(self._write_rules, self._plan, dict(self._tasks))
+            if failures:
+                raise Retryable("; ".join(failures))
 
     # ---------------------------------------------------------------------- on the rules thread
 

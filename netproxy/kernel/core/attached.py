@@ -26,17 +26,23 @@ class AttachedTask:
     has_egress: bool
     """Whether the task may connect to addresses outside the cluster."""
 
+    @property
+    def is_controlled(self) -> bool:
+        """Whether the task controls its namespace; see `kernel.adapters.controlled`."""
+        return self.request.is_network_admin
+
 
 def egress_addresses(tasks: Iterable[AttachedTask]) -> Iterator[str]:
     """Return the ingress addresses, as /32 subnets, of the tasks with external access.
 
     When a published UDP server sends requests from its published port, they leave through the
-    ingress network. Tasks on internal networks may use that network only for replies.
+    ingress network. Tasks on internal networks may use that network only for replies. So may tasks
+    that control their namespace, because it would lead around their routes.
     """
     return (
         f"{task.ingress.address}/32"
         for task in tasks
-        if task.ingress is not None and task.has_egress
+        if task.ingress is not None and task.has_egress and not task.is_controlled
     )
 
 
@@ -51,7 +57,9 @@ def ingress_links(
     if not (node_address and find_subnet(node_address, subnets)):
         return {}
     return {
-        task.scope.path: IngressLink(task.ingress.interface, task.ingress.address, node_address)
+        task.scope.path: IngressLink(
+            task.ingress.interface, task.ingress.address, node_address, task.is_controlled
+        )
         for task in tasks
         if task.ingress is not None and find_subnet(task.ingress.address, subnets)
     }

@@ -18,7 +18,7 @@ from skep.domain.messages.endpoints import NetworkEntry, ServiceEndpoints, prefe
 from skep.errors import Retryable
 from skep.netproxy.core.addressing import MOVED_DNS_PORT, TASK_DNS
 from skep.netproxy.core.snapshot import has_external_access
-from skep.netproxy.dns.core.protocol import Listen
+from skep.netproxy.dns.core.protocol import Confinement, Listen
 from skep.netproxy.dns.core.zones import NetworkZone, Scope
 from skep.netproxy.network.core.names import lookup_order, network_of
 
@@ -220,7 +220,7 @@ class DnsAddresses:
                 if (network := networks.get(network_of(zone)[0])) and not network.is_ingress
             }
             scope_id, (address, port) = self.scope_id(task), self.address(task)
-            if task.request.serves_dns and not self.are_shared:
+            if task.request.needs_dns_port and not self.are_shared:
                 port = MOVED_DNS_PORT
             resolvers = () if self.are_shared else _resolvers(task, services)
             own = (zone.network_id for zone in own_zones.get(task.request.task_id, ()))
@@ -231,9 +231,19 @@ class DnsAddresses:
                 resolvers=resolvers,
             )
             by_scope[scope_id] = Listen(
-                scope=scope, address=address, port=port, namespace=namespace
+                scope=scope,
+                address=address,
+                port=port,
+                namespace=namespace,
+                confinement=Confinement.NONE if self.are_shared else _confinement(task.request),
             )
         return tuple(by_scope.values())
+
+
+def _confinement(request: AttachRequest) -> Confinement:
+    if not request.is_network_admin:
+        return Confinement.NONE
+    return Confinement.REQUIRED if request.has_dependents else Confinement.PREFERRED
 
 
 def _resolvers(task: Attached, services: Mapping[ServiceId, ServiceEndpoints]) -> tuple[str, ...]:

@@ -48,6 +48,8 @@ class _Namespace:
     path: str
     vips: _Vips = field(default_factory=dict)
     listener: socket.socket | None = None
+    can_sleep: bool = False
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     written: tuple[frozenset[str], bool] | None = None
     """The virtual IPs in its table, and whether the table counts connections."""
 
@@ -101,12 +103,21 @@ class KernelSockets:
             can_sleep = request.service_id in gates
             if vips or can_sleep or task_id in self._namespaces:
                 namespace = self._namespaces.setdefault(task_id, _Namespace(path))
+                namespace.vips, namespace.can_sleep = vips, can_sleep
                 try:
-                    await self._prepare(namespace, vips, can_sleep=can_sleep)
+                    async with namespace.lock:
+                        await self._prepare(namespace)
                 except (OSError, Rejected, Retryable) as error:
                     affected = (gate.service.service_id for _, gate in vips.values())
                     errors |= dict.fromkeys((request.service_id, *affected), str(error))
         return errors
+
+    async def restore(self, task_id: TaskId) -> None:
+        """Write the table again in a task that may have deleted it. Raises OSError or Retryable."""
+        if (namespace := self._namespaces.get(task_id)) is not None:
+            async with namespace.lock:
+                namespace.written = None
+                await self._prepare(namespace)
 
     async def sample_task(self, task: Endpoint) -> Sample | None:
         namespace = self._namespaces.get(task.task_id)
@@ -131,8 +142,9 @@ class KernelSockets:
     def _ingress_address(self, task: Endpoint) -> str:
         return self._plane.addressing.task(task, self._ingress.network_id) if self._ingress else ""
 
-    async def _prepare(self, namespace: _Namespace, vips: _Vips, *, can_sleep: bool) -> None:
-        namespace.vips, desired = vips, (frozenset(vips), can_sleep)
+    async def _prepare(self, namespace: _Namespace) -> None:
+        vips, can_sleep = namespace.vips, namespace.can_sleep
+        desired = (frozenset(vips), can_sleep)
         if desired == namespace.written:
             return
         if vips and namespace.listener is None:

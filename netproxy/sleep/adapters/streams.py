@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 from skep.domain.base import NetworkId
 from skep.domain.messages.endpoints import Endpoint
-from skep.netproxy.linux.netns import run_inside
+from skep.domain.system_users import RELAY_UID
+from skep.netproxy.linux.netns import run_inside, socket_of
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.sleep.core.shares import is_within_share
 from skep.netproxy.sleep.gate import Gate
@@ -184,7 +185,8 @@ async def _copy(source: socket.socket, sink: socket.socket) -> bool:
 
 
 def _new_socket(namespace: str | None) -> socket.socket:
-    created = _renumber(run_inside(namespace, socket.socket))
+    in_task = partial(socket_of, RELAY_UID, socket.AF_INET, socket.SOCK_STREAM)
+    created = _renumber(socket.socket() if namespace is None else run_inside(namespace, in_task))
     created.setblocking(False)
     sockets.set_inherited(created)
     return created

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import PurePosixPath
 
-from skep.domain.base import NodeId, Pairs, ServiceId, Struct, TaskId
+from skep.domain.base import NodeId, Pairs, ServiceId, Struct, TaskId, replace
 from skep.domain.messages.history import Subject
 from skep.domain.rows.objects import Attachment
 
@@ -59,7 +59,29 @@ class AttachRequest(Struct, frozen=True, kw_only=True):
     for the task's names to reach this node.
     """
     is_network_admin: bool = False
-    """Whether the task may send from any address on its networks, as a VPN gateway does."""
+    """Whether a container in the task's namespace can configure it, as a VPN does. The task may
+    then send from any address on its networks, and netproxy defers to its routes and rules.
+    """
+    has_dependents: bool = False
+    """Whether other tasks may have joined the task's namespace."""
+    joins: str = ""
+    """The path of an owner's namespace. If set, the task is not attached itself. Its needs are
+    added to the owner's instead, and stay in effect until the owner is detached.
+    """
+
+    @property
+    def needs_dns_port(self) -> bool:
+        """Whether port 53 must stay free. VPN clients often run an undeclared resolver on it."""
+        return self.serves_dns or self.is_network_admin
+
+    def with_needs_of(self, other: AttachRequest) -> AttachRequest:
+        """Return this request, with any needs of the namespace that only `other` has."""
+        return replace(
+            self,
+            serves_dns=self.serves_dns or other.serves_dns,
+            is_network_admin=self.is_network_admin or other.is_network_admin,
+            has_dependents=self.has_dependents or other.has_dependents or bool(other.joins),
+        )
 
 
 class AttachResponse(Struct, frozen=True, kw_only=True):

@@ -176,6 +176,11 @@ class Ingress:
         self._applied_node = self._current = self._applied = None
         self._tasks.forget_all()
 
+    def forget_task(self, task: str) -> None:
+        """Invalidate the cache for the namespace at this path."""
+        self._applied = None
+        self._tasks.forget(task)
+
     def observe(self, tasks: Mapping[str, IngressLink]) -> ObservedIngress:
         """Read the ingress state of the node and the given tasks. Raises NftFailed or OSError."""
         current = run_inside(self._namespace, self._read)
@@ -183,8 +188,9 @@ class Ingress:
         run_inside(self._namespace, self._sync_fastpath)  # covers new interfaces too
         self._sync_bridge_redirect()
         nodes_by_task = {
-            task: run_inside(task, partial(self._read_task, link.interface))
+            task: run_inside(task, partial(self._read_task, link))
             for task, link in tasks.items()
+            if not link.is_controlled or run_inside(task, partial(routes.find_link_in_use, link))
         }
         return ObservedIngress(
             ports=None if current is None else current.ports(),
@@ -333,24 +339,32 @@ class Ingress:
 
         Routes are added before the marks that select them.
         """
-        interface = desired.link.interface
+        link, interface = desired.link, desired.link.interface
+        index, foreign = 0, frozenset[int]()
+        if link.is_controlled:
+            if not (index := routes.find_link_in_use(link)):
+                return
+            foreign = routes.read_foreign_priorities()
         if observed is None:
             # Accepted sockets inherit the packet's mark, which saves a second route lookup per
             # packet.
             sysctl("ipv4/tcp_fwmark_accept", 1)
-            observed = self._read_rules(interface)
+            observed = self._read_rules(link)
         change = routes.add_routing(
-            return_routes.routing_of(desired.link, desired.nodes, desired.udp_ports, desired.mtus)
+            return_routes.routing_of(link, desired.nodes, desired.udp_ports, desired.mtus, foreign),
+            index,
         )
         if self._uses_bpf_return_path(interface):
             self._return_path.attach(interface)
-            observed = self._read_rules(interface)
+            observed = self._read_rules(link)
         if desired.udp_ports or not self._return_path.is_attached(interface):
             # Debian 12's kernel looks up a packet's socket before the rules rewrite its port. If
             # two connections had the same tuple, packets of the second would be delivered to the
             # first.
             sysctl("ipv4/tcp_early_demux", 0)
-            script = return_routes.change(self._node, interface, observed, desired.nodes)
+            script = return_routes.change(
+                self._node, interface, observed, desired.nodes, link.controlled_address
+            )
             if script:
                 self._nft.run(script)
         elif observed is not None:
@@ -364,14 +378,16 @@ class Ingress:
         has_rules = self._nft.has(return_routes.table_of(self._node))
         return self._return_path.is_attached(interface) or (self._use_fastpath and not has_rules)
 
-    def _read_task(self, interface: str) -> frozenset[SourceRoute] | None:
+    def _read_task(self, link: IngressLink) -> frozenset[SourceRoute] | None:
         """Return the ingress nodes for which the task has a return route."""
-        nodes = self._return_path.nodes(interface)
-        return self._read_rules(interface) if nodes is None else nodes
+        nodes = self._return_path.nodes(link.interface)
+        return self._read_rules(link) if nodes is None else nodes
 
-    def _read_rules(self, interface: str) -> frozenset[SourceRoute] | None:
+    def _read_rules(self, link: IngressLink) -> frozenset[SourceRoute] | None:
         listing = self._nft.read(return_routes.table_of(self._node))
-        return None if listing is None else return_routes.read_table(interface, listing)
+        if listing is None:
+            return None
+        return return_routes.read_table(link.interface, listing, link.controlled_address)
 
     def _drop_task(self, task: str) -> None:
         """Remove a task's ingress state, if its namespace still exists."""

@@ -15,10 +15,12 @@ from skep.netproxy.kernel.ingress.core.return_routes import (
     ROUTE_PROTOCOL,
     RULE_PRIORITIES,
     Gateway,
+    IngressLink,
     Routing,
     Rule,
     changes,
 )
+from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.adapters.messages import CREATE, EXCL, NEW_ROUTE, REPLACE
 from skep.netproxy.kernel.nft.core.writer import UDP
 from skep.netproxy.linux.netlink import (
@@ -32,26 +34,27 @@ from skep.netproxy.linux.netlink import (
 
 # The numbers and layouts are from linux/rtnetlink.h and linux/fib_rules.h.
 _DEL_ROUTE, _GET_ROUTE, _NEW_RULE, _DEL_RULE, _GET_RULE = 25, 26, 32, 33, 34
-# Family, source prefix length, a route's protocol, and a route's type or a rule's action.
-_FIELDS = struct.Struct("=BxBxxBxB4x")
+# Family, source prefix length, a route's protocol, a route's type or a rule's action, and flags.
+_FIELDS = struct.Struct("=BxBxxBxBI")
+_ON_LINK = 4  # RTNH_F_ONLINK
 _UNICAST = _TO_TABLE = 1
 _TABLE = 15
-_GATEWAY, _METRICS, _METRIC_MTU = 5, 8, 2
+_DEVICE, _GATEWAY, _METRICS, _METRIC_MTU = 4, 5, 8, 2
 _SOURCE, _PRIORITY, _MARK, _SUPPRESSED_LENGTH = 2, 6, 10, 14
 _RULE_PROTOCOL, _IP_PROTOCOL, _SOURCE_PORTS = 21, 22, 23
 _NO_ADDRESS = "0.0.0.0"
 
 
-def add_routing(desired: Routing) -> Routing:
+def add_routing(desired: Routing, index: int = 0) -> Routing:
     """Add missing rules and routes, and return the stale entries for `remove_routing`.
 
+    With `index`, gateways are on that interface, wherever the namespace's routes would lead to.
     Raises OSError on failure.
     """
+    added, stale = changes(read_routing(), desired)
     with Netlink() as netlink:
-        current = Routing(frozenset(_read_rules(netlink)), dict(_read_gateways(netlink)))
-        added, stale = changes(current, desired)
         netlink.execute(
-            [_route(NEW_ROUTE, CREATE | REPLACE, *route) for route in added.gateways.items()]
+            [_route(NEW_ROUTE, CREATE | REPLACE, *route, index) for route in added.gateways.items()]
         )
         netlink.execute([_rule(_NEW_RULE, CREATE | EXCL, rule) for rule in added.rules])
     return stale
@@ -70,11 +73,28 @@ def clear_routing() -> None:
     remove_routing(add_routing(NO_ROUTING))
 
 
+def read_foreign_priorities() -> frozenset[int]:
+    """Return the priorities of the rules that are not Skep's. Raises OSError."""
+    with Netlink() as netlink:
+        foreign = (values for values in _dump(netlink, _GET_RULE) if not _is_own(values))
+        return frozenset(_decode(values.get(_PRIORITY, b"")) for values in foreign)
+
+
+def read_routing() -> Routing:
+    """Return Skep's rules and routes. Raises OSError."""
+    with Netlink() as netlink:
+        return Routing(frozenset(_read_rules(netlink)), dict(_read_gateways(netlink)))
+
+
+def _is_own(values: dict[int, bytes]) -> bool:
+    return values.get(_RULE_PROTOCOL) == bytes((ROUTE_PROTOCOL,))
+
+
 def _read_rules(netlink: Netlink) -> Iterator[Rule]:
     """Yield Skep's rules, identified by their routing protocol number."""
     for values in _dump(netlink, _GET_RULE):
         priority = _decode(values.get(_PRIORITY, b""))
-        if values.get(_RULE_PROTOCOL) == bytes((ROUTE_PROTOCOL,)) and priority in RULE_PRIORITIES:
+        if _is_own(values) and priority in RULE_PRIORITIES:
             source = socket.inet_ntoa(values[_SOURCE]) if _SOURCE in values else None
             yield Rule(
                 priority=priority,
@@ -96,7 +116,8 @@ def _read_gateways(netlink: Netlink) -> Iterator[tuple[int, Gateway]]:
 
 
 def _dump(netlink: Netlink, number: int, protocol: int = 0) -> Iterator[dict[int, bytes]]:
-    for response in netlink.dump(message(number, 0, _FIELDS.pack(socket.AF_INET, 0, protocol, 0))):
+    fields = _FIELDS.pack(socket.AF_INET, 0, protocol, 0, 0)
+    for response in netlink.dump(message(number, 0, fields)):
         yield dict(attributes(response[HEADER_BYTES + _FIELDS.size :]))
 
 
@@ -112,15 +133,18 @@ def _rule(number: int, flags: int, rule: Rule) -> Message:
         body += attribute(_SOURCE_PORTS, struct.pack("=HH", rule.udp_port, rule.udp_port))
     if rule.has_no_default:
         body += _encode(_SUPPRESSED_LENGTH, 0)
-    fields = _FIELDS.pack(socket.AF_INET, 32 if source else 0, 0, _TO_TABLE)
+    fields = _FIELDS.pack(socket.AF_INET, 32 if source else 0, 0, _TO_TABLE, 0)
     return message(number, flags, fields, body)
 
 
-def _route(number: int, flags: int, table: int, gateway: Gateway) -> Message:
+def _route(number: int, flags: int, table: int, gateway: Gateway, index: int = 0) -> Message:
     body = _encode(_TABLE, table) + attribute(_GATEWAY, socket.inet_aton(gateway.address))
     if gateway.mtu:
         body += attribute(_METRICS, _encode(_METRIC_MTU, gateway.mtu))
-    return message(number, flags, _FIELDS.pack(socket.AF_INET, 0, ROUTE_PROTOCOL, _UNICAST), body)
+    if index:
+        body += _encode(_DEVICE, index)
+    fields = _FIELDS.pack(socket.AF_INET, 0, ROUTE_PROTOCOL, _UNICAST, _ON_LINK if index else 0)
+    return message(number, flags, fields, body)
 
 
 def _encode(number: int, value: int) -> bytes:
@@ -129,3 +153,16 @@ def _encode(number: int, value: int) -> bytes:
 
 def _decode(value: bytes) -> int:
     return int.from_bytes(value, sys.byteorder)
+
+
+def find_link_in_use(link: IngressLink) -> int:
+    """Return the index of a link, or 0 if it is gone, down or without its address.
+
+    Raises OSError.
+    """
+    with Netlink() as netlink:
+        record = messages.link_named(netlink, link.interface)
+        if record is None or not record.is_up:
+            return 0
+        addresses = {(index, text.partition("/")[0]) for index, text in messages.addresses(netlink)}
+    return record.index if (record.index, link.address) in addresses else 0

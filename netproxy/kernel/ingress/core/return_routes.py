@@ -17,6 +17,11 @@ that have no source address yet. This also satisfies strict reverse path filteri
 A client picks source ports independently for each node, so connections through two nodes can have
 the same tuple at the task. Conntrack zones tell them apart, and the second connection is given a
 different port.
+
+In a namespace that its task controls, the task's routes decide for everything except replies. Only
+marked packets from the ingress address are routed before the task's own rules are consulted. The
+other two kinds use the ingress network only if they have no other route, and nftables corrects the
+source address of a datagram that is a reply.
 """
 
 from __future__ import annotations
@@ -36,11 +41,15 @@ from skep.netproxy.kernel.nft.core.writer import add_elements, delete_elements
 BASE = 10_000
 NODE_NUMBER_LIMIT = 20_000
 MAIN_PRIORITY, SOURCE_PRIORITY, UDP_PRIORITY = 31_001, 31_002, 31_003
-RULE_PRIORITIES = range(BASE, UDP_PRIORITY + 1)
+# In a controlled namespace, the remaining rules come after those of the main and default tables.
+LAST_PRIORITY = 40_000
+RULE_PRIORITIES = range(1, LAST_PRIORITY + 1)
 MAIN_TABLE, OWN_TABLE = 254, BASE
 # An unregistered routing protocol number that identifies Skep's rules and routes.
 ROUTE_PROTOCOL = 157
-BASE_RULE_COUNT, MARKING_RULE_COUNT = 3, 3
+BASE_RULE_COUNT, CONTROLLED_RULE_COUNT, MARKING_RULE_COUNT = 3, 6, 3
+# The UDP clients that a controlled namespace remembers. Conntrack forgets a flow just as soon.
+CLIENT_LIMIT, CLIENT_TIMEOUT_S = 65_535, 120
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +77,12 @@ def table_of(node: str) -> str:
     return writer.table_name("skepsource", node)
 
 
-def body_of(interface: str) -> str:
+def body_of(interface: str, controlled_address: str = "") -> str:
     """Return the table definition, without any nodes.
 
     `interface` is the task's link to the ingress network. Connections on it from other tasks, as
-    opposed to nodes, are dropped, so published ports are the only way in.
+    opposed to nodes, are dropped, so published ports are the only way in. `controlled_address` is
+    the link's address if the task controls its namespace.
 
     The conntrack zone is the end of the source MAC and applies only to the original direction. The
     kernel therefore detects when two connections have the same reply tuple, and changes the port of
@@ -98,9 +108,44 @@ def body_of(interface: str) -> str:
     ct state new ct mark 0 drop
     meta mark set ct mark
   }}
-  chain answering {{
+{_controlled_chains(interface, controlled_address) if controlled_address else _ANSWERING}"""
+
+
+_ANSWERING = """\
+  chain answering {
     type route hook output priority -150
     ct mark != 0 meta mark set ct mark
+  }
+"""
+
+
+def _controlled_chains(interface: str, address: str) -> str:
+    """Return the chains for replies that leave a controlled namespace's other packets alone.
+
+    A UDP client is recorded after the task's firewall has accepted it. Datagrams to that client
+    then get the ingress address before conntrack looks them up.
+    """
+    is_udp, is_reply = f"meta l4proto {writer.UDP}", f"ip saddr {address} ct direction reply"
+    client = "ip daddr . udp dport . udp sport"
+    return f"""\
+  set clients {{
+    type ipv4_addr . inet_service . inet_service
+    flags dynamic, timeout
+    timeout {CLIENT_TIMEOUT_S}s
+    size {CLIENT_LIMIT}
+  }}
+  chain accepted {{
+    type filter hook input priority 300
+    iifname "{interface}" {is_udp} update @clients {{ ip saddr . udp sport . udp dport }}
+  }}
+  chain addressing {{
+    type filter hook output priority -300
+    {is_udp} {client} @clients ip saddr set {address}
+  }}
+  chain answering {{
+    type route hook output priority -150
+    {is_reply} ct mark != 0 meta mark set ct mark
+    {is_reply} {is_udp} update @clients {{ {client} }}
   }}
 """
 
@@ -133,13 +178,14 @@ def change(
     interface: str,
     current: frozenset[SourceRoute] | None,
     desired: frozenset[SourceRoute],
+    controlled_address: str = "",
 ) -> str:
     """Return the script that changes the table from `current` to `desired`, or "" if they match.
 
     If `current` is None, the table is created or replaced.
     """
-    table = table_of(node)
-    lines = writer.new_table(table, body_of(interface)) if current is None else []
+    table, body = table_of(node), body_of(interface, controlled_address)
+    lines = writer.new_table(table, body) if current is None else []
     before = _marks(current or ())
     after = _marks(desired)
     old = [mac for mac in sorted(before) if after.get(mac) != before[mac]]
@@ -153,11 +199,15 @@ def _marks(routes: Iterable[SourceRoute]) -> dict[str, int]:
     return {route.mac: route.number for route in routes}
 
 
-def read_table(interface: str, listing: Listing) -> frozenset[SourceRoute] | None:
+def read_table(
+    interface: str, listing: Listing, controlled_address: str = ""
+) -> frozenset[SourceRoute] | None:
     """Parse the nodes from a table listing. Returns None if it is from another Skep version."""
-    if writer.layout_mark(body_of(interface)) not in listing.rules:
+    if writer.layout_mark(body_of(interface, controlled_address)) not in listing.rules:
         return None
-    if listing.base_rule_count() != BASE_RULE_COUNT:
+    if listing.base_rule_count() != (
+        CONTROLLED_RULE_COUNT if controlled_address else BASE_RULE_COUNT
+    ):
         return None
     if len(listing.rules["marking"]) != MARKING_RULE_COUNT:
         return None
@@ -182,6 +232,13 @@ class IngressLink:
     address: str
     gateway: str
     """The ingress address of the task's node."""
+    is_controlled: bool = False
+    """Whether the task controls its namespace."""
+
+    @property
+    def controlled_address(self) -> str:
+        """The address if the task controls its namespace, or else ""."""
+        return self.address if self.is_controlled else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,19 +278,29 @@ def routing_of(
     routes: Iterable[SourceRoute],
     udp_ports: Iterable[int],
     mtus: Mapping[str, int],
+    foreign_priorities: Iterable[int] = (),
 ) -> Routing:
     """Return a task's policy routing rules and routes for the given ingress nodes.
 
     `udp_ports` are the target ports of the task's published UDP ports. `mtus` has the MTUs of the
     nodes that cannot receive the task's full-size packets, by ingress address. TCP cannot discover
     them, because the client announces its own segment size, and bridges drop packets silently.
+
+    `foreign_priorities` are those of the task's own rules. No fixed priority precedes them, because
+    the kernel puts a rule without a priority, such as wg-quick's, ahead of all others.
     """
     nodes = list(routes)
-    rules = {Rule(route.table, route.table, mark=route.number) for route in nodes}
-    rules.add(Rule(MAIN_PRIORITY, MAIN_TABLE, has_no_default=True))
-    rules.add(Rule(SOURCE_PRIORITY, OWN_TABLE, source=link.address))
+    if link.is_controlled:
+        first = max(1, min([BASE, *(priority - 1 for priority in foreign_priorities if priority)]))
+        rules = {Rule(first, node.table, mark=node.number, source=link.address) for node in nodes}
+        source_priority = udp_priority = LAST_PRIORITY
+    else:
+        rules = {Rule(route.table, route.table, mark=route.number) for route in nodes}
+        rules.add(Rule(MAIN_PRIORITY, MAIN_TABLE, has_no_default=True))
+        source_priority, udp_priority = SOURCE_PRIORITY, UDP_PRIORITY
+    rules.add(Rule(source_priority, OWN_TABLE, source=link.address))
     for port in udp_ports:
-        rules.add(Rule(UDP_PRIORITY, OWN_TABLE, udp_port=port, is_sourceless=True))
+        rules.add(Rule(udp_priority, OWN_TABLE, udp_port=port, is_sourceless=True))
     gateways = {route.table: Gateway(route.address, mtus.get(route.address, 0)) for route in nodes}
     return Routing(frozenset(rules), {OWN_TABLE: Gateway(link.gateway), **gateways})
 

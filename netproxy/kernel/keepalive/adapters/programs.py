@@ -59,8 +59,7 @@ class KeepAlivePrograms:
 
         def attach_all() -> None:
             with Netlink() as netlink:
-                for link in task.links:
-                    index = messages.index_named(netlink, link.interface)
+                for index in _find_indexes(netlink, task):
                     for side, program in programs.items():
                         position = Position(index, side, _PRIORITIES[side])
                         classifier.attach_at(netlink, position, fds[program], name_of(program))
@@ -92,10 +91,15 @@ class KeepAlivePrograms:
         return result
 
 
+def _find_indexes(netlink: Netlink, task: AttachedTask) -> list[int]:
+    """Return the indexes of a task's interfaces, except for any that it has removed."""
+    indexes = (messages.index_named(netlink, link.interface) for link in task.links)
+    return list(filter(None, indexes))
+
+
 def _list_filters(task: AttachedTask) -> list[Filter]:
     with Netlink() as netlink:
-        indexes = [messages.index_named(netlink, link.interface) for link in task.links]
-        priority = _PRIORITIES[Direction.IN]
+        indexes, priority = _find_indexes(netlink, task), _PRIORITIES[Direction.IN]
         return [item for at in indexes for item in classifier.list_filters(netlink, at, priority)]
 
 

@@ -261,16 +261,20 @@ def default_route(index: int, gateway: str) -> Message:
     return _route(index, 0, _GLOBAL, _ip(_ROUTE_GATEWAY, gateway))
 
 
-def subnet_route(index: int, subnet: str, source: str) -> Message:
-    """Build the request that adds an on-link route. `source` is the interface's address."""
+def subnet_route(index: int, subnet: str, source: str, *, replace: bool = True) -> Message:
+    """Build the request that adds an on-link route. `source` is the interface's address.
+
+    Without `replace`, the request fails with EEXIST if the subnet already has a route.
+    """
     network, _, length = subnet.partition("/")
-    return _route(index, int(length), _LINK, _ip(_TO, network) + _ip(_ROUTE_SOURCE, source))
+    attributes = _ip(_TO, network) + _ip(_ROUTE_SOURCE, source)
+    return _route(index, int(length), _LINK, attributes, REPLACE if replace else EXCL)
 
 
-def _route(index: int, length: int, scope: int, attributes: bytes) -> Message:
+def _route(index: int, length: int, scope: int, attributes: bytes, flag: int = REPLACE) -> Message:
     settings = (_MAIN_TABLE, _BY_ADMINISTRATOR, scope, _UNICAST)
     fields = _ROUTE_FIELDS.pack(socket.AF_INET, length, 0, 0, *settings, 0)
-    return message(NEW_ROUTE, CREATE | REPLACE, fields, attributes + _number(_ROUTE_DEVICE, index))
+    return message(NEW_ROUTE, CREATE | flag, fields, attributes + _number(_ROUTE_DEVICE, index))
 
 
 def set_peer(index: int, address: str, vtep: str) -> list[Message]:

@@ -2,11 +2,16 @@
 
 Each namespace is bind-mounted at /run/skep/<node>/netns/<task id>, so it outlives any process. An
 existing namespace is completed in place without disrupting the task.
+
+A task that can configure its own namespace controls it as soon as it is complete. A missing link,
+address or route may then be its kill switch, so none is restored. The alias of the loopback
+interface records this, along with the number of subnet routes that each link has been given.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import errno
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.errors import Rejected
@@ -23,8 +28,10 @@ from skep.netproxy.kernel.links.core.names import (
     TASK_GATEWAY,
     interface_name,
     mac_of,
+    parse_tag,
     tag,
 )
+from skep.netproxy.kernel.links.core.observed import LinkRecord
 from skep.netproxy.kernel.links.core.overlays import Port, TaskLink
 from skep.netproxy.linux import netns
 from skep.netproxy.linux.netlink import Netlink
@@ -55,7 +62,13 @@ class Tasks:
         self._config = sandbox.config
 
     def attach(
-        self, task_id: str, links: Sequence[TaskLink], *, has_egress: bool, allow_any_source: bool
+        self,
+        task_id: str,
+        links: Sequence[TaskLink],
+        *,
+        has_egress: bool,
+        allow_any_source: bool,
+        is_controlled: bool = False,
     ) -> TaskNamespace:
         """Create or complete a task's namespace and links.
 
@@ -66,6 +79,7 @@ class Tasks:
             links: The task's link to each of its networks.
             has_egress: Whether to also connect the task to the egress network.
             allow_any_source: Whether to accept packets from addresses that have no route.
+            is_controlled: Whether the task can configure the namespace.
 
         Raises:
             Rejected: The task ID or a link is invalid.
@@ -83,18 +97,20 @@ class Tasks:
         else:
             netlink = netns.run_in_new(lambda: _open_netlink(reverse_path, is_new=True), path)
         try:
-            self._remove_renumbered(task_id, links)
-            veths = [self._veth(task_id, *pair) for pair in zip(links, bridges, strict=True)]
-            if has_egress:
-                veths.append(self._egress.veth(task_id))
-            present = {link.name: link for link in messages.links(netlink)} if exists else {}
-            with netns.open_namespace(path) as fd:
-                if exists:
-                    for veth in veths:
-                        self._sandbox.complete(veth, fd, has_peer=veth.peer in present)
-                else:
-                    self._sandbox.create_veths(veths, fd)
-            finish_peers(netlink, veths, present)
+            routed = _read_routed(netlink, self._config.node) if exists else None
+            if routed is None:
+                self._remove_renumbered(task_id, links)
+                veths = [self._veth(task_id, *pair) for pair in zip(links, bridges, strict=True)]
+                if has_egress:
+                    veths.append(self._egress.veth(task_id))
+                self._complete(netlink, task_id, veths, exists=exists)
+            else:
+                self._follow_networks(netlink, task_id, links, routed)
+                if has_egress:
+                    self._egress.ensure()
+            if is_controlled:
+                counts = ",".join(str(len(link.subnets)) for link in links)
+                netlink.execute([messages.set_alias("lo", tag(self._config.node, routed=counts))])
             self._sandbox.settle(self._interfaces(task_id))
             return TaskNamespace(task_id, str(path), netlink.cookie())
         except OSError:
@@ -102,6 +118,40 @@ class Tasks:
             raise
         finally:
             netlink.close()
+
+    def _complete(
+        self, netlink: Netlink, task_id: str, veths: Sequence[Veth], *, exists: bool
+    ) -> None:
+        """Create whatever is missing of these links, their addresses and their routes."""
+        present = {link.name: link for link in messages.links(netlink)} if exists else {}
+        with netns.open_namespace(self._config.task(task_id)) as fd:
+            if exists:
+                for veth in veths:
+                    self._sandbox.complete(veth, fd, has_peer=veth.peer in present)
+            else:
+                self._sandbox.create_veths(veths, fd)
+        finish_peers(netlink, veths, present)
+
+    def _follow_networks(
+        self, netlink: Netlink, task_id: str, links: Sequence[TaskLink], routed: Mapping[int, int]
+    ) -> None:
+        """Apply new addresses and subnets to the links that a task has left in use."""
+        peers = {peer.name: peer for peer in messages.links(netlink) if _is_in_use(peer)}
+        for number, link in enumerate(links):
+            port = self._sandbox.ports.get(interface_name(TASK, task_id, link.network_id))
+            if port is None or (peer := peers.get(link.interface)) is None:
+                continue
+            if port.address != link.address:
+                self._sandbox.remove([port.interface])
+                veth = self._veth(task_id, link, self._sandbox.bridge_of(link.network_id))
+                self._complete(netlink, task_id, [veth], exists=False)
+                continue
+            routes = [
+                messages.subnet_route(peer.index, subnet, link.address, replace=False)
+                for subnet in link.subnets[routed.get(number, 0) :]
+            ]
+            # The task has its own route to the subnet, or has removed the link's address.
+            netlink.execute(routes, ignore=(errno.EEXIST, errno.EINVAL))
 
     def _remove_renumbered(self, task_id: str, links: Sequence[TaskLink]) -> None:
         """Remove the links that have an old address, along with their MAC, routes and guard."""
@@ -188,17 +238,31 @@ def _open_netlink(reverse_path: int, *, is_new: bool) -> Netlink:
     """Initialize the current task namespace and return a netlink socket in it.
 
     The loopback interface is brought up last, so its state shows whether the sysctls have been set.
+    It has an alias only if the task controls the namespace.
     """
     netlink = Netlink()
     try:
         loopback = None if is_new else messages.link_named(netlink, "lo")
-        if loopback is None or not loopback.is_up:
+        if loopback is None or not (loopback.is_up or loopback.alias):
             _set_sysctls(reverse_path)
             netlink.execute([messages.set_up(LOOPBACK)])
     except BaseException:
         netlink.close()
         raise
     return netlink
+
+
+def _read_routed(netlink: Netlink, node: str) -> dict[int, int] | None:
+    """Return how many subnets each link was given, or None unless the task has taken control."""
+    loopback = messages.link_named(netlink, "lo")
+    if loopback is None or not loopback.alias:
+        return None
+    counts = (parse_tag(loopback.alias, node) or {}).get("routed", "").split(",")
+    return {number: int(count) for number, count in enumerate(counts) if count.isdecimal()}
+
+
+def _is_in_use(peer: LinkRecord) -> bool:
+    return peer.kind == "veth" and peer.is_up
 
 
 def _set_sysctls(reverse_path: int) -> None:

@@ -1,4 +1,4 @@
-"""Reads a named nftables counter directly over netlink.
+"""Reads named nftables counters and the names of tables directly over netlink.
 
 libnftables would first load all rules and elements in the namespace, which takes 17 ms of CPU with
 a thousand virtual IPs, and every update starts by reading a counter. The netlink message is small
@@ -19,6 +19,7 @@ from skep.netproxy.linux.netlink import (
 )
 
 _GET_OBJECT = 10 << 8 | 19  # NFNL_SUBSYS_NFTABLES, NFT_MSG_GETOBJ
+_GET_TABLE, _TABLE_NAME = 10 << 8 | 1, 1  # NFT_MSG_GETTABLE, NFTA_TABLE_NAME
 _FAMILY = struct.pack("=BBH", 2, 0, 0)  # IPv4
 _COUNTER = struct.pack("!I", 1)  # NFT_OBJECT_COUNTER
 _TABLE, _NAME, _TYPE, _DATA = 1, 2, 3, 4  # NFTA_OBJ_*
@@ -40,6 +41,14 @@ def packets(table: str, counter: str) -> int:
 def exists(table: str, counter: str) -> bool:
     """Return whether a counter exists in the calling thread's namespace. Raises OSError."""
     return _get(table, counter) is not None
+
+
+def list_tables() -> frozenset[bytes]:
+    """Return the names of the IPv4 tables in the calling thread's namespace. Raises OSError."""
+    with Netlink(NETLINK_NETFILTER) as netlink:
+        responses = netlink.dump(message(_GET_TABLE, 0, _FAMILY))
+    tables = (dict(attributes(response[HEADER_BYTES + len(_FAMILY) :])) for response in responses)
+    return frozenset(table[_TABLE_NAME].rstrip(b"\0") for table in tables)
 
 
 def _get(table: str, counter: str) -> bytes | None:

@@ -106,7 +106,8 @@ class NftVips:
             raise Retryable("; ".join(problems))
 
     def detach(self, scope: TaskScope) -> None:
-        """Do nothing, since the table is deleted with the namespace."""
+        """Forget the table, which is deleted with the namespace."""
+        self._cache.forget(scope.path)
 
     def forget(self) -> None:
         self._cache.forget_all()

@@ -97,12 +97,14 @@ class Node:
 
         self.machine.run("n1", lambda: asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S)))
 
-    async def open_plane(self, mode: str, *, counts_traffic: bool = False) -> KernelPlane:
+    async def open_plane(
+        self, mode: str, ports_mode: str = "nft", *, counts_traffic: bool = False
+    ) -> KernelPlane:
         disk = RealDisk(self.directory / "disk")
         env: Env = real_env(self.name, GrpcTransport(), disk)
         disk.close()
         plane = KernelPlane(env, self.config, HERE, cast(Relay, _NoRelay()))
-        await plane.open(mode, count_traffic=counts_traffic)
+        await plane.open(mode, ports_mode, count_traffic=counts_traffic)
         return plane
 
     async def apply(self, plane: KernelPlane, *services: ServiceEndpoints) -> None:

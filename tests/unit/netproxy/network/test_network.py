@@ -30,11 +30,11 @@ from skep.domain.messages.netproxy_errors import (
 from skep.domain.rows.objects import Attachment, Vip
 from skep.domain.spec.service import ExposedPort, Port
 from skep.errors import CallError, Code, Retryable
-from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
+from skep.netproxy.core.addressing import MOVED_DNS_PORT, KernelAddressing, RelayAddressing
 from skep.netproxy.core.dataplane import AttachResult, Connections
 from skep.netproxy.core.peers import Callers
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.dns.core.protocol import Listen, ScopeError, full_change
+from skep.netproxy.dns.core.protocol import Confinement, Listen, ScopeError, full_change
 from skep.netproxy.dns.core.zones import NetworkZone
 from skep.netproxy.dns.core.zones import ZoneStore as ZoneNames
 from skep.netproxy.network.calls import worker_calls
@@ -235,6 +235,32 @@ def test_task_with_a_namespace_has_dns_in_its_namespace(tmp_path: Path) -> None:
         assert [
             r.addresses for r in process.server.zones[APP].records.values() if r.name == "db"
         ] == [("10.0.1.7",)]
+
+    run(tmp_path, steps)
+
+
+def test_namespace_keeps_what_its_dependents_need(tmp_path: Path) -> None:
+    async def steps(process: Process) -> None:
+        def served() -> dict[str, tuple[int, Confinement]]:
+            return {key: (at.port, at.confinement) for key, at in process.server.listens.items()}
+
+        await process.apply_services(DB)
+        vpn = replace(request("t1", APP), is_network_admin=True)
+        dependent = replace(request("t2"), joins="/ns/t1")
+        with pytest.raises(CallError, match="owner is not attached"):
+            await process.network.attach(dependent)
+        await process.network.attach(vpn)
+        assert served() == {"t1": (MOVED_DNS_PORT, Confinement.PREFERRED)}
+        await process.network.attach(dependent)
+        await process.network.attach(vpn)
+        assert served() == {"t1": (MOVED_DNS_PORT, Confinement.REQUIRED)}
+
+        await process.network.detach((vpn.task_id,))
+        await process.network.attach(request("t1", APP))
+        await process.network.attach(dependent)
+        assert served() == {"t1": (53, Confinement.NONE)}
+        await process.network.attach(replace(dependent, is_network_admin=True))
+        assert served() == {"t1": (MOVED_DNS_PORT, Confinement.REQUIRED)}
 
     run(tmp_path, steps)
 

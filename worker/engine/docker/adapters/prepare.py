@@ -135,6 +135,8 @@ class Preparer:
         image = await self._ensure_image(run, run.image, run.image_digest, stack, report)
         if attached.namespace:
             await self.config.network.add_image(assignment, _find_needs(run, image))
+        elif joined.network is not None and (namespace := joined.network.namespace):
+            await self.config.network.join(assignment, namespace, _find_needs(run, image))
         steps = [
             (
                 step,
