@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import MAX_TIME_NS, SECOND_NS
+from skep.domain.groups import owners_of
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import ProblemCode
@@ -79,6 +80,7 @@ class CrashFinder:
         text = " ".join((*(value for _, value in run.env), *run.command, *run.args))
         words = set(_HOSTNAME.findall(text[:SEARCH_LIMIT]))
         edges = [(edge.service, edge.on) for edge in self.stack.dependencies]
+        edges += ((row.name, owner) for row in self.stack.services for owner in owners_of(row))
         dependents = _reachable([spec.name], [(on, service) for service, on in edges])
         names = {other.name for other in self.stack.services}
         mentioned = [

@@ -9,6 +9,7 @@ and writes it.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Hashable
 from contextlib import nullcontext
@@ -32,7 +33,11 @@ from skep.manager.orchestration.orchestrator.core.holds import end_released_hold
 from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
 from skep.manager.orchestration.orchestrator.core.plan import Plan
-from skep.manager.orchestration.orchestrator.core.reaper import reapable_tasks, watched_crashes
+from skep.manager.orchestration.orchestrator.core.reaper import (
+    is_needed_by_group,
+    reapable_tasks,
+    watched_crashes,
+)
 from skep.manager.orchestration.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestration.orchestrator.core.slots import is_progressing
 from skep.manager.orchestration.orchestrator.core.snapshot import (
@@ -46,6 +51,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
     may_have_unrecorded_storage,
     record_storage,
 )
+from skep.manager.orchestration.orchestrator.core.watchers import Watchers
 from skep.manager.orchestration.services import ahead, canary, failed_images, released
 from skep.manager.orchestration.services.group_rules import pair_restored_counts
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT, retire_numbers
@@ -128,6 +134,7 @@ class Orchestrator(ServiceReconciler):
         # Plans that are about to be written, with the snapshots that they were computed from.
         self._planned: dict[ServiceId, tuple[Snapshot, Plan]] = {}
         self._serial_lock = asyncio.Lock()
+        self._watchers = Watchers()
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the IDs of all services, and note which nodes are ahead."""
@@ -135,7 +142,16 @@ class Orchestrator(ServiceReconciler):
         return super().all_keys()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the services that a change affects.
+        """Return the services that a change affects, including the other members of a group."""
+        row, keys = change.row, self._list_affected(change)
+        if type(row) is Task and row.service_id in self._watchers.by_service:
+            return (*keys, *self._watchers.list_for_task(change, self._settled))
+        if type(row) is Service:
+            return (*keys, *self._watchers.list_for_service(self.store.tables, row))
+        return keys
+
+    def _list_affected(self, change: Change) -> tuple[Hashable, ...]:
+        """Return the services that a change affects directly.
 
         Settled services are skipped when their tasks are only being created or making normal
         progress. All global services are included when a node is added or changed, since they may
@@ -244,8 +260,12 @@ class Orchestrator(ServiceReconciler):
     def _snapshot(self, view: View, service_id: ServiceId, now_ns: int) -> Snapshot | None:
         service = view.get(Service, service_id)
         if service is None:
+            self._watchers.watch(service_id, ())
             return None
-        return read_snapshot(view, service, now_ns, self.env.ids.new_id, self._silent_ns)
+        snapshot = read_snapshot(view, service, now_ns, self.env.ids.new_id, self._silent_ns)
+        watched = snapshot.membership.list_watched(snapshot.tasks) if snapshot.membership else ()
+        self._watchers.watch(service_id, watched)
+        return snapshot
 
     def _plan(self, snapshot: Snapshot | None) -> Plan:
         if snapshot is None:
@@ -294,9 +314,17 @@ class Reaper(ServiceReconciler):
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the services affected by a change, ignoring desired, non-terminal tasks."""
         row = change.row
-        if type(row) is Task and change.action is not WatchAction.REMOVE:
-            return () if row.is_wanted and not row.is_terminal else (row.service_id,)
-        return super().keys_for(change)
+        if type(row) is not Task:
+            return super().keys_for(change)
+        if change.action is not WatchAction.REMOVE and row.is_wanted and not row.is_terminal:
+            return ()
+        # The rows of the task's owners and dependents may have been retained for its sake.
+        view = self.store.tables
+        related = (
+            *(view.get(Task, id_) for id_ in row.owner_task_ids),
+            *view.tasks_bound_to(row.id),
+        )
+        return (row.service_id, *(task.service_id for task in related if task is not None))
 
     async def reconcile(self, key: Hashable) -> None:
         """Delete the rows that one service no longer needs."""
@@ -317,7 +345,9 @@ class Reaper(ServiceReconciler):
             return spec is not None and spec.task.is_exclusive
 
         limit = cluster.task_history_limit
-        deleted = reapable_tasks(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
+        reapable = reapable_tasks(service, tasks, nodes, limit, is_exclusive)
+        unneeded = (task for task in reapable if not is_needed_by_group(tx, task))
+        deleted = list(itertools.islice(unneeded, CHANGES_LIMIT))
         if service is not None and deleted:
             needed = watched_crashes(tx, service)
             deleted = [task for task in deleted if task.id not in needed]

@@ -35,6 +35,10 @@ from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images, released, shipments
 from skep.manager.orchestration.services.group_rules import find_restore_problem
+from skep.manager.orchestration.services.group_updates import (
+    find_dependent_obstacle,
+    list_failing_dependents,
+)
 from skep.manager.orchestration.services.numbering import evaluate_ending, next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
@@ -565,6 +569,8 @@ def _with_resolved_policy(
     # A canary or blue-green strategy declares that the tasks of two revisions may overlap.
     may_overlap = spec.canary.is_enabled and service.spec.canary.is_enabled
     blocker = None if may_overlap else find_obstacle(spec, tasks, nodes(), old)
+    blocker = blocker or find_dependent_obstacle(tx, service)
+    status = replace(status, failing_dependents=list_failing_dependents(tx, tasks))
     policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)
     is_order_inferred = status.policy.order is None and policy.order is UpdateOrder.START_FIRST
     return replace(status, policy=policy, may_stop_first=is_order_inferred)

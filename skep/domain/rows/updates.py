@@ -127,6 +127,10 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """Task revisions left over from an abandoned canary or blue-green release. Their tasks receive
     no traffic, and are all stopped at once.
     """
+    failing_dependents: tuple[str, ...] = ()
+    """The dependents that were not available in any slot when the update started. The update does
+    not wait for them, because their repair may be waiting for it.
+    """
 
     @property
     def is_unproven(self) -> bool:

@@ -21,6 +21,7 @@ from skep.domain.spec.service import PortMode
 from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.orchestrator.core.snapshot import STOP_MARGIN_NS
 from tests.support.canary import track_of
+from tests.support.instances import list_split_tasks
 from tests.support.networks import task_spec, violations
 from tests.support.reservations import reserved
 from tests.trace.support.instant import InstantStore
@@ -45,11 +46,17 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
     """Check the invariants. `lost` contains the tasks that were ever on a lost node."""
     tables = store.database.tables
     tables.check_invariants()
-    desired: dict[tuple[ServiceId, int, int, int], list[Task]] = {}
+    desired: dict[tuple[ServiceId, int, int, int, tuple[TaskId, ...]], list[Task]] = {}
     addresses: dict[str, TaskId] = {}
     for task in tables.all(Task):
         if task.is_wanted and not task.is_extra:
-            key = (task.service_id, task.run, task.slot, track_of(tables, task))
+            key = (
+                task.service_id,
+                task.run,
+                task.slot,
+                track_of(tables, task),
+                task.owner_task_ids,
+            )
             desired.setdefault(key, []).append(task)
         if task.address and not task.is_terminal:
             assert addresses.setdefault(task.address, task.id) == task.id, task.address
@@ -67,6 +74,7 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
             may_serve = older.healthy_at_ns is not None or older.id in lost
             assert may_serve, f"slot {slot} keeps an old task that never served: {tasks}"
     _check_ports(store)
+    assert not (splits := list_split_tasks(tables)), splits
     _check_reservations(store)
     assert not (problems := violations(tables)), problems
 

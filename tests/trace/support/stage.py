@@ -55,6 +55,7 @@ from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES
 from skep.domain.tasktext import reveal
 from skep.manager.api.control.core import jobs, services, stacks
 from skep.manager.api.control.core.planning import plan_stack
+from skep.manager.controllers.instances.actor import InstanceTracker
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.reconciler.loop import Reconciler, key_queue
 from skep.manager.database.store.core.command import Change
@@ -99,6 +100,7 @@ ACTORS: dict[str, tuple[Callable[..., Reconciler], Writer]] = {
     ),
     "allocator": (Allocator, Writer.ALLOCATOR),
     "scheduler": (Scheduler, Writer.SCHEDULER),
+    "instances": (InstanceTracker, Writer.ORCHESTRATOR),
     "reaper": (Reaper, Writer.ORCHESTRATOR),
     "stacks": (StackUpdater, Writer.ORCHESTRATOR),
     "previews": (partial(PreviewReaper, delete_files=_delete_files), Writer.ORCHESTRATOR),
@@ -406,6 +408,7 @@ class Stage:
                 if desired is DesiredState.RUNNING and self._is_blocked(task):
                     desired = DesiredState.READY
                 state = _next_state(self.status(task).state, desired)
+                state = self._order_group(task, state)
                 if behave is not None:
                     state = behave(task, state)
                 if state is not None:
@@ -417,13 +420,26 @@ class Stage:
                     )
         return reported
 
+    def _order_group(self, task: Task, state: TaskState | None) -> TaskState | None:
+        """Return a task's next state, given that it runs only while its owners do."""
+        tables, current = self.store.tables, self.status(task).state
+        owners = (tables.get(Task, task_id) for task_id in task.owner_task_ids)
+        states = {TaskState.SHUTDOWN if o is None else self.status(o).state for o in owners}
+        if states & TERMINAL and current not in TERMINAL:
+            return TaskState.SHUTDOWN
+        if state is TaskState.RUNNING and states - {TaskState.RUNNING}:
+            return _next_state(current, DesiredState.READY)
+        bound = (t for t in tables.tasks_bound_to(task.id) if t.node_id)
+        is_awaited = any(self.status(t).state is TaskState.RUNNING for t in bound)
+        return None if state is TaskState.SHUTDOWN and is_awaited else state
+
     def _is_blocked(self, task: Task) -> bool:
         """Return whether a task must wait for another task of its slot on the same node, or for
         its slot's addresses.
         """
         return task.address_lease is AddressLease.PROVISIONAL or any(
             other.id != task.id
-            and other.name == task.name
+            and (other.name, other.owner_task_ids) == (task.name, task.owner_task_ids)
             and self.status(other).state in (TaskState.STARTING, TaskState.RUNNING)
             and not (other.is_wanted and (other.revision, other.run) != (task.revision, task.run))
             for other in self.store.tables.tasks_of_node(task.node_id)

@@ -275,6 +275,7 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
         revision=task.revision,
         slot=task.slot,
         pinned_node_id=task.pinned_node_id,
+        owner_task_ids=task.owner_task_ids,
         desired_state=DesiredState.READY,
         start_at_ns=REPLACE_IN_PLACE_NS,
     )

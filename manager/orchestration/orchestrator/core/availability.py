@@ -76,7 +76,7 @@ def is_available(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a task is available according to the store."""
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.status.is_available
+        and task.is_available
         and snapshot.loss_reason(task) is None
     )
 

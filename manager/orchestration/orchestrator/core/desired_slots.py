@@ -8,6 +8,8 @@ slot never moves:
 - A paused node keeps its task but does not get a new one.
 - The ingress router keeps its slot on a drained or paused node, and its task is replaced as usual.
 - If the node is down, the task remains desired and resumes when the node recovers.
+
+A dependent has the slots of its group's root, in either mode.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from skep.domain.members import is_numbered
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.writers import find_contested_storage
+from skep.manager.orchestration.orchestrator.core.membership import Membership
 from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
@@ -45,6 +48,8 @@ class DesiredSlots:
 
 def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     """Return the slots that a service should have."""
+    if snapshot.membership is not None and snapshot.membership.owner_names:
+        return _paired(snapshot.membership, slots)
     is_global = snapshot.spec.mode is ServiceMode.GLOBAL
     return _global(snapshot, slots) if is_global else _replicated(snapshot, slots)
 
@@ -83,6 +88,22 @@ def find_stable_revision(snapshot: Snapshot) -> int:
     return snapshot.service.task_revision
 
 
+def _paired(membership: Membership, slots: Mapping[int, Slot]) -> DesiredSlots:
+    """Return the slots of a dependent, which are those of its group's root."""
+    desired = membership.root_slots
+    # A service that is joining a group keeps running until the root has its first slots.
+    retained = {
+        number: slot
+        for number, slot in slots.items()
+        if number in desired or not (desired or slot.current.owner_task_ids)
+    }
+    return DesiredSlots(
+        retained,
+        {number: node_id for number, node_id in desired.items() if number not in slots},
+        {number: "its owner has no such slot" for number in slots if number not in retained},
+    )
+
+
 # ------------------------------------------------------------------------------ replicated
 
 
@@ -110,7 +131,7 @@ def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) ->
     """
     if len(slots) <= count:
         return frozenset(slots)
-    if is_numbered(snapshot.spec):
+    if any(is_numbered(member.spec) for member in (snapshot, *snapshot.dependents.values())):
         return frozenset(sorted(slots, key=lambda n: (not slots[n].current.volumes, n))[:count])
     pinned = [number for number, slot in slots.items() if snapshot.is_pinned(slot.current)]
     if pinned:

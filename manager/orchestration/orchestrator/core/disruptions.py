@@ -15,6 +15,7 @@ down, to tasks that are crashing or not running, or to a task whose slot has ano
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.members import find_leader
@@ -42,6 +43,13 @@ RECHECK_NS = SECOND_NS // 2
 NAMED_LIMIT = 3
 
 
+class Wait(NamedTuple):
+    """Why a stop has to wait, and whether an operator may have to intervene."""
+
+    reason: str = ""
+    may_last: bool = False
+
+
 class Ledger:
     """The unavailable slots under one budget, including those that this pass has disrupted."""
 
@@ -65,16 +73,16 @@ class Ledger:
     def allows(self, tasks: Sequence[Task]) -> bool:
         """Return whether some tasks of one slot may be stopped together."""
         member = self._disrupted_member(tasks)
-        if member is None or any(map(self._is_overridden, tasks)):
+        if member is None or any(_is_overridden(self._snapshot, task) for task in tasks):
             return True
         outages, limit = self._select_rule(tasks)
-        if outages is self._down and self._is_restored(tasks[0]):
+        if outages is self._down and _is_restored(self._snapshot, tasks[0]):
             return True
         return len(outages) + (member.name not in outages) <= limit
 
     def _select_rule(self, tasks: Sequence[Task]) -> tuple[Mapping[str, Outage], int]:
         """Return the slots that count against stopping these tasks, and how many are allowed."""
-        if any(task.status.may_be_available for task in tasks):
+        if any(task.may_be_available for task in tasks):
             return self._unavailable, self._limit
         # An unready task is never replaced start-first, so a limit of 0 would keep it forever.
         return self._down, max(self._limit, 1)
@@ -93,31 +101,13 @@ class Ledger:
         if member is None:
             return None
         others = set(member.confirmed)
-        if not any(task.status.may_be_available for task in tasks):
+        if not any(task.may_be_available for task in tasks):
             others = {t.id for t in snapshot.tasks_in_slot(slot) if is_running_member(snapshot, t)}
         return None if others - stopped - self._stopped else member
 
     def is_voluntary(self, task: Task) -> bool:
         """Return whether a task's stop is subject to its safe-to-stop check."""
-        is_exempt = self._is_overridden(task) or self._is_restored(task)
-        return task.slot in self._members and not is_exempt
-
-    def _is_restored(self, task: Task) -> bool:
-        holds = self._snapshot.service.holds
-        return any(hold.is_restore and hold.covers(task.slot) for hold in holds)
-
-    def _is_overridden(self, task: Task) -> bool:
-        """Return whether a user has overridden the budget for an operation that stops a task."""
-        service = self._snapshot.service
-        update, node = service.update, self._snapshot.nodes.get(task.node_id or NodeId(""))
-        slot_tasks = self._snapshot.tasks_in_slot(task.slot)
-        is_update = update is not None and update.ignores_budget and update.state.is_active
-        return (
-            (is_update and task.revision != service.task_revision)
-            or (node is not None and node.ignores_budget)
-            or any(new.ignores_budget and _succeeds(new, task) for new in slot_tasks)
-            or any(hold.ignores_budget and hold.covers(task.slot) for hold in service.holds)
-        )
+        return task.slot in self._members and not is_exempt(self._snapshot, task)
 
     def describe(self, task: Task) -> str:
         """Explain why a task may not be stopped, or return "" if only a heartbeat is pending."""
@@ -150,6 +140,29 @@ class Ledger:
         return self.describe(task), lasting >= limit or is_stuck
 
 
+def is_exempt(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a task is stopped by a restore, or by an operation that a user has forced."""
+    return _is_overridden(snapshot, task) or _is_restored(snapshot, task)
+
+
+def _is_restored(snapshot: Snapshot, task: Task) -> bool:
+    return any(hold.is_restore and hold.covers(task.slot) for hold in snapshot.service.holds)
+
+
+def _is_overridden(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a user has overridden the budget for an operation that stops a task."""
+    service = snapshot.service
+    update, node = service.update, snapshot.nodes.get(task.node_id or NodeId(""))
+    slot_tasks = snapshot.tasks_in_slot(task.slot)
+    is_update = update is not None and update.ignores_budget and update.state.is_active
+    return (
+        (is_update and task.revision != service.task_revision)
+        or (node is not None and node.ignores_budget)
+        or any(new.ignores_budget and _succeeds(new, task) for new in slot_tasks)
+        or any(hold.ignores_budget and hold.covers(task.slot) for hold in service.holds)
+    )
+
+
 def _succeeds(new: Task, old: Task) -> bool:
     return new.is_wanted and new.id != old.id and new.created_at_ns >= old.created_at_ns
 
@@ -172,10 +185,22 @@ def enforce_budget(snapshot: Snapshot, plan: Plan) -> list[Task]:
 
     Return a task that each dropped decision would have stopped.
     """
+    blocked, wait = drop_forbidden(snapshot, plan)
+    if blocked:
+        _release_spare_nodes(snapshot, blocked, plan)
+        record_wait(snapshot, plan, blocked[0], wait)
+    return blocked
+
+
+def drop_forbidden(snapshot: Snapshot, plan: Plan) -> tuple[list[Task], Wait]:
+    """Drop the decisions that the budget or a check forbids, and request the checks that are due.
+
+    Return a task that each dropped decision would have stopped, and why the first one waits.
+    """
     stops = _find_stops(snapshot, plan) if plan.decisions and snapshot.budget() else []
     if not stops:
         stop_checks.write_requests(snapshot, {}, plan)
-        return []
+        return [], Wait()
     plan.depends_on_budget = True
     ledger = Ledger(snapshot)
     is_stopping = _stops_unprotected_task(snapshot, plan)
@@ -195,14 +220,18 @@ def enforce_budget(snapshot: Snapshot, plan: Plan) -> list[Task]:
             gate.record_stop()
     plan.decisions = [decision for decision in plan.decisions if id(decision) not in dropped]
     stop_checks.write_requests(snapshot, gate.requests, plan)
-    if dropped:
-        _release_spare_nodes(snapshot, dropped.values(), plan)
-        plan.recheck(snapshot.now_ns + RECHECK_NS)
-        task = next((t for t in unchecked if t.id in gate.requests), next(iter(dropped.values())))
-        wait = ledger.explain(task) if not ledger.allows([task]) else gate.describe(task)
-        message = _wait_message(snapshot, task, *wait)
-        plan.budget_wait = None if message == snapshot.service.budget_wait else message
-    return list(dropped.values())
+    if not dropped:
+        return [], Wait()
+    task = next((t for t in unchecked if t.id in gate.requests), next(iter(dropped.values())))
+    wait = ledger.explain(task) if not ledger.allows([task]) else gate.describe(task)
+    return [task, *(other for other in dropped.values() if other is not task)], Wait(*wait)
+
+
+def record_wait(snapshot: Snapshot, plan: Plan, task: Task, wait: Wait) -> None:
+    """Record why one of the service's tasks is not stopped yet, and request another pass."""
+    plan.recheck(snapshot.now_ns + RECHECK_NS)
+    message = _wait_message(snapshot, task, *wait)
+    plan.budget_wait = None if message == snapshot.service.budget_wait else message
 
 
 def _find_stops(snapshot: Snapshot, plan: Plan) -> list[tuple[Decision, list[Task]]]:
@@ -214,7 +243,7 @@ def _find_stops(snapshot: Snapshot, plan: Plan) -> list[tuple[Decision, list[Tas
     leader = find_leader(snapshot.tasks)
 
     def rank(task: Task) -> tuple[bool, bool, bool]:
-        return task.status.is_available, task.healthy_at_ns is not None, task is leader
+        return task.is_available, task.healthy_at_ns is not None, task is leader
 
     def stopped_by(decision: Decision) -> list[Task]:
         changed = decision.updated.values()
@@ -292,7 +321,7 @@ def describe_violation(
 ) -> str:
     """Return how stopping these tasks now would exceed a budget, or "" if it would not."""
     tasks = [task for task in tasks if task.is_wanted and task.status.is_up]
-    tasks = [task for task in tasks if include_unready or task.status.may_be_available]
+    tasks = [task for task in tasks if include_unready or task.may_be_available]
     after = Transaction(view, now_ns)
     for service_id in dict.fromkeys(task.service_id for task in tasks):
         service = view.get(Service, service_id)

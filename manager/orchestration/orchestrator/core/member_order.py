@@ -22,7 +22,7 @@ def deferred_leader_slot(snapshot: Snapshot, updates: Sequence[SlotUpdate]) -> i
     This is decided in every pass, because leadership may move during the update.
     """
     leader = find_leader(snapshot.tasks)
-    if leader is None or not leader.is_wanted or not leader.status.is_available:
+    if leader is None or not leader.is_wanted or not leader.is_available:
         return None
     others = (update for update in updates if update.slot.number != leader.slot)
     is_deferred = any(update.phase in _UNFINISHED for update in others)

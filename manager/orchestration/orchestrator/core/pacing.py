@@ -34,7 +34,9 @@ def defer_replacement(snapshot: Snapshot, task: Task, reason: str, plan: Plan) -
     if task.lost_at_ns is not None:
         return task.is_paced
     is_running = task.status.state is TaskState.RUNNING
-    if not is_running or snapshot.is_exclusive(task) or snapshot.is_pinned(task):
+    members = [(snapshot, task), *snapshot.list_dependents(task)]
+    is_fenced = any(member.is_exclusive(row) for member, row in members if row.is_wanted)
+    if not is_running or is_fenced or snapshot.is_pinned(task):
         return False
     plan.decide().mark_lost(task, snapshot.now_ns, f"{reason}, paced", is_paced=True)
     return True

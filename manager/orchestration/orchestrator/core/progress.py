@@ -23,6 +23,7 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     is_done,
     is_given_up,
     is_live,
+    is_progressing,
     is_running,
     may_serve,
 )
@@ -76,7 +77,10 @@ def effective_order(snapshot: Snapshot, policy: UpdatePolicy) -> UpdateOrder:
 
     A policy without an order means stop-first.
     """
-    if snapshot.has_single_writers or snapshot.excludes_successor(snapshot.service.task_revision):
+    members = (snapshot, *snapshot.dependents.values())
+    if snapshot.has_single_writers or any(
+        member.excludes_successor(member.service.task_revision) for member in members
+    ):
         return STOP_FIRST
     return policy.order or STOP_FIRST
 
@@ -117,18 +121,47 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
         return _healthy_update(snapshot, slot, finished_at_ns, status.policy.delay_ns, 0)
     # An older task that is serving has already proven healthy, and is only being moved.
     tasks = (task for task in (current, *slot.predecessors) if task.revision == target)
-    healthy = next(filter(is_running, tasks), None)
+    healthy = next((task for task in tasks if _has_succeeded(task, status)), None)
     if healthy is not None:
         healthy_at_ns = (
             healthy.healthy_at_ns if healthy.healthy_at_ns is not None else snapshot.now_ns
         )
-        policy = status.policy
-        return _healthy_update(snapshot, slot, healthy_at_ns, policy.delay_ns, policy.monitor_ns)
+        policy, since_ns = status.policy, max(healthy_at_ns, _instance_changed_at_ns(healthy))
+        return _healthy_update(snapshot, slot, since_ns, policy.delay_ns, policy.monitor_ns)
+    return _pending_update(snapshot, slot, status)
+
+
+def _has_succeeded(task: Task, status: UpdateStatus) -> bool:
+    """Return whether a task serves, or waits only for dependents that were already failing."""
+    if is_running(task) or not status.failing_dependents:
+        return is_running(task)
+    awaited = () if task.instance is None else task.instance.awaited
+    is_excused = bool(awaited) and set(awaited) <= set(status.failing_dependents)
+    return is_excused and is_live(task) and task.status.is_available
+
+
+def _instance_changed_at_ns(task: Task) -> int:
+    return 0 if task.instance is None else task.instance.changed_at_ns
+
+
+def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate:
+    """Return the update state of a slot that has neither succeeded nor seen a task fail."""
+    current = slot.current
+    if snapshot.awaits_owner(current):
+        # This is not the revision's fault, so there is no deadline.
+        owners = snapshot.list_owners(current)
+        if any(owner.node_id is None or owner.steady_after_ns for owner in owners):
+            return SlotUpdate(slot, Phase.UNPLACED)
+        return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True)
     if _is_unplaceable(snapshot, slot):
         return _unplaced_update(snapshot, slot)
     deadline_ns = _deadline_ns(snapshot, slot, status)
     if snapshot.now_ns >= deadline_ns:
         limit_s = status.policy.healthy_deadline_ns / 1e9
+        dependents = _list_judged_dependents(snapshot, current, status)
+        waited_for = (t for _, t in dependents if t.is_wanted and not t.status.is_available)
+        if current.status.is_available:
+            current = next(waited_for, current)
         detail = explain_status(current.status)
         is_unready = current.status.is_unready
         failure = "did not become ready within " if is_unready else "did not become healthy within "
@@ -386,11 +419,35 @@ def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[Text
         ):
             detail = explain_status(task.status)
             return f"{_label(task)}: " + detail, task.status.cause
+        if is_target and (failed := _find_failed_dependent(snapshot, task, status)):
+            return f"{_label(failed)}: " + explain_status(failed.status), failed.status.cause
     current = slot.current
     if is_given_up(current) and current.status.state in (TaskState.FAILED, TaskState.REJECTED):
         reason = current.status.error or current.status.state.value
         return f"{_label(current)}: " + reason, current.status.cause
     return "", None
+
+
+def _list_judged_dependents(
+    snapshot: Snapshot, owner: Task, status: UpdateStatus
+) -> list[tuple[Snapshot, Task]]:
+    """Return the dependents of a task that must work for its update to succeed."""
+    return [
+        (member, task)
+        for member, task in snapshot.list_dependents(owner)
+        if all(
+            row.service_name not in status.failing_dependents
+            for row in (task, *member.list_owners(task))
+        )
+    ]
+
+
+def _find_failed_dependent(snapshot: Snapshot, owner: Task, status: UpdateStatus) -> Task | None:
+    """Return a dependent that exited early in an instance that this update has created."""
+    if not snapshot.dependents or owner.created_at_ns < status.started_at_ns:
+        return None
+    dependents = _list_judged_dependents(snapshot, owner, status) if is_progressing(owner) else []
+    return next((task for member, task in dependents if _exited_early(member, task, status)), None)
 
 
 def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
@@ -426,6 +483,10 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
             (at for at in (current.unhealthy_at_ns, current.finished_at_ns) if at is not None), None
         )
         unready_at_ns = 0 if current.status.is_ready else current.ready_changed_at_ns
+        if current.instance is not None and current.instance.awaited:
+            unready_at_ns = max(
+                unready_at_ns, current.healthy_at_ns, current.instance.changed_at_ns
+            )
         since_ns = max(since_ns, failed_at_ns or unready_at_ns or current.updated_at_ns)
         if current.status.is_health_unknown:
             since_ns = max(since_ns, _unresponsive_until_ns(snapshot, slot))
@@ -439,7 +500,7 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
         )
         since_ns = max(min(created, default=since_ns), _unresponsive_until_ns(snapshot, slot))
     since_ns = max(since_ns, _nodes_changed_at_ns(snapshot, slot), _stopped_at_ns(snapshot, slot))
-    since_ns = max(since_ns, snapshot.service.hold_ended_at_ns)
+    since_ns = max(since_ns, _unblocked_at_ns(snapshot, current))
     if current.awaits_pacing:
         since_ns = snapshot.now_ns
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
@@ -453,6 +514,16 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
             stop_ns = max(stop_ns, snapshot.stop_bound_ns(task))
     start_ns = snapshot.start_bound_ns(current) + status.policy.healthy_deadline_ns
     return since_ns + stop_ns + start_ns
+
+
+def _unblocked_at_ns(snapshot: Snapshot, task: Task) -> int:
+    """Return when the last hold on a task's instance ended, or its owners became healthy."""
+    members = (snapshot, *snapshot.dependents.values())
+    return max(
+        *(member.service.hold_ended_at_ns for member in members),
+        *(owner.healthy_at_ns or 0 for owner in snapshot.list_owners(task)),
+        0,
+    )
 
 
 def _unresponsive_until_ns(snapshot: Snapshot, slot: Slot) -> int:

@@ -97,6 +97,30 @@ def watched_crashes(view: View, service: Service) -> set[str]:
     return completed | {task.id for chain in slots.values() for task in chain[-LOOP_CRASHES:]}
 
 
+def is_needed_by_group(view: View, task: Task) -> bool:
+    """Return whether the row of a finished task is needed for a binding.
+
+    An owner is retained while its dependents may run. A dependent's last task in an instance is
+    retained while its owners run, because it shows that the dependent is not restarted there.
+    """
+    for dependent in view.tasks_bound_to(task.id):
+        node = view.get(Node, dependent.node_id or "")
+        if not dependent.is_terminal and node is not None and node.state is not NodeState.DOWN:
+            return True
+    if not task.owner_task_ids or task.desired_state is DesiredState.REMOVE:
+        return False
+    owners = (view.get(Task, task_id) for task_id in task.owner_task_ids)
+    if not all(owner is not None and owner.is_wanted for owner in owners):
+        return False
+    bound = view.tasks_bound_to(task.owner_task_ids[0])
+    peers = (
+        other
+        for other in bound
+        if (other.service_id, other.owner_task_ids) == (task.service_id, task.owner_task_ids)
+    )
+    return max(peers, key=_age_order).id == task.id
+
+
 def _excess_history(history: list[Task], since_ns: int | None, limit: int) -> list[Task]:
     """Return a slot's terminated tasks that exceed the limit, oldest first.
 

@@ -9,7 +9,8 @@ changes. Each pass:
 4. Defers the stops that would exceed the disruption budget, or that have yet to pass their
    safe-to-stop check (`disruptions`).
 
-During a canary or blue-green release, these steps run once for each revision (`canary`).
+During a canary or blue-green release, these steps run once for each revision (`canary`). For a
+dependent, they apply within each instance of its group (`following`).
 
 No state is kept between passes. Step 3 depends on the slot's current task (see `slots`):
 
@@ -42,12 +43,14 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import UpdateOrder
 from skep.manager.database.store.core.command import COMMAND_CHANGES_LIMIT
+from skep.manager.orchestration.orchestrator.core import following
 from skep.manager.orchestration.orchestrator.core.canary import (
     Track,
     advance_canary,
     split_tracks,
     stop_retired,
 )
+from skep.manager.orchestration.orchestrator.core.coordination import enforce_member_budgets
 from skep.manager.orchestration.orchestrator.core.desired_slots import (
     DesiredSlots,
     desired_slots,
@@ -65,6 +68,7 @@ from skep.manager.orchestration.orchestrator.core.eviction import (
     replace_lost,
 )
 from skep.manager.orchestration.orchestrator.core.holds import stop_held_slots
+from skep.manager.orchestration.orchestrator.core.membership import Membership
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import (
     effective_order,
@@ -83,6 +87,7 @@ from skep.manager.orchestration.orchestrator.core.rollout import UpdateStep, adv
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_done,
+    is_live,
     is_progressing,
     is_running,
     is_up_to_date,
@@ -105,6 +110,8 @@ def reconcile(snapshot: Snapshot) -> Plan:
         plan = Plan()
         for task in snapshot.provisional:
             plan.decide().discard_provisional(task, "the service is changing")
+    if snapshot.membership is not None:
+        following.stop_dependents(snapshot.membership, plan)
     return plan
 
 
@@ -124,6 +131,15 @@ def _reconcile(snapshot: Snapshot) -> Plan:
         return plan
     if stop_retired(snapshot, plan) or awaits_wake(snapshot.service):
         return plan
+    return _reconcile_running(snapshot, plan)
+
+
+def _reconcile_running(snapshot: Snapshot, plan: Plan) -> Plan:
+    if (membership := snapshot.membership) is not None:
+        if following.stop_ownerless(snapshot, membership, plan):
+            return plan
+        if membership.owner_names:
+            return _reconcile_dependent(snapshot, membership, plan)
     canary = snapshot.service.canary
     if canary is not None and canary.phase.keeps_stable:
         return _reconcile_canary(snapshot, *split_tracks(snapshot, canary), plan)
@@ -142,6 +158,28 @@ def _reconcile_canary(snapshot: Snapshot, stable: Track, canary: Track, plan: Pl
     return plan
 
 
+def _reconcile_dependent(snapshot: Snapshot, membership: Membership, plan: Plan) -> Plan:
+    """Reconcile a dependent in each instance. Only the primary instances take part in updates."""
+    slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
+    _remove_surplus(slots, desired_slots(snapshot, slots), plan)
+    tracks = following.split_instances(snapshot, membership)
+    primary, *others = following.follow_owners(snapshot, membership, tracks, plan)
+    for track in others:
+        held = stop_held_slots(track.snapshot, track.slots, plan)
+        for slot in track.slots.values():
+            if slot.number not in held:
+                _reconcile_slot(track.snapshot, slot, plan, 0)
+    is_expected = membership.root_slots or (
+        snapshot.spec.mode.is_counted and snapshot.spec.replicas
+    )
+    if is_expected and not primary.slots and not plan.decisions:
+        # An update must not complete without having run anywhere.
+        return plan
+    plan = _reconcile_track(primary, plan)
+    plan.is_settled = plan.is_settled and not others
+    return plan
+
+
 def _reconcile_track(track: Track, plan: Plan) -> Plan:
     snapshot, slots, desired = track.snapshot, track.slots, track.desired
     retained = desired.retained
@@ -149,7 +187,7 @@ def _reconcile_track(track: Track, plan: Plan) -> Plan:
     _create_missing(snapshot, desired, plan)
     step = (
         UpdateStep(stop_held_slots(snapshot, retained, plan))
-        if snapshot.service.holds
+        if snapshot.is_held
         else advance_update(snapshot, retained, desired.count, plan)
     )
     if plan.rollback_reason is not None:
@@ -162,6 +200,8 @@ def _reconcile_track(track: Track, plan: Plan) -> Plan:
         if slot.number not in step.handled:
             moving += _reconcile_slot(snapshot, slot, plan, moving)
     blocked = enforce_budget(snapshot, plan)
+    if snapshot.membership is not None:
+        blocked += enforce_member_budgets(snapshot, snapshot.membership, retained, plan)
     is_outdated = any(task.revision != snapshot.service.task_revision for task in blocked)
     if step.completed is not None and not plan.decisions and not is_outdated:
         # Don't complete the update while decisions remain. They may not all fit into this pass, and
@@ -197,7 +237,7 @@ def _is_settled(
     creates initial tasks that can start immediately. `unconverged` lists the retained slots that
     have not converged.
     """
-    if plan.update is not None or plan.recheck_at_ns is not None or snapshot.service.holds:
+    if plan.update is not None or plan.recheck_at_ns is not None or snapshot.is_held:
         return False
     for decision in plan.decisions:
         if decision.updated:
@@ -270,9 +310,9 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
     if reason is not None:
         return move_slot(snapshot, slot, reason, plan, moving)
     if current.desired_state is DesiredState.READY and not is_held_back(snapshot, slot):
-        if not snapshot.service.awaits_dependencies:
+        if not snapshot.is_deferred(current):
             start_when_due(snapshot, current, snapshot.blockers(current), plan)
-    elif current.steady_after_ns and is_running(current):
+    elif current.steady_after_ns and is_live(current) and current.status.is_available:
         mark_steady_when_due(current, snapshot.now_ns, plan)
     return 0
 

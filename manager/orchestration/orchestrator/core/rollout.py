@@ -29,6 +29,7 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text, join_text
+from skep.manager.orchestration.orchestrator.core.coordination import find_busy_slots
 from skep.manager.orchestration.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
 from skep.manager.orchestration.orchestrator.core.member_order import (
     deferred_leader_slot,
@@ -272,9 +273,10 @@ def _update_next_slots(
     skipped = {leader, *changed, *unreachable, *_find_paced(status, updates)}
     remaining = [slot for slot in outdated if slot.number not in skipped]
     on_trial = created if status.is_unproven else 0
-    handed_over = _hand_over(snapshot, status, updates, plan, on_trial)
+    yielded = _count_yielded(snapshot, updates, plan)
+    handed_over = _hand_over(snapshot, status, updates, plan, on_trial + yielded)
     changed |= handed_over
-    budget = _free_parallelism(status, updates, len(handed_over) + on_trial)
+    budget = _free_parallelism(status, updates, len(handed_over) + on_trial + yielded)
     if status.state is UpdateState.ROLLBACK_STARTED:
         # Slots that the failed update took down are restored regardless of parallelism.
         down = sum(1 for slot in remaining if not slot.is_serving)
@@ -286,6 +288,18 @@ def _update_next_slots(
         _update_slot(snapshot, slot, status.policy, plan)
         changed.add(slot.number)
     return changed
+
+
+def _count_yielded(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> int:
+    """Return how many slots are busy only because of other members of the service's group."""
+    if snapshot.membership is None:
+        return 0
+    own = {update.slot.number for update in updates if update.is_busy}
+    count = len(find_busy_slots(snapshot, snapshot.membership) - own)
+    if count:
+        # The end of another member's delay does not trigger a pass.
+        plan.recheck(snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
+    return count
 
 
 def _find_paced(status: UpdateStatus, updates: list[SlotUpdate]) -> set[int]:

@@ -143,7 +143,7 @@ def may_serve(task: Task) -> bool:
     """
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.status.may_be_available
+        and task.may_be_available
         and task.lost_at_ns is None
     )
 

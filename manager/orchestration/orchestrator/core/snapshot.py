@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId
+from skep.domain.groups import owner_in
 from skep.domain.ingress import survives_drain
 from skep.domain.members import is_numbered
 from skep.domain.options.constraints import are_met
@@ -19,12 +20,23 @@ from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskRole, revision_id
 from skep.domain.rows.outages import NodeOutage, OutageStage
 from skep.domain.rows.problems import TaskReason
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.hooks import per_replica
-from skep.domain.spec.service import DisruptionBudget, RestartCondition, ServiceSpec, UpdateOrder
+from skep.domain.spec.service import (
+    DisruptionBudget,
+    RestartCondition,
+    ServiceMode,
+    ServiceSpec,
+    UpdateOrder,
+)
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.downgrades import protected_task_revision
+from skep.manager.orchestration.orchestrator.core.membership import (
+    Instance,
+    Membership,
+    read_membership,
+)
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.orchestration.scheduler.core.filters import (
     TaskRequirements,
@@ -58,6 +70,10 @@ reported the task in its current session.
 def never_silent(task: Task) -> int:
     """Treat every stored status as current, for callers that have no access to heartbeats."""
     return 0
+
+
+def _read_no_member(service: Service) -> Snapshot:
+    raise AssertionError(f"{service.name} is not a member of the group")
 
 
 @dataclass(frozen=True)
@@ -115,6 +131,12 @@ class Snapshot:
     silent_ns: SilentNs = never_silent
     provisional: Sequence[Task] = ()
     """The tasks that are about to replace others. They are not included in `tasks`."""
+    membership: Membership | None = None
+    """Set if the service or any of its tasks belongs to a group."""
+    read_member: Callable[[Service], Snapshot] = _read_no_member
+    """Returns the snapshot of another member of the group."""
+    instances: Mapping[int, Instance] = field(default_factory=dict)
+    """For a dependent, the instance of each slot to which new tasks are bound."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid.
@@ -122,7 +144,7 @@ class Snapshot:
         The store's time steps back slightly with each commit while the leader's clock is behind.
         A period that had ended in the earlier snapshot may then still be running.
         """
-        if self.now_ns < earlier.now_ns:
+        if self.now_ns < earlier.now_ns or self.membership or earlier.membership:
             return False
         is_same = self.service is earlier.service and self.nodes == earlier.nodes
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
@@ -134,12 +156,52 @@ class Snapshot:
         """The service's latest spec."""
         return self.service.spec
 
-    def start_bound_ns(self, task: Task) -> int:
-        """Return the startup time allowed by a task's health and readiness checks.
+    @functools.cached_property
+    def dependents(self) -> Mapping[str, Snapshot]:
+        """The snapshots of `Membership.downstream`, by service ID."""
+        services = () if self.membership is None else self.membership.downstream
+        return {service.id: self.read_member(service) for service in services}
 
-        Once the task has started, its worker reports this value, which also covers a health check
-        defined by the image.
+    def list_dependents(self, task: Task) -> list[tuple[Snapshot, Task]]:
+        """Return the tasks of `dependents` that are bound to a task, each with its snapshot."""
+        bound = self.membership.list_bound(task) if self.membership and self.dependents else ()
+        return [(member, t) for t in bound if (member := self.dependents.get(t.service_id))]
+
+    def list_owners(self, task: Task) -> list[Task]:
+        """Return the tasks to which a task is bound, directly or not."""
+        return [] if self.membership is None else self.membership.list_owners(task)
+
+    def is_bound(self, task: Task) -> bool:
+        """Return whether a task's owners decide where it runs."""
+        return self.membership is not None and self.membership.is_bound(task)
+
+    def awaits_owner(self, task: Task) -> bool:
+        """Return whether a task has not started because one of its owners is not healthy."""
+        return order(task.status.state) < order(TaskState.STARTING) and any(
+            owner.status.state is not TaskState.RUNNING or not owner.status.is_healthy
+            for owner in self.list_owners(task)
+        )
+
+    @property
+    def is_held(self) -> bool:
+        """Whether an operation or a node holds slots of the service or of its dependents."""
+        return any(member.service.holds for member in (self, *self.dependents.values()))
+
+    def start_bound_ns(self, task: Task) -> int:
+        """Return the startup time allowed by the checks of a task and of its dependents.
+
+        Once a task has started, its worker reports this value, which also covers a health check
+        defined by the image. A dependent with a longer healthy deadline adds the difference.
         """
+        deadline_ns = self.spec.update.healthy_deadline_ns
+        return self._own_start_bound_ns(task) + sum(
+            member._own_start_bound_ns(dependent)
+            + max(member.spec.update.healthy_deadline_ns - deadline_ns, 0)
+            for member, dependent in self.list_dependents(task)
+            if dependent.is_wanted
+        )
+
+    def _own_start_bound_ns(self, task: Task) -> int:
         if task.status.state is TaskState.STARTING and task.status.start_bound_ns:
             return task.status.start_bound_ns
         run = self.spec.task.run
@@ -170,11 +232,37 @@ class Snapshot:
 
         This is the case if it is exclusive, has writable storage, belongs to a service that is
         updated stop-first, or passes on the addresses of a numbered slot. An explicit order in the
-        latest spec also applies to older tasks.
+        latest spec also applies to older tasks. In a group, the task's dependents count as well,
+        and two tasks never overlap in a network namespace that they have joined.
         """
         return self._always_forbids_overlap(task) or self._hands_over_addresses(task)
 
     def _always_forbids_overlap(self, task: Task) -> bool:
+        if self._is_sole_in_slot(task):
+            return True
+        return self.membership is not None and (
+            self._group_forbids_overlap or bool(_find_network_owner(self.spec_for(task)))
+        )
+
+    @functools.cached_property
+    def _group_forbids_overlap(self) -> bool:
+        """Whether the service's dependents cannot run in two instances of a slot at once."""
+        # Both instances would share the network namespace of any other service.
+        replaced = {"", self.service.name, *(m.service.name for m in self.dependents.values())}
+        return any(
+            member.is_exclusive_to_slot or _find_network_owner(member.spec) not in replaced
+            for member in self.dependents.values()
+        )
+
+    @functools.cached_property
+    def is_exclusive_to_slot(self) -> bool:
+        """Whether the service's own tasks must not overlap, even in different instances."""
+        live = [task for task in self.tasks if not task.is_terminal]
+        kinds = {(task.revision, bool(task.volumes)): task for task in live}
+        is_declared = self.spec.task.is_exclusive or forbids_overlap(self.spec)
+        return is_declared or any(map(self._is_sole_in_slot, kinds.values()))
+
+    def _is_sole_in_slot(self, task: Task) -> bool:
         spec = self.spec_for(task)
         if spec.task.is_exclusive:
             return True
@@ -196,7 +284,7 @@ class Snapshot:
         return self.eviction_reason(task) is not None and any(
             other.slot != task.slot
             and other.is_wanted
-            and other.status.is_available
+            and other.is_available
             and self.loss_reason(other) is None
             and (other.slot > task.slot or self.eviction_reason(other) is None)
             for other in self.tasks
@@ -222,18 +310,31 @@ class Snapshot:
                 *(old for old in self._removed_writers if old.slot != new.slot),
             ]
         service_blockers = [
-            old
-            for old in candidates
-            if old.id != new.id
-            and self.is_alive(old)
-            and not self.is_abandoned(old)
-            and (old.desired_state is DesiredState.SHUTDOWN or self.forbids_overlap(old))
+            old for old in candidates if old.id != new.id and self._blocks(old, new)
         ]
         return [*service_blockers, *self.previous_writers()]
 
+    def _blocks(self, old: Task, new: Task) -> bool:
+        if old.owner_task_ids and old.owner_task_ids != new.owner_task_ids and old.is_wanted:
+            # The task of another instance may start as soon as it is placed.
+            may_run = self.is_alive(old) or old.node_id is None
+            return (
+                may_run and old.desired_state is DesiredState.RUNNING and self._is_sole_in_slot(old)
+            )
+        return (
+            self.is_alive(old)
+            and not self.is_abandoned(old)
+            and (old.desired_state is DesiredState.SHUTDOWN or self.forbids_overlap(old))
+        )
+
     def is_blocked(self, new: Task) -> bool:
         """Return whether a new task may only be prepared for now."""
-        return self.service.awaits_dependencies or bool(self.blockers(new))
+        return self.is_deferred(new) or bool(self.blockers(new))
+
+    def is_deferred(self, new: Task) -> bool:
+        """Return whether a new task waits for its turn in a handover, or for that of its owners."""
+        instance = self.instances.get(new.slot) if new.owner_task_ids else None
+        return self.service.awaits_dependencies or not (instance is None or instance.may_start)
 
     @functools.cached_property
     def _removed_writers(self) -> Sequence[Task]:
@@ -289,8 +390,42 @@ class Snapshot:
     def eviction_reason(self, task: Task) -> str | None:
         """Return why a running task must leave its node, or None if it may stay.
 
-        Tasks of global services never move (see `desired_slots`).
+        Tasks of global services never move (see `desired_slots`). In a group, the root's task
+        leaves on behalf of all members.
         """
+        if self.membership is None:
+            return self._find_own_eviction_reason(task)
+        if self.is_bound(task):
+            return _find_unlisted(task)
+        return self._find_own_eviction_reason(task) or self._displaced.get(task.id)
+
+    @functools.cached_property
+    def _displaced(self) -> Mapping[TaskId, str]:
+        """The tasks with a dependent that cannot run on their node, each with the reason."""
+        return {
+            owner.id: f"{task.name} must move: {reason}"
+            for member in self.dependents.values()
+            for task in member.tasks
+            if task.owner_task_ids and task.pinned_node_id is None and task.is_wanted
+            if not task.is_terminal and (reason := member._find_displacement(task))
+            for owner in member.list_owners(task)
+        }
+
+    def _find_displacement(self, task: Task) -> str | None:
+        """Return why a bound task cannot run on the node of its owners, or None if it can."""
+        if task.node_id is not None:
+            is_due = task.desired_state is DesiredState.RUNNING and not task.status.is_unlisted
+            return self._find_own_eviction_reason(task) if is_due else None
+        if task.status.state is not TaskState.PENDING or not task.status.error:
+            return None
+        owners = self.list_owners(task)
+        node_id = owners[0].node_id if owners and all(t.node_id for t in owners) else None
+        if node_id is None or self.service.hold_reason(task.slot):
+            return None
+        # The error may be from before the owners were placed.
+        return None if self.has_capacity(node_id, task) else "it does not fit on the node"
+
+    def _find_own_eviction_reason(self, task: Task) -> str | None:
         node = self.nodes.get(task.node_id) if task.node_id is not None else None
         if node is None or task.pinned_node_id is not None:
             return None
@@ -332,7 +467,8 @@ class Snapshot:
         """Return whether a successor on another node could run before a task has stopped."""
         is_member = is_numbered(self.spec_for(task))
         is_fixed = task.pinned_node_id is not None or bool(task.run) or self.is_pinned(task)
-        return not (is_member or is_fixed or self._always_forbids_overlap(task))
+        is_sole = self._is_sole_in_slot(task) or self._group_forbids_overlap
+        return not (is_member or is_fixed or is_sole)
 
     def is_abandoned(self, task: Task) -> bool:
         """Return whether nothing waits for a task that an unavailable engine was about to start.
@@ -344,7 +480,19 @@ class Snapshot:
         return not self._has_process(task) and self.can_move_start_first(task)
 
     def can_start(self, task: Task) -> bool:
-        """Return whether a task is prepared, on a node that is able to start it now."""
+        """Return whether a task is prepared, on a node that is able to start it now.
+
+        Dependents that are running in the slot must also be prepared to follow it.
+        """
+        prepared = {
+            dependent.service_id
+            for _, dependent in self.list_dependents(task)
+            if dependent.is_wanted and dependent.status.state is TaskState.READY
+        }
+        for member in self.dependents.values():
+            is_up = any(t.is_wanted and t.status.is_up for t in member.tasks_in_slot(task.slot))
+            if is_up and member.service.id not in prepared:
+                return False
         if task.status.state is not TaskState.READY or self.loss_reason(task) is not None:
             return False
         node, engine = self.nodes.get(task.node_id or NodeId("")), self.spec_for(task).task.engine
@@ -352,6 +500,8 @@ class Snapshot:
 
     def may_stay(self, task: Task) -> bool:
         """Return whether a task of the current revision is neither lost nor due for eviction."""
+        if task.id in self._displaced:
+            return False
         if task.node_id in self._eligible_nodes and task.lost_at_ns is None and not self._crowded:
             return _find_unlisted(task) is None
         return self.loss_reason(task) is None and self.eviction_reason(task) is None
@@ -425,7 +575,10 @@ class Snapshot:
         results, key = self._constraint_results, (node.id, revision)
         if key not in results:
             spec = self.spec_of(revision) or self.spec
-            results[key] = are_met(spec.task.placement.constraints, node)
+            # The slots of a global group exist only where all of its members may run.
+            others = self.dependents.values() if spec.mode is ServiceMode.GLOBAL else ()
+            specs = (spec, *(member.spec for member in others))
+            results[key] = all(are_met(item.task.placement.constraints, node) for item in specs)
         return results[key]
 
     def node_changed_at_ns(self, task: Task) -> int:
@@ -476,8 +629,8 @@ class Snapshot:
         )
 
     def new_task(self, slot: int, revision: int, pinned_node_id: NodeId | None = None) -> Task:
-        """Build a new task, optionally pinned to a node."""
-        return Task(
+        """Build a new task, optionally pinned to a node. A dependent's task is bound."""
+        task = Task(
             id=TaskId(self.new_id()),
             namespace=self.service.namespace,
             service_id=self.service.id,
@@ -486,6 +639,13 @@ class Snapshot:
             slot=slot,
             pinned_node_id=pinned_node_id,
         )
+        if self.membership is None:
+            return task
+        return self.membership.bind(task, self.instances.get(slot), self.tasks_in_slot(slot))
+
+
+def _find_network_owner(spec: ServiceSpec) -> str:
+    return owner_in(spec.task.run.container.network_mode)
 
 
 def _find_unlisted(task: Task) -> str | None:
@@ -535,6 +695,13 @@ def read_snapshot(
         capacity_checks.append(node_id)
         return capacity.has_capacity(node_id, task)
 
+    members: dict[str, Snapshot] = {}
+
+    def read_member(member: Service) -> Snapshot:
+        if member.id not in members:
+            members[member.id] = read_snapshot(view, member, now_ns, new_id, silent_ns)
+        return members[member.id]
+
     writers = functools.cache(lambda: previous_writers(view, service))
     return Snapshot(
         service=service,
@@ -566,6 +733,8 @@ def read_snapshot(
         find_check_revision=lambda task: find_check_revision(view, service, task),
         silent_ns=silent_ns,
         provisional=list_provisional(view, service.id),
+        membership=read_membership(view, service, tasks),
+        read_member=read_member,
     )
 
 

@@ -114,7 +114,7 @@ def find_check(snapshot: Snapshot, task: Task) -> Revision | None:
             # The slot returns to its previous task, or its lost node has returned with a duplicate.
             is_duplicate = other.revision == task.revision and not snapshot.eviction_reason(task)
             # A task that has been replaced because of an engine outage cannot run its check.
-            is_replaced = other.status.is_available and snapshot.find_engine_outage(task)
+            is_replaced = other.is_available and snapshot.find_engine_outage(task)
             if other.created_at_ns < task.created_at_ns or is_duplicate or is_replaced:
                 return None
     return revision
@@ -123,8 +123,13 @@ def find_check(snapshot: Snapshot, task: Task) -> Revision | None:
 def write_requests(
     snapshot: Snapshot, requests: dict[TaskId, StopCheckRequest], plan: Plan
 ) -> None:
-    """Add the decisions that give the running tasks exactly these requests."""
+    """Add the decisions that give the running tasks exactly these requests.
+
+    Other requests remain while an owner waits, because it may have made them.
+    """
     outdated = [t for t in snapshot.tasks if t.stop_check != requests.get(t.id) and t.is_wanted]
+    if snapshot.membership and any(owner.budget_wait for owner in snapshot.membership.upstream):
+        outdated = [task for task in outdated if task.id in requests]
     changed = plan.updated if outdated else {}
     for task in outdated:
         if task.id not in changed:

@@ -1,0 +1,225 @@
+"""Makes the tasks of a dependent follow those of its owners. Used by `reconcile`.
+
+Every instance (see `membership`) gets one task of the dependent. Within an instance, the dependent
+is restarted and updated by the usual rules, which see only that instance's tasks. Updates apply to
+the primary instance of each slot, and any other instance takes its revision from there.
+
+Only the root's tasks are moved or replaced because of their node. Stopping a task stops all tasks
+that are bound to it in the same transaction (`stop_dependents`).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.objects import Task, TaskRole
+from skep.domain.rows.problems import TaskReason
+from skep.domain.rows.states import DesiredState, desired_order
+from skep.manager.orchestration.orchestrator.core.canary import Track
+from skep.manager.orchestration.orchestrator.core.desired_slots import (
+    DesiredSlots,
+    find_stable_revision,
+)
+from skep.manager.orchestration.orchestrator.core.membership import Instance, Membership
+from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
+from skep.manager.orchestration.orchestrator.core.slots import Slot, sort_by_age
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+
+# How long an owner's exit may be reported after that of its dependents, which stop first.
+OWNER_EXIT_NS = 15 * SECOND_NS
+
+
+def stop_dependents(membership: Membership, plan: Plan) -> None:
+    """Extend each decision that stops a task to the tasks that are bound to it."""
+    stopped: set[str] = set()
+    for decision in plan.decisions:
+        for owner in [task for task in decision.updated.values() if not task.is_wanted]:
+            desired, reason = owner.desired_state, f"its owner {owner.name} is stopping"
+            for task in membership.list_bound(owner):
+                stopped.add(task.id)
+                if task.role is TaskRole.PROVISIONAL:
+                    decision.discard_provisional(task, reason)
+                elif desired_order(task.desired_state) < desired_order(desired):
+                    decision.set_desired(task, desired, reason)
+    for decision in plan.decisions if stopped else ():
+        # A change to the request for a safe-to-stop check must not undo the stop.
+        updated = decision.updated.items()
+        decision.updated = {k: task for k, task in updated if not (task.is_wanted and k in stopped)}
+
+
+def stop_ownerless(snapshot: Snapshot, membership: Membership, plan: Plan) -> bool:
+    """Stop the tasks whose owners have exited or were stopped outside of the orchestrator.
+
+    Return whether there are any.
+    """
+    tasks = [task for task in snapshot.tasks if task.is_wanted and not membership.has_owners(task)]
+    for task in tasks:
+        plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its owner is gone")
+    return bool(tasks)
+
+
+def split_instances(snapshot: Snapshot, membership: Membership) -> list[Track]:
+    """Return a track with the primary instance of each slot, and tracks for further instances.
+
+    Lost instances are omitted. An instance without a task is a missing slot of its track.
+    """
+    ranks: list[dict[int, Instance]] = [{}]
+    for number, instances in membership.instances.items():
+        for rank, instance in enumerate(item for item in instances if not item.is_lost):
+            if rank == len(ranks):
+                ranks.append({})
+            # If two instances started the same writer in one pass, neither would block the other.
+            is_deferred = rank > 0 and snapshot.is_exclusive_to_slot
+            ranks[rank][number] = (
+                dataclasses.replace(instance, may_start=False) if is_deferred else instance
+            )
+    return [
+        _build_track(dataclasses.replace(snapshot, instances=instances), membership, not rank)
+        for rank, instances in enumerate(ranks)
+    ]
+
+
+def _build_track(snapshot: Snapshot, membership: Membership, is_primary: bool) -> Track:
+    slots, missing = {}, {}
+    for number, instance in snapshot.instances.items():
+        bindings = {other.owner_task_ids for other in membership.instances[number]}
+        tasks = [
+            task
+            for task in snapshot.tasks_in_slot(number)
+            if task.desired_state is not DesiredState.REMOVE
+            and (
+                task.owner_task_ids == instance.owner_task_ids
+                # A task from before the service had these owners runs until it is replaced.
+                or (is_primary and task.is_wanted and task.owner_task_ids not in bindings)
+            )
+        ]
+        if tasks:
+            slots[number] = Slot(number, tuple(sort_by_age(tasks)), snapshot.service.task_revision)
+        else:
+            missing[number] = instance.root.pinned_node_id
+    return Track(snapshot, slots, DesiredSlots(slots, missing))
+
+
+def follow_owners(
+    snapshot: Snapshot, membership: Membership, tracks: Sequence[Track], plan: Plan
+) -> list[Track]:
+    """Give each instance a task of the right revision.
+
+    Return the tracks without missing slots, and without the slots that this step has changed.
+    """
+    _wait_for_lost(snapshot, membership, plan)
+    ahead = {slot for hold in snapshot.service.holds if hold.node_id for slot in hold.slots}
+    remaining = []
+    for track in tracks:
+        slots = dict(track.slots)
+        for number in (number for number in track.snapshot.instances if number not in ahead):
+            slot = slots.get(number)
+            revisions = (
+                _choose_primary_revisions(track.snapshot, membership, number, slot)
+                if track is tracks[0]
+                else _choose_secondary_revisions(snapshot, membership, tracks[0].slots.get(number))
+            )
+            if revisions and (slot is None or _is_outdated(track, slot, revisions)):
+                _replace(track.snapshot, number, slots.pop(number, None), revisions[0], plan)
+            elif slot is not None and _awaits_owner_exit(slot.current, snapshot.now_ns, plan):
+                del slots[number]
+        remaining.append(Track(track.snapshot, slots, DesiredSlots(slots)))
+    return remaining
+
+
+def _awaits_owner_exit(task: Task, now_ns: int, plan: Plan) -> bool:
+    """Return whether a task stopped for an owner that is exiting, as its successor would."""
+    if task.status.reason is not TaskReason.OWNER_STOPPED or not task.is_wanted:
+        return False
+    due_ns = (task.finished_at_ns or 0) + OWNER_EXIT_NS
+    if now_ns < due_ns:
+        plan.recheck(due_ns)
+    return now_ns < due_ns
+
+
+def _wait_for_lost(snapshot: Snapshot, membership: Membership, plan: Plan) -> None:
+    """Keep the tasks of lost instances, except for those that could start unchecked later."""
+    for task in _list_lost(snapshot, membership.instances):
+        if task.node_id is None:
+            plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its owner's node is lost")
+        elif task.lost_at_ns is None and (reason := snapshot.loss_reason(task)):
+            plan.decide().mark_lost(task, snapshot.now_ns, reason)
+
+
+def _list_lost(snapshot: Snapshot, instances: Mapping[int, Sequence[Instance]]) -> Iterator[Task]:
+    for number, candidates in instances.items():
+        lost = {instance.owner_task_ids for instance in candidates if instance.is_lost}
+        for task in snapshot.tasks_in_slot(number) if lost else ():
+            if task.owner_task_ids in lost and task.is_wanted and not task.is_terminal:
+                yield task
+
+
+def _choose_primary_revisions(
+    snapshot: Snapshot, membership: Membership, number: int, slot: Slot | None
+) -> tuple[int, ...]:
+    """Return the revisions that a primary instance may run, starting with that of a new task.
+
+    Return none if the service's update is responsible for the slot's tasks.
+    """
+    target, status = snapshot.service.task_revision, snapshot.service.update
+    if status is None or not (status.state.is_active or status.state.is_paused):
+        # The update may have ended while the instance was lost.
+        has_failed = slot is not None and status is not None and number in status.failed_slots
+        return () if has_failed else (target,)
+    if slot is not None:
+        return ()
+    started = [task for task in snapshot.tasks_in_slot(number) if _was_started(task)]
+    last = sort_by_age(started)[-1] if started else None
+    is_kept = last is not None and (status.state.is_active or last.healthy_at_ns is not None)
+    revision = last.revision if last and is_kept else find_stable_revision(snapshot)
+    is_usable = membership.has_current_owners(revision)
+    return (revision if is_usable and not _is_updated_with_owner(membership) else target,)
+
+
+def _choose_secondary_revisions(
+    snapshot: Snapshot, membership: Membership, primary: Slot | None
+) -> tuple[int, ...]:
+    """Return the revisions that a further instance may run, starting with that of a new task."""
+    if primary is None:
+        return ()
+    target, status = snapshot.service.task_revision, snapshot.service.update
+    revisions: tuple[int, ...] = (primary.representative.revision,)
+    if status is not None and status.state.is_active:
+        # The root may be moving because the primary instance's next task does not fit its node.
+        is_due = primary.current.revision == target or _is_updated_with_owner(membership)
+        revisions = (target,) if is_due else (*revisions, target)
+    return tuple(filter(membership.has_current_owners, revisions))
+
+
+def _is_updated_with_owner(membership: Membership) -> bool:
+    """Return whether an owner's rollout carries the service's update, so slots restart once."""
+    services = (membership.service, *membership.upstream)
+    active = [row.update is not None and row.update.state.is_active for row in services]
+    return active[0] and any(active[1:])
+
+
+def _was_started(task: Task) -> bool:
+    return task.desired_state is not DesiredState.READY and not task.is_canceled
+
+
+def _is_outdated(track: Track, slot: Slot, revisions: Sequence[int]) -> bool:
+    owner_task_ids = track.snapshot.instances[slot.number].owner_task_ids
+    return slot.current.revision not in revisions or slot.current.owner_task_ids != owner_task_ids
+
+
+def _replace(snapshot: Snapshot, number: int, slot: Slot | None, revision: int, plan: Plan) -> None:
+    """Create a task in an instance in place of its `slot`, without using a restart attempt."""
+    decision, instance = Decision(), snapshot.instances[number]
+    for old in () if slot is None else slot.tasks:
+        if old.is_wanted:
+            decision.set_desired(old, DesiredState.SHUTDOWN, "outdated for its instance")
+    new = snapshot.new_task(number, revision, instance.root.pinned_node_id)
+    history = (t for t in snapshot.tasks_in_slot(number) if t.desired_state != DesiredState.REMOVE)
+    for last in sort_by_age(task for task in history if task.revision == revision)[-1:]:
+        new = replace(new, attempt=last.attempt, steady_after_ns=last.steady_after_ns)
+    if decision.updated or snapshot.is_blocked(new):
+        new = replace(new, desired_state=DesiredState.READY)
+    decision.create(new, f"follows {instance.root.name}")
+    plan.decisions.append(decision)

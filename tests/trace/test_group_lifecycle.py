@@ -1,0 +1,288 @@
+"""Traces of services that share namespaces: following, moves, node loss and scaling."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from skep.domain.base import replace
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Cluster, Task
+from skep.domain.rows.problems import TaskReason
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.service import (
+    DOCKER,
+    Placement,
+    Resources,
+    RestartCondition,
+    RestartPolicy,
+    ServiceMode,
+    ServiceSpec,
+)
+from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.orchestration.orchestrator.core.slots import is_running
+from tests.trace.support.events import assert_events, stage
+from tests.trace.support.members import set_status
+from tests.trace.support.stage import Stage
+from tests.trace.test_holds import finish, hold
+from tests.trace.test_partial_rollback import CRASHING, DATA, deploy, run, shop, version_of
+from tests.trace.test_stack_lifecycle import request
+from tests.trace.test_stack_order import service
+
+__all__ = ["stage"]
+
+GIB = 1 << 30
+NEVER = RestartPolicy(condition=RestartCondition.NONE)
+
+
+def vpn(version: int = 1, name: str = "vpn", **changes: Any) -> ServiceSpec:
+    return service(name, version, **{"engine": DOCKER, "image": name, **changes})
+
+
+def app(version: int = 1, name: str = "app", owner: str = "vpn", **changes: Any) -> ServiceSpec:
+    container = ContainerSpec(network_mode=f"service:{owner}")
+    return vpn(version, name, **{"container": container, **changes})
+
+
+def live(stage: Stage, name: str) -> list[Task]:
+    return [task for task in stage.tasks(name) if task.is_wanted and not task.is_terminal]
+
+
+def versions(stage: Stage, name: str) -> list[int]:
+    return [version_of(stage, task) for task in stage.tasks(name) if is_running(task)]
+
+
+def assert_paired(stage: Stage, count: int, owner: str = "vpn", name: str = "app") -> None:
+    """Assert that each of `count` slots has one serving instance, and no other task."""
+    owners, dependents = live(stage, owner), live(stage, name)
+    assert [is_running(task) for task in (*owners, *dependents)] == [True] * 2 * count
+    assert all(o.id in d.owner_task_ids for o, d in zip(owners, dependents, strict=True))
+
+
+def test_dependent_follows_a_crashed_owner_without_using_an_attempt(stage: Stage) -> None:
+    deploy(stage, vpn(), app(restart=NEVER))
+    stage.fail("vpn.1")
+    stage.settle()
+    assert stage.task("app.1").desired_state is DesiredState.READY
+    run(stage)
+    assert_paired(stage, 1)
+    assert [task.attempt for task in stage.tasks("app")] == [0, 0]
+
+
+def test_dependent_restarts_without_its_owner(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    stage.fail("app.1")
+    run(stage)
+    stage.restart_task("app.1")
+    run(stage)
+    assert_paired(stage, 1)
+    assert (len(stage.tasks("vpn")), len(stage.tasks("app"))) == (1, 3)
+
+
+def test_restarted_owner_stops_once_its_dependents_are_prepared(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    old = stage.task("vpn.1")
+    stage.restart_task("vpn.1")
+    run(stage, 4, stalled=["app"])
+    assert stage.tasks("vpn")[0].is_wanted
+    run(stage)
+    assert_paired(stage, 1)
+    assert live(stage, "vpn")[0].id != old.id
+
+
+def test_dependent_follows_an_owner_that_a_user_has_removed(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    stage.remove_task("vpn.1")
+    stage.settle()
+    assert not stage.tasks("app")[0].is_wanted
+    run(stage)
+    assert_paired(stage, 1)
+
+
+def test_dependent_is_not_restarted_in_an_owner_that_is_being_killed(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    set_status(
+        stage, stage.task("app.1"), state=TaskState.SHUTDOWN, reason=TaskReason.OWNER_STOPPED
+    )
+    stage.advance(5)
+    assert len(stage.tasks("app")) == 1
+    run(stage)
+    assert_paired(stage, 1)
+
+
+def test_chain_and_second_owner_follow_the_root(stage: Stage) -> None:
+    both = ContainerSpec(network_mode="service:app", pid="service:watcher")
+    members = vpn(replicas=2), app(replicas=2), vpn(1, "watcher", replicas=2)
+    deploy(stage, *members, app(1, "tool", container=both, replicas=2))
+    for name in ("vpn.1", "app.2", "watcher.1"):
+        stage.fail(name)
+        run(stage, 10)
+        for owner, dependent in ("vpn", "app"), ("app", "tool"), ("watcher", "tool"):
+            assert_paired(stage, 2, owner, dependent)
+    assert len(stage.tasks("vpn")) == 3
+
+
+def test_exhausted_owner_leaves_its_dependents_stopped(stage: Stage) -> None:
+    deploy(stage, vpn(restart=NEVER), app())
+    stage.fail("vpn.1")
+    run(stage)
+    assert [task.is_terminal and not task.is_wanted for task in stage.tasks("app")] == [True]
+    deploy(stage, vpn(2, restart=NEVER), app())
+    assert_paired(stage, 1)
+
+
+def test_one_shot_dependent_runs_once_in_each_instance(stage: Stage) -> None:
+    cluster = stage.store.tables.get(Cluster, "c1")
+    stage.store.commit(lambda tx: tx.update(replace(cluster, task_history_limit=1)))
+    deploy(stage, vpn(), app(restart=NEVER))
+    stage.fail("app.1", TaskState.COMPLETE)
+    run(stage, 4)
+    first = stage.task("app.1")
+    # The task of an abandoned instance must not displace the record of the completion.
+    deploy(stage, vpn(CRASHING), app(restart=NEVER))
+    assert first.id in {task.id for task in stage.tasks("app")}
+    assert live(stage, "app") == []
+    stage.report(live(stage, "vpn")[0], TaskState.FAILED, "exit 1")
+    run(stage, 10)
+    assert_paired(stage, 1)
+    assert live(stage, "app")[0].owner_task_ids != first.owner_task_ids
+
+
+def test_drain_starts_a_whole_instance_first(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    stage.set_availability("n1", Availability.DRAIN)
+    stage.events()
+    stage.run()
+    assert_events(
+        stage,
+        """
+        30.0 vpn.1b created, to be running
+        30.0 app.1b created, to be running
+        30.0 vpn.1b assigned to n2
+        30.0 app.1b assigned to n2
+        30.0 vpn.1b running
+        30.0 app.1b running
+        30.0 vpn.1a to stop
+        30.0 app.1a to stop
+        30.0 app.1a shutdown
+        30.0 vpn.1a shutdown
+        """,
+    )
+
+
+def test_drain_stops_first_if_a_dependent_must_not_run_twice(stage: Stage) -> None:
+    deploy(stage, vpn(), app(stop_after_disconnect_ns=60 * 10**9))
+    stage.set_availability("n1", Availability.DRAIN)
+    stage.settle()
+    assert [task.desired_state for task in live(stage, "vpn")][1:] == [DesiredState.READY]
+    run(stage)
+    assert_paired(stage, 1)
+    assert stage.task("app.1").node_id == "n2"
+
+
+def test_group_moves_for_the_constraint_of_a_dependent(stage: Stage) -> None:
+    stage.label("n1", disk="ssd")
+    deploy(stage, vpn(), app(placement=Placement(constraints=("node.labels.disk==ssd",))))
+    stage.label("n1")
+    run(stage)
+    assert [task.node_id for task in stage.tasks("app") if is_running(task)] == ["n1"]
+    stage.label("n2", disk="ssd")
+    run(stage)
+    assert_paired(stage, 1)
+    assert stage.task("app.1").node_id == "n2"
+
+
+def test_group_moves_for_a_new_dependent_that_does_not_fit(stage: Stage) -> None:
+    deploy(stage, vpn())
+    stage.register("big", memory_bytes=64 * GIB)
+    deploy(stage, vpn(), app(reservations=Resources(memory_bytes=32 * GIB)))
+    assert_paired(stage, 1)
+    assert stage.task("app.1").node_id == "big"
+
+
+def test_lost_instance_is_replaced_as_a_whole(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    stage.mark_down("n1")
+    run(stage, 4, stalled=["app"])
+    assert [task.lost_at_ns is not None for task in live(stage, "app")] == [True, False]
+    run(stage)
+    assert_paired(stage, 1)
+    assert stage.task("app.1").node_id == "n2"
+
+
+def test_returning_instance_is_kept(stage: Stage) -> None:
+    deploy(stage, vpn(), app(mounts=(DATA,)))
+    tasks = [task.id for task in (*stage.tasks("vpn"), *stage.tasks("app"))]
+    stage.mark_down("n1")
+    run(stage, 4)
+    stage.register("n1")
+    run(stage)
+    assert [task.id for task in (*live(stage, "vpn"), *live(stage, "app"))] == tasks
+
+
+def test_fenced_dependent_waits_for_its_lost_predecessor(stage: Stage) -> None:
+    deploy(stage, vpn(), app(stop_after_disconnect_ns=600 * 10**9))
+    stage.mark_down("n1")
+    run(stage)
+    assert stage.task("app.1").desired_state is DesiredState.READY
+
+
+def test_all_members_lose_the_same_slots(stage: Stage) -> None:
+    deploy(stage, vpn(replicas=3, restart=NEVER), app(replicas=3))
+    stage.fail("vpn.1")
+    run(stage, 4)
+    deploy(stage, vpn(replicas=2, restart=NEVER), app(replicas=2))
+    assert [task.slot for task in stage.tasks("app")] == [2, 3]
+    deploy(stage, vpn(replicas=4, restart=NEVER), app(replicas=4))
+    assert_paired(stage, 4)
+
+
+def test_global_group_runs_where_all_members_may(stage: Stage) -> None:
+    ssd = Placement(constraints=("node.labels.disk==ssd",))
+    stage.label("n1", disk="ssd")
+    deploy(stage, vpn(mode=ServiceMode.GLOBAL), app(mode=ServiceMode.GLOBAL, placement=ssd))
+    assert_paired(stage, 1)
+    stage.label("n2", disk="ssd")
+    run(stage, 4)
+    assert_paired(stage, 2)
+    stage.set_availability("n1", Availability.DRAIN)
+    run(stage, 4)
+    assert_paired(stage, 1)
+
+
+def test_stopped_group_starts_again(stage: Stage) -> None:
+    deploy(stage, vpn(replicas=2), app(replicas=2))
+    request(stage, stop_stack)
+    run(stage, 6)
+    assert live(stage, "vpn") == live(stage, "app") == []
+    request(stage, start_stack)
+    run(stage, 6)
+    assert_paired(stage, 2)
+
+
+def test_held_dependent_does_not_disturb_its_owner(stage: Stage) -> None:
+    deploy(stage, vpn(), app(mounts=(DATA,)))
+    hold(stage)
+    run(stage, 6)
+    assert versions(stage, "app") == []
+    finish(stage)
+    run(stage, 6)
+    assert_paired(stage, 1)
+    assert len(stage.tasks("vpn")) == 1
+
+
+def test_service_joins_and_leaves_a_group(stage: Stage) -> None:
+    deploy(stage, vpn(replicas=2), vpn(1, "app", replicas=2))
+    deploy(stage, vpn(replicas=2), app(2, replicas=2))
+    assert_paired(stage, 2)
+    deploy(stage, vpn(replicas=2), vpn(3, "app", replicas=2))
+    assert versions(stage, "app") == [3, 3]
+    assert not any(task.owner_task_ids for task in live(stage, "app"))
+
+
+def test_removed_group_leaves_no_rows(stage: Stage) -> None:
+    stage.deploy(shop(vpn(replicas=2), app(replicas=2)))
+    run(stage, 4)
+    stage.remove_stack()
+    run(stage, 6)
+    assert list(stage.store.tables.all(Task)) == []

@@ -1,0 +1,254 @@
+"""Traces of updates, rollbacks and disruption budgets in groups."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pytest
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.stop_checks import StopCheckResult
+from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.service import (
+    DisruptionBudget,
+    HealthCheck,
+    Resources,
+    ServiceSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
+from skep.domain.tasktext import reveal
+from tests.trace.support.events import stage
+from tests.trace.support.members import set_status
+from tests.trace.support.stage import Stage
+from tests.trace.test_group_lifecycle import GIB, app, assert_paired, live, versions, vpn
+from tests.trace.test_partial_rollback import (
+    CRASHING,
+    DATA,
+    START_FIRST,
+    deploy,
+    run,
+    shop,
+    version_of,
+    workers,
+)
+
+__all__ = ["stage"]
+
+STOP_FIRST = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
+ONE = DisruptionBudget(max_unavailable=1)
+
+
+def status_of(stage: Stage, name: str) -> UpdateStatus:
+    status = stage.service(name).update
+    assert status is not None
+    return status
+
+
+def count_serving(stage: Stage) -> int:
+    """Count the slots in which an owner and all of its dependents are desired and running."""
+    names = {task.service_name for task in stage.store.tables.all(Task)}
+    slots = set()
+    for owner in live(stage, "vpn"):
+        tasks = owner, *stage.store.tables.tasks_bound_to(owner.id)
+        if {t.service_name for t in tasks if t.is_wanted and t.status.is_available} == names:
+            slots.add(owner.slot)
+    return len(slots)
+
+
+def watch(stage: Stage, seconds: int = 40, stalled: Collection[str] = ()) -> int:
+    """Run the cluster one report per task and second, and return the fewest serving slots."""
+    lowest = count_serving(stage)
+    for _ in range(seconds):
+        stage.advance(1)
+        lowest = min(lowest, count_serving(stage))
+        stage.work(workers(stage, stalled))
+    stage.settle()
+    return lowest
+
+
+def update(stage: Stage, spec: ServiceSpec) -> None:
+    """Update a service of the stack directly."""
+    current = stage.service(spec.name).spec
+    stage.update(replace(current, task=replace(current.task, run=spec.task.run)))
+
+
+def test_update_of_a_dependent_stops_first_and_keeps_the_owner(stage: Stage) -> None:
+    deploy(stage, vpn(replicas=3), app(replicas=3, update=START_FIRST))
+    stage.deploy(shop(vpn(replicas=3), app(2, replicas=3, update=START_FIRST)))
+    assert watch(stage) == 2
+    assert versions(stage, "app") == [2, 2, 2]
+    assert len(stage.tasks("vpn")) == 3
+
+
+@pytest.mark.parametrize(("policy", "lowest"), [(UpdatePolicy(), 3), (STOP_FIRST, 2)])
+def test_update_of_an_owner_waits_for_each_instance(
+    stage: Stage, policy: UpdatePolicy, lowest: int
+) -> None:
+    policy = replace(policy, monitor_ns=0)
+    deploy(stage, vpn(replicas=3, update=policy), app(replicas=3))
+    stage.deploy(shop(vpn(2, replicas=3, update=policy), app(replicas=3)))
+    assert watch(stage, 10, stalled=["app"]) == 3
+    assert watch(stage) == lowest
+    assert_paired(stage, 3)
+    assert versions(stage, "vpn") == [2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    "dependent",
+    [
+        app(mounts=(DATA,)),
+        app(update=STOP_FIRST),
+        app(container=ContainerSpec(network_mode="service:vpn", is_privileged=True)),
+    ],
+    ids=["storage", "order", "devices"],
+)
+def test_any_member_can_forbid_a_second_instance(stage: Stage, dependent: ServiceSpec) -> None:
+    deploy(stage, vpn(), dependent)
+    stage.deploy(shop(vpn(2), dependent))
+    assert watch(stage, 20) == 0
+    assert_paired(stage, 1)
+    assert versions(stage, "vpn") == [2]
+
+
+def test_dependent_that_fails_in_the_new_namespace_rolls_the_owner_back(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    old = stage.task("app.1")
+    update(stage, vpn(2))
+    watch(stage, 3, stalled=["app"])
+    stage.fail("app.1")
+    assert watch(stage, 10) == 1
+    status = status_of(stage, "vpn")
+    assert status.state is UpdateState.ROLLBACK_COMPLETED
+    assert "task app.1" in reveal(status.message)
+    assert [task.id for task in live(stage, "app")] == [old.id]
+
+
+def test_dependent_that_never_starts_fails_the_update_of_the_owner(stage: Stage) -> None:
+    policy = UpdatePolicy(healthy_deadline_ns=10 * SECOND_NS)
+    deploy(stage, vpn(update=policy), app(update=policy))
+    update(stage, vpn(2))
+    run(stage, 20, stalled=["app"])
+    assert status_of(stage, "vpn").state.is_rollback
+    assert "task app.1" in reveal(status_of(stage, "vpn").message)
+
+
+def test_owner_allows_for_the_deadline_of_its_dependent(stage: Stage) -> None:
+    deploy(stage, vpn(update=UpdatePolicy(healthy_deadline_ns=10 * SECOND_NS)), app())
+    update(stage, vpn(2))
+    run(stage, 20, stalled=["app"])
+    run(stage)
+    assert status_of(stage, "vpn").state is UpdateState.COMPLETED
+
+
+def test_failing_dependent_does_not_block_the_deploy_that_repairs_it(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    stage.fail("app.1")
+    run(stage, 4, stalled=["app"])
+    update(stage, vpn(2))
+    run(stage, stalled=["app"])
+    assert status_of(stage, "vpn").state is UpdateState.COMPLETED
+
+
+def test_failed_update_of_a_dependent_is_rolled_back_alone(stage: Stage) -> None:
+    deploy(stage, vpn(replicas=2), app(replicas=2))
+    update(stage, app(CRASHING))
+    assert watch(stage, 20) == 1
+    assert versions(stage, "app") == [1, 1]
+    assert len(stage.tasks("vpn")) == 2
+
+
+@pytest.mark.parametrize("names", [("vpn", "app"), ("app", "vpn"), ("app", "logs")])
+@pytest.mark.parametrize("lead_s", [0, 3, 9])
+def test_concurrent_updates_share_their_parallelism(
+    stage: Stage, names: tuple[str, str], lead_s: int
+) -> None:
+    options = {"replicas": 3, "update": replace(STOP_FIRST, monitor_ns=0)}
+    stage.deploy(shop(vpn(**options), app(1, "app", **options), app(1, "logs", **options)))
+    run(stage, 2)
+    lowest = []
+    for name, seconds in zip(names, (lead_s, 30), strict=True):
+        update(stage, vpn(2) if name == "vpn" else app(2, name))
+        lowest.append(watch(stage, seconds))
+    assert min(lowest) == 2
+    assert [versions(stage, name) for name in names] == [[2, 2, 2]] * 2
+
+
+def test_update_of_an_owner_carries_that_of_its_dependent(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    update(stage, vpn(2))
+    update(stage, app(2))
+    assert watch(stage, 20) == 1
+    assert [version_of(stage, task) for task in stage.tasks("app") if task.healthy_at_ns] == [1, 2]
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
+
+
+def test_deadline_of_a_dependent_does_not_run_while_it_waits_for_its_owner(stage: Stage) -> None:
+    deploy(stage, vpn(), app(update=UpdatePolicy(healthy_deadline_ns=5 * SECOND_NS)))
+    stage.fail("vpn.1")
+    update(stage, app(2))
+    run(stage, 60, stalled=["vpn"])
+    run(stage, 2, stalled=["app"])
+    run(stage)
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
+
+
+def test_follower_does_not_get_a_revision_ahead_of_its_turn(stage: Stage) -> None:
+    deploy(stage, vpn(replicas=3), app(replicas=3, update=UpdatePolicy(delay_ns=60 * SECOND_NS)))
+    update(stage, app(2))
+    run(stage, 2)
+    stage.fail("vpn.3")
+    stage.settle()
+    assert [version_of(stage, task) for task in live(stage, "app") if task.slot == 3] == [1]
+
+
+def test_instance_that_missed_an_update_catches_up(stage: Stage) -> None:
+    slotted = (replace(DATA, source="data-{{.Task.Slot}}"),)
+    deploy(stage, vpn(replicas=2), app(replicas=2, mounts=slotted))
+    stage.mark_down("n1")
+    update(stage, app(2, mounts=slotted))
+    run(stage)
+    stage.register("n1")
+    run(stage)
+    assert versions(stage, "app") == [2, 2]
+    assert_paired(stage, 2)
+
+
+def test_group_moves_for_an_update_that_does_not_fit(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    stage.register("big", memory_bytes=64 * GIB)
+    stage.deploy(shop(vpn(), app(2, reservations=Resources(memory_bytes=32 * GIB))))
+    assert watch(stage, 20) == 1
+    assert versions(stage, "app") == [2]
+    assert stage.task("app.1").node_id == "big"
+
+
+@pytest.mark.parametrize(("protected", "updated"), [("app", "vpn"), ("vpn", "app")])
+def test_budget_of_one_member_limits_the_update_of_another(
+    stage: Stage, protected: str, updated: str
+) -> None:
+    options = {"replicas": 3, "update": replace(STOP_FIRST, parallelism=3)}
+    specs = vpn(**options), app(**options)
+    deploy(stage, *(replace(s, disruption_budget=ONE) if s.name == protected else s for s in specs))
+    update(stage, vpn(2) if updated == "vpn" else app(2))
+    assert watch(stage) == 2
+    assert versions(stage, updated) == [2, 2, 2]
+
+
+def test_owner_waits_for_the_safe_to_stop_check_of_a_dependent(stage: Stage) -> None:
+    deploy(stage, vpn(update=STOP_FIRST), app(safe_to_stop=HealthCheck(test=("CMD", "true"))))
+    stage.set_availability("n1", Availability.DRAIN)
+    run(stage, 4)
+    task = stage.tasks("app")[0]
+    assert task.status.state is TaskState.RUNNING
+    assert task.stop_check is not None
+    assert "safe-to-stop" in stage.service("vpn").budget_wait
+    result = StopCheckResult(number=task.stop_check.number, is_safe=True, elapsed_ns=4 * SECOND_NS)
+    set_status(stage, task, stop_check=result)
+    run(stage)
+    assert_paired(stage, 1)
+    assert stage.task("app.1").node_id == "n2"
