@@ -157,8 +157,8 @@ def test_drain_starts_a_whole_instance_first(stage: Stage) -> None:
         stage,
         """
         30.0 vpn.1b created, to be running
-        30.0 app.1b created, to be running
         30.0 vpn.1b assigned to n2
+        30.0 app.1b created, to be running
         30.0 app.1b assigned to n2
         30.0 vpn.1b running
         30.0 app.1b running
