@@ -53,6 +53,7 @@ class Transaction:
         self._by_kind: dict[type[Object], dict[str, Any]] = {}
         self._names: dict[NameKey, str] = {}
         self._bound: dict[str, dict[str, None]] = {}
+        self._dependents: dict[str, dict[str, None]] = {}
 
     def get(self, kind: type[R], id_: str) -> R | None:
         written: R | None = self._written.get((kind, id_), _UNTOUCHED)
@@ -90,8 +91,10 @@ class Transaction:
         return self._merge(Revision, rows, lambda row: row.service_id == service_id)
 
     def dependents_of(self, service_name: str) -> list[Service]:
-        rows = self._base.dependents_of(service_name)
-        return self._merge(Service, rows, lambda row: service_name in owners_of(row.spec))
+        written = self._by_kind.get(Service, {})
+        rows = [row for row in self._base.dependents_of(service_name) if row.id not in written]
+        candidates = (written.get(id_) for id_ in self._dependents.get(service_name, ()))
+        return rows + [row for row in candidates if row and service_name in owners_of(row.spec)]
 
     def tasks_bound_to(self, task_id: str) -> list[Task]:
         written = self._by_kind.get(Task, {})
@@ -131,6 +134,8 @@ class Transaction:
         assert inner._outer is self
         for owner_id, task_ids in inner._bound.items():
             self._bound.setdefault(owner_id, {}).update(task_ids)
+        for name, service_ids in inner._dependents.items():
+            self._dependents.setdefault(name, {}).update(service_ids)
         if not self._written:
             self._written, self._by_kind, self._names = inner._written, inner._by_kind, inner._names
             return
@@ -186,6 +191,8 @@ class Transaction:
         key = None if row is None else name_key(row)
         if key is not None:
             self._names[key] = id_
+            for owner in owners_of(row.spec) if type(row) is Service else ():
+                self._dependents.setdefault(owner, {})[id_] = None
         elif type(row) is Task:
             for owner_id in row.owner_task_ids:
                 self._bound.setdefault(owner_id, {})[id_] = None
