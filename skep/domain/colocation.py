@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
 from skep.domain.filesystems import is_network_path
+from skep.domain.groups import find_groups
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import PortMode, ServiceSpec
 from skep.domain.storage import Storage, StorageKind, normalize_path, storage_of
@@ -56,13 +57,15 @@ def colocated_with(
 ) -> list[ServiceSpec]:
     """Return the services in the stack that should be colocated with this one.
 
-    These share local storage with it, directly or transitively. Services for which `must_spread` is
+    These share local storage with it, directly or transitively. Services for which `is_spread` is
     true are excluded.
     """
     if must_spread(spec) or not (own := local_storage_of(spec, nodes)):
         return []
     specs = tuple(stack)
     index = _index_storage(specs)
+    if spec.name in index.spread_members:
+        return []
     joined, searched = {spec.name}, set[tuple[str, bool]]()
     group: list[ServiceSpec] = []
     for reached in own:
@@ -81,6 +84,34 @@ def colocated_with(
     return group
 
 
+def is_spread(spec: ServiceSpec, stack: Iterable[ServiceSpec]) -> bool:
+    """Return whether `must_spread` applies to a service, or to another member of its group."""
+    return must_spread(spec) or spec.name in _index_storage(tuple(stack)).spread_members
+
+
+def list_mates(spec: ServiceSpec, stack: Iterable[ServiceSpec]) -> list[ServiceSpec]:
+    """Return the other members of a service's group; see `skep.domain.groups`."""
+    members = _index_storage(tuple(stack)).members.get(spec.name, ())
+    return [member for member in members if member.name != spec.name]
+
+
+def placed_with(
+    spec: ServiceSpec, stack: Iterable[ServiceSpec], nodes: Sequence[Node]
+) -> list[ServiceSpec]:
+    """Return the services that a service's node must suit, because of storage or namespaces."""
+    specs = tuple(stack)
+    if not _index_storage(specs).members:
+        return colocated_with(spec, specs, nodes)
+    joined, searched = {spec.name: spec}, set[str]()
+    for service in (pending := [spec]):
+        peers = [] if service.name in searched else colocated_with(service, specs, nodes)
+        searched.update(peer.name for peer in peers)
+        added = {o.name: o for o in (*peers, *list_mates(service, specs)) if o.name not in joined}
+        joined |= added
+        pending += added.values()
+    return pending[1:]
+
+
 def _locate(storage: Storage) -> str:
     """Return the index key of a mount, which ends in "/".
 
@@ -95,7 +126,15 @@ class _StorageIndex:
 
     def __init__(self, stack: Sequence[ServiceSpec]) -> None:
         self._by_path: dict[str, list[tuple[int, Storage]]] = {}
-        self.storage = [[] if must_spread(spec) else local_storage_of(spec, ()) for spec in stack]
+        by_name = {spec.name: spec for spec in stack}
+        groups = [[by_name[name] for name in group.members] for group in find_groups(stack)]
+        self.members = {spec.name: group for group in groups for spec in group}
+        spread = (group for group in groups if any(map(must_spread, group)))
+        self.spread_members = {spec.name for group in spread for spec in group}
+        self.storage = [
+            [] if must_spread(s) or s.name in self.spread_members else local_storage_of(s, ())
+            for s in stack
+        ]
         for position, mounts in enumerate(self.storage):
             for storage in mounts:
                 self._by_path.setdefault(_locate(storage), []).append((position, storage))

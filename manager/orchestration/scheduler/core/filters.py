@@ -90,6 +90,8 @@ class TaskRequirements(Struct, frozen=True):
     data_nodes: tuple[frozenset[NodeId], ...] = ()
     """For each volume with node-local data, the nodes that have it. Empty for a lost volume."""
     group: StorageGroup | None = None
+    mates: frozenset[str] = frozenset()
+    """For a task with storage, the names of the services that share namespaces with its service."""
     inherits_data: bool = False
     """Whether the task may continue with another slot's data. A single replica restarts as slot 1
     after scaling to zero, regardless of its previous slot number.

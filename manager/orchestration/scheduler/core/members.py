@@ -45,7 +45,7 @@ def find_planned_group(view: View, service: Service) -> PlannedGroup | None:
     if stack and update and service.name not in (waiting := list_waiting(stack)):
         for name in names:
             if name in waiting:
-                rows[name] = _plan_service(stack, waiting[name], rows.get(name))
+                rows[name] = plan_service(stack, waiting[name], rows.get(name))
             elif name in update.removed:
                 rows.pop(name, None)
     elif current is not None and len(rows) == len(current.members) and planned is None:
@@ -53,6 +53,42 @@ def find_planned_group(view: View, service: Service) -> PlannedGroup | None:
     groups = find_groups(row.spec for row in rows.values())
     group = next((group for group in groups if service.name in group.owners), None)
     return group and PlannedGroup(group, tuple(rows[name] for name in group.members))
+
+
+def find_root(view: View, service: Service) -> Service:
+    """Return the root of a service's group, or the service itself if it has no group."""
+    group = None if service.one_off else group_of(view, service)
+    return (group and view.named(Service, group.root)) or service
+
+
+def name_root(view: View, service_name: str) -> str:
+    """Like `find_root`, but by name. The service need not exist."""
+    service = view.named(Service, service_name)
+    return service_name if service is None else find_root(view, service).name
+
+
+def as_root_task(view: View, task: Task) -> Task:
+    """Return a new task of the root in a dependent's slot. Other tasks are returned unchanged."""
+    service = view.get(Service, task.service_id)
+    if service is None or (root := find_root(view, service)).id == service.id:
+        return task
+    return Task(
+        id=task.id,
+        service_id=root.id,
+        service_name=root.name,
+        revision=root.task_revision,
+        slot=task.slot,
+        pinned_node_id=task.pinned_node_id,
+    )
+
+
+def list_instance_tasks(view: View, service_name: str, slot: int) -> list[Task]:
+    """Return the unfinished tasks of a slot in all members of a group, or none without a group."""
+    service = view.named(Service, service_name)
+    group = None if service is None else group_of(view, service)
+    rows = filter(None, (view.named(Service, name) for name in group.members)) if group else ()
+    tasks = (task for row in rows for task in view.tasks_of_service(row.id))
+    return [task for task in tasks if task.slot == slot and not task.is_terminal]
 
 
 def find_root_task(view: View, task: Task) -> Task:
@@ -80,7 +116,8 @@ def list_related(view: View, service: Service) -> list[Service]:
     return [row for name in names if (row := view.named(Service, name)) is not None]
 
 
-def _plan_service(stack: Stack, spec: ServiceSpec, row: Service | None) -> Service:
+def plan_service(stack: Stack, spec: ServiceSpec, row: Service | None) -> Service:
+    """Return a service as it will be with a spec. `row` is the service, if it exists."""
     row = row or Service(id=ServiceId(spec.name), name=spec.name, spec=spec, stack_id=stack.id)
     return replace(row, spec=spec, task_revision=PLANNED_REVISION, update=None, is_stopped=False)
 

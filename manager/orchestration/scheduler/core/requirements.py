@@ -10,6 +10,7 @@ from skep.domain.ingress import survives_drain
 from skep.domain.members import is_numbered
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task, TaskRole, Volume
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, Protocol, ServiceSpec
 from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.database.store.core.tables import View
@@ -23,8 +24,11 @@ from skep.manager.orchestration.scheduler.core.filters import (
 )
 from skep.manager.orchestration.scheduler.core.members import (
     PLANNED_REVISION,
+    as_root_task,
     find_planned_group,
     find_root_task,
+    list_instance_tasks,
+    plan_service,
 )
 from skep.manager.orchestration.scheduler.core.paths import restrict_to_paths
 from skep.manager.orchestration.scheduler.core.place import count_loads
@@ -68,6 +72,13 @@ class RequirementsReader:
             if companion is not None
         )
         return replace(requirements, companions=companions)
+
+    def read_planned(self, stack: Stack, spec: ServiceSpec, slot: int) -> TaskRequirements:
+        """Return a slot's own requirements under a spec that may not have been applied yet."""
+        service = plan_service(stack, spec, self._view.named(Service, spec.name))
+        requirements = self._read_alone(replace(self._read_member(service).task, slot=slot))
+        assert requirements is not None, spec.name
+        return requirements
 
     def _build_companion(self, member: TaskRequirements, root: Task) -> Task:
         """Return the task that a member would have next to a task of its group's root."""
@@ -210,11 +221,16 @@ class RequirementsReader:
 def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
     """Return the nodes that could run all of these tasks once their lost volumes are restored.
 
-    Volumes that are not lost still restrict the nodes.
+    Volumes that are not lost still restrict the nodes. A member of a group needs a node for its
+    whole instance.
     """
+    tasks = [as_root_task(view, task) for task in tasks]
+    own = {old.id for new in tasks for old in list_instance_tasks(view, new.service_name, new.slot)}
     reader = RequirementsReader(view)
     loads = loads_by_node({node.id: node for node in view.all(Node)})
-    count_loads(loads, view.all(Task), reader.without_storage, 0)
+    count_loads(
+        loads, (row for row in view.all(Task) if row.id not in own), reader.without_storage, 0
+    )
     places = VolumeLocations(
         (
             replace(volume, lost=(), lock=None, copies=(), retained_copies=())

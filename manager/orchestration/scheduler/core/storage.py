@@ -7,7 +7,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import VolumeId, pairs, replace
-from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
+from skep.domain.colocation import (
+    colocated_with,
+    is_spread,
+    list_mates,
+    local_storage_of,
+    placed_with,
+    shares_files,
+)
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.stacks import Stack
@@ -47,6 +54,7 @@ class ServiceStorage:
     anonymous: tuple[Volume, ...]
     group: StorageGroup | None
     view: View
+    mates: frozenset[str]
 
     def add_to(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements with the storage of the task's slot added."""
@@ -58,6 +66,7 @@ class ServiceStorage:
             requirements,
             volumes=(*self._uses(task), *anonymous),
             group=self.group,
+            mates=self.mates,
             inherits_data=is_single and (task.slot == 1 or task.origin is not None),
             retains_volumes=bool(retained)
             or (is_single and may_retain_anonymous_volumes(self.spec)),
@@ -143,25 +152,35 @@ class StorageReader:
             return None
         # The number of replicas may have changed since this revision.
         scaled = replace(spec, replicas=service.spec.replicas)
-        peers = colocated_with(scaled, self._stack_of(service), self._nodes) if named else []
+        specs = self._stack_of(service) if named else ()
+        peers = colocated_with(scaled, specs, self._nodes) if named else []
         shared = [storage for peer in peers for storage in self._local_storage(peer)]
         # On another node, a path that Skep creates would be empty again.
         created = {
             row.path for row in host_paths_of(self._view, service, (spec,)) if row.may_create
         }
         mounts = tuple(
-            (storage, not must_spread(scaled) and self._is_common(storage, service))
+            (storage, not is_spread(scaled, specs) and self._is_common(storage, service))
             for storage in named
             if _affects_placement(storage, spec, shared)
             or (storage.name in created and spec.mode.is_counted)
         )
         group = None
         if peers:
-            local = local_storage_of(spec, self._nodes)
-            names = tuple(sorted({storage.name for storage in (*local, *shared)}))
-            group = StorageGroup((scaled, *peers), names)
-        stack = stack_name(self._view, service)
-        return ServiceStorage(service, spec, stack, mounts, tuple(anonymous), group, self._view)
+            everyone = scaled, *placed_with(scaled, specs, self._nodes)
+            names = {storage.name for peer in everyone for storage in self._local_storage(peer)}
+            group = StorageGroup(everyone, tuple(sorted(names)))
+        stack, mates = stack_name(self._view, service), list_mates(scaled, specs)
+        return ServiceStorage(
+            service,
+            spec,
+            stack,
+            mounts,
+            tuple(anonymous),
+            group,
+            self._view,
+            frozenset(mate.name for mate in mates),
+        )
 
     def _local_storage(self, spec: ServiceSpec) -> list[Storage]:
         if spec not in self._local:
@@ -187,11 +206,10 @@ class StorageReader:
         users = (self._view.named(Service, name) for name in other_services)
         return any(user is not None and not (user.is_removing or user.heirs) for user in users)
 
-    def _stack_of(self, service: Service) -> list[ServiceSpec]:
+    def _stack_of(self, service: Service) -> tuple[ServiceSpec, ...]:
         """Return the specs in the service's stack, including services waiting on dependencies."""
         stack = None if service.stack_id is None else self._view.get(Stack, service.stack_id)
-        specs = () if stack is None else stack.spec.services
-        return [spec for spec in specs if spec.task.run.mounts]
+        return () if stack is None else stack.spec.services
 
     @functools.cached_property
     def _nodes(self) -> Sequence[Node]:

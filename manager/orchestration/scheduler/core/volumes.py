@@ -109,12 +109,17 @@ class VolumeLocations:
         return self._restrict_alone(requirements)
 
     def _restrict_group(self, root: TaskRequirements) -> TaskRequirements:
+        def restrict_all(members: Sequence[TaskRequirements]) -> TaskRequirements:
+            # A lock keeps a member from starting, but not from choosing the node with its data.
+            others = (self._restrict_alone(other, obeys_locks=False) for other in members[1:])
+            return _intersect([self._restrict_alone(members[0]), *others])
+
         everyone = root, *root.companions
-        restricted = _intersect([self._restrict_alone(member) for member in everyone])
+        restricted = restrict_all(everyone)
         if restricted.nodes is None or restricted.nodes:
             return restricted
         # The data of any member takes precedence over the wish to be near other services.
-        return _intersect([self._restrict_alone(replace(m, group=None)) for m in everyone])
+        return restrict_all([replace(member, group=None) for member in everyone])
 
     def _restrict_to_owners(self, requirements: TaskRequirements) -> TaskRequirements:
         nodes = frozenset(self._loads.keys() & {find_owners_node(requirements)})
@@ -125,7 +130,9 @@ class VolumeLocations:
         allowed = nodes if requirements.nodes is None else nodes & requirements.nodes
         return replace(requirements, nodes=allowed, pins=(reason, *requirements.pins))
 
-    def _restrict_alone(self, requirements: TaskRequirements) -> TaskRequirements:
+    def _restrict_alone(
+        self, requirements: TaskRequirements, *, obeys_locks: bool = True
+    ) -> TaskRequirements:
         node_id = requirements.task.target_node_id
         if node_id is not None and requirements.task.role is TaskRole.TRIAL:
             # Without `volumes`, the placement records no locations.
@@ -138,13 +145,17 @@ class VolumeLocations:
             requirements = replace(requirements, nodes=frozenset(allowed & {node_id}))
         for use in requirements.volumes if self._guarded else ():
             nodes = frozenset(self._loads) if requirements.nodes is None else requirements.nodes
-            if excluded := self._find_exclusions(use, requirements, nodes):
+            if excluded := self._find_exclusions(use, requirements, nodes, obeys_locks):
                 reasons = (*requirements.pins, *sorted(set(excluded.values()))[:_SHOWN_NODES])
                 requirements = replace(requirements, nodes=nodes.difference(excluded), pins=reasons)
         return requirements
 
     def _find_exclusions(
-        self, use: VolumeUse, requirements: TaskRequirements, nodes: frozenset[NodeId]
+        self,
+        use: VolumeUse,
+        requirements: TaskRequirements,
+        nodes: frozenset[NodeId],
+        obeys_locks: bool,
     ) -> dict[NodeId, str]:
         """Return the nodes on which a task may not use a volume, each with the reason."""
         excluded, task = {}, requirements.task
@@ -153,7 +164,8 @@ class VolumeLocations:
             node = self._loads[node_id].node
             name = use.name if use.name_on is None else use.name_on(node)
             volume = self._guarded.get(name)
-            if volume and volume.lock and volume.lock.excludes(task.service_id, node_id):
+            lock = volume.lock if volume and obeys_locks else None
+            if volume and lock and lock.excludes(task.service_id, node_id):
                 excluded[node_id] = locked_reason(volume)
             elif volume and volume.old_copy_on(node_id):
                 advice = advise_deletion(name, node.name)
@@ -381,7 +393,9 @@ class VolumeLocations:
     ) -> list[VolumeLocation]:
         """Return the existing locations that constrain a slot's first use of the storage."""
         places, name = self._live_places(use.name), requirements.task.service_name
-        other_places = [place for place in places if place.service_name != name]
+        # The members of a group run together anyway, so they count as one service.
+        names = {name, *requirements.mates}
+        other_places = [place for place in places if place.service_name not in names]
         has_own = len(other_places) < len(places)
         # A reader may have an empty copy on a different node than the writer.
         other_places = [place for place in other_places if not place.is_read_only] or other_places
@@ -411,13 +425,23 @@ class VolumeLocations:
             for place in self._live_places(volume)
             if place.service_name in names and not place.is_network
         }
-        nodes = nodes or self._nodes_for_all(group.services, requirements.task)
+        nodes = (
+            nodes
+            or self._find_rooms(names)
+            or self._nodes_for_all(group.services, requirements.task)
+        )
         usable = frozenset(node_id for node_id in nodes if self._can_run(requirements, node_id))
         usable = usable.intersection(*(allowed for allowed, _ in pins))
         if not usable:
             return None
         peers = ", ".join(sorted(names - {requirements.task.service_name})[:_SHOWN_NODES])
         return usable, f"storage shared with {peers} requires {self._names_of(usable)}"
+
+    def _find_rooms(self, names: set[str]) -> set[NodeId]:
+        """Return the nodes to which a root has already taken any of these services."""
+        loads = [load for load in self._loads.values() if load.rooms and accepts_tasks(load.node)]
+        self.effort += sum(len(load.rooms) for load in loads)
+        return {load.node.id for load in loads if any(name in names for name, _ in load.rooms)}
 
     def _nodes_for_all(self, services: Sequence[ServiceSpec], task: Task) -> set[NodeId]:
         """Return the nodes that could run all of these services, preferring those with capacity."""

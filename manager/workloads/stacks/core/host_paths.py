@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from skep.domain.base import NodeId, replace
-from skep.domain.colocation import colocated_with
+from skep.domain.colocation import placed_with
 from skep.domain.filesystems import is_network_path
 from skep.domain.hostpaths import PathUse, can_be_directory, find_path_uses, uses_subpath
 from skep.domain.messages.control import DeployStackRequest
@@ -157,7 +157,7 @@ class HostPathChecker:
             return
         cluster = {node.id: node for node in self._tx.all(Node)}
         nodes = tuple(cluster.values())
-        group = (spec, *colocated_with(spec, stack.spec.services, nodes))
+        group = (spec, *placed_with(spec, stack.spec.services, nodes))
         eligible = eligible_nodes(nodes, group) or eligible_nodes(nodes, (spec,))
         pinned = self._pinned_nodes(group)
         written = {use.path for others in uses.values() for use in others if use.is_writable}
@@ -242,7 +242,7 @@ class HostPathChecker:
         nodes = tuple(self._tx.all(Node))
         names = {node.id: node.name for node in nodes}
         for index, spec in enumerate(stack.spec.services if len(restricted) > 1 else ()):
-            group = (spec, *colocated_with(spec, stack.spec.services, nodes))
+            group = (spec, *placed_with(spec, stack.spec.services, nodes))
             needed = {(peer.name, use.path) for peer in group for use in uses[peer.name]}
             rows = [row for row in restricted if (row.service, row.path) in needed]
             if rows and not frozenset(rows[0].nodes).intersection(*(row.nodes for row in rows)):
@@ -251,7 +251,7 @@ class HostPathChecker:
                 )
                 problem = (
                     "no node has all the paths of the service and the services that share its "
-                    f"storage ({places}); move the files to one node"
+                    f"storage or namespaces ({places}); move the files to one node"
                 )
                 yield self._report(spec, index, problem)
 

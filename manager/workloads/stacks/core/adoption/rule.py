@@ -30,6 +30,7 @@ from skep.manager.workloads.stacks.core.adoption.claims import (
     list_unsplit_names,
     name_in_compose,
 )
+from skep.manager.workloads.stacks.core.adoption.groups import find_split_groups
 from skep.manager.workloads.stacks.core.adoption.inventory import Inventory, has_data
 from skep.manager.workloads.stacks.core.adoption.slots import Assignment, Conflict, SlotAssigner
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
@@ -67,7 +68,7 @@ def adopt_volumes(
         if row.stack == change.stack and row.is_stack_owned:
             tx.update(replace(row, is_external=True))
     if not survey.volume_names:
-        return ()
+        return _check_groups(tx, change)
     adopter = _Adopter(tx, change, survey, new_id)
     # The services with the fewest choices go first, and the others follow their data.
     for field, spec in sorted(
@@ -83,7 +84,21 @@ def adopt_volumes(
                     message = f"{field}: service {spec.name!r}: {conflict}"
                     raise failed_precondition(message, field) from None
             adopter.notes.append(f"warning: {spec.name}: {conflict}")
-    return adopter.finish()
+    return (*adopter.finish(), *_check_groups(tx, change))
+
+
+def _check_groups(tx: Transaction, change: Change) -> tuple[str, ...]:
+    """Reject a change to a group that has its data on different nodes, or return warnings."""
+    stack, notes = tx.named(Stack, change.stack), list[str]()
+    fields = {spec.name: field for field, spec in change.specs.items()}
+    for name, problem in find_split_groups(tx, stack, change.specs.values()) if stack else ():
+        if not change.is_rollback:
+            with rejections.attempt(tx):
+                authorize(tx)
+                message = f"{fields[name]}: service {name!r}: {problem}"
+                raise failed_precondition(message, fields[name])
+        notes.append(f"warning: {name}: {problem}")
+    return tuple(notes)
 
 
 def authorize(tx: Transaction) -> None:

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from skep.domain.base import NodeId
-from skep.domain.colocation import colocated_with, must_spread
+from skep.domain.colocation import colocated_with, is_spread, list_mates, placed_with
 from skep.domain.rows.copies import LocalCopy
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
-from skep.domain.storage import StorageKind, is_single_replica, storage_of
+from skep.domain.storage import StorageKind, is_single_replica, storage_of, writable_storage_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core.adoption.claims import Claim, list_slots
 from skep.manager.workloads.stacks.core.adoption.inventory import Copies, Inventory, has_data
@@ -94,7 +94,13 @@ class SlotAssigner:
 
     @cached_property
     def _eligible(self) -> frozenset[NodeId]:
-        return eligible_nodes(tuple(self._inventory.nodes.values()), (self._spec, *self._peers))
+        nodes = tuple(self._inventory.nodes.values())
+        others = placed_with(self._spec, self._stack, nodes) if self._peers else self._mates
+        return eligible_nodes(nodes, (self._spec, *others))
+
+    @cached_property
+    def _mates(self) -> list[ServiceSpec]:
+        return list_mates(self._spec, self._stack)
 
     def _take_each(self, claim: Claim, copies: Copies) -> Iterator[Assignment]:
         """Adopt every copy of storage that is separate on each node by design."""
@@ -127,13 +133,15 @@ class SlotAssigner:
 
     def _is_together(self, claim: Claim) -> bool:
         """Return whether all replicas must see the same copy."""
-        is_relative = claim.storage.mount.project is not None and not must_spread(self._spec)
+        is_relative = claim.storage.mount.project is not None and not is_spread(
+            self._spec, self._stack
+        )
         return bool(self._peers) or is_relative
 
     def _assign_slots(self, offers: Sequence[_Offer]) -> Iterator[Assignment]:
         used = Counter[NodeId]()
         is_together = any(self._is_together(offer.claim) for offer in offers)
-        spreads = must_spread(self._spec) or self._spec.has_members
+        spreads = is_spread(self._spec, self._stack) or self._spec.has_members
         for slot in list_slots(self._spec):
             mine = [
                 o for o in offers if o.claim.slot in (None, slot) and slot not in o.placed_slots
@@ -194,6 +202,7 @@ class SlotAssigner:
             ]
             if not places:
                 continue
+            pins += self._list_mate_pins(row, places)
             is_mounted = any(item.may_be(row.name) for item in own)
             mine = [place for place in places if place.service_name == spec.name]
             if mine and (is_mounted or row.anonymous is not None):
@@ -210,6 +219,17 @@ class SlotAssigner:
             if nodes := self._expand(place.node_id for place in followed) & self._eligible:
                 pins.append((row.name, None, nodes))
         return pins
+
+    def _list_mate_pins(
+        self, row: Volume, places: Sequence[VolumeLocation]
+    ) -> Iterator[tuple[str, frozenset[int] | None, frozenset[NodeId]]]:
+        """Yield the pins of a volume that other members of the service's group keep using."""
+        for mate in self._mates:
+            data = (item for item in writable_storage_of(mate) if item.is_local)
+            if row.anonymous is not None or any(item.may_be(row.name) for item in data):
+                for place in (place for place in places if place.service_name == mate.name):
+                    slots = None if is_single_replica(mate) else frozenset((place.slot,))
+                    yield row.name, slots, self._expand((place.node_id,))
 
     def _expand(self, node_ids: Iterator[NodeId] | Collection[NodeId]) -> frozenset[NodeId]:
         return frozenset(self._inventory.with_shared_engines(node_ids, self._engine))
@@ -235,7 +255,8 @@ class SlotAssigner:
 
     def _describe_exclusion(self, copies: Copies) -> str:
         nodes = self._inventory.name_nodes(self._inventory.list_distinct(copies, self._engine))
-        who = "it and the services that share its storage" if self._peers else "it"
+        shared = "namespaces" if self._mates else "storage"
+        who = f"it and the services that share its {shared}" if self._peers or self._mates else "it"
         return (
             f"volume {copies[min(copies)].name} exists only on {nodes}, where {who} cannot run; "
             "change the placement constraints to allow that, and use 'skep volume move' later. To "
@@ -244,8 +265,9 @@ class SlotAssigner:
 
     def _describe_split(self, needs: Sequence[tuple[str, frozenset[NodeId]]]) -> str:
         places = (f"{name} is on {self._inventory.name_nodes(nodes)}" for name, nodes in needs)
+        shared = "storage or namespaces" if self._mates else "storage"
         return (
-            "no node has all the data of the service and the services that share its storage "
+            f"no node has all the data of the service and the services that share its {shared} "
             f"({'; '.join(dict.fromkeys(places))}); to bring a volume to the other data, run "
             "'skep volume create VOLUME' and 'skep volume move VOLUME NODE'"
         )
