@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Collection, Iterator, Sequence
 
 from skep.domain.base import NodeId, Pairs, TaskId, replace
@@ -24,6 +25,7 @@ from skep.manager.orchestration.scheduler.core.filters import (
     first_failed_filter,
     loads_by_node,
 )
+from skep.manager.orchestration.scheduler.core.members import as_root_task, name_root
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
@@ -59,19 +61,21 @@ def list_volumes(view: View, move: VolumeMove) -> list[Volume]:
 def find_group(view: View, volume: Volume, node_id: NodeId) -> Pairs:
     """Return the name and engine of a volume and of all volumes that share a slot with it.
 
-    This includes volumes that the slots used earlier, because a rollback may need them.
+    This includes volumes that the slots used earlier, because a rollback may need them, and the
+    volumes of the services that share namespaces with them.
     """
+    root_of = functools.cache(functools.partial(name_root, view))
     by_slot: dict[tuple[str, int], list[Volume]] = {}
     for row in view.all(Volume):
         locations = locations_on(row, node_id)
         for location in locations if locations and not why_unmovable(view, row, node_id) else ():
-            by_slot.setdefault((location.service_name, location.slot), []).append(row)
+            by_slot.setdefault((root_of(location.service_name), location.slot), []).append(row)
     group, pending = {}, [volume]
     for row in pending:
         if row.name not in group:
             group[row.name] = min(_find_engines(view, row, node_id))
             for location in locations_on(row, node_id):
-                pending += by_slot.pop((location.service_name, location.slot), ())
+                pending += by_slot.pop((root_of(location.service_name), location.slot), ())
     return tuple(sorted(group.items()))
 
 
@@ -180,8 +184,11 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
 
 
 def _list_requirements(view: View, move: VolumeMove) -> Iterator[TaskRequirements]:
-    """Yield the requirements of the next task of each slot that moves, including stopped slots."""
-    reader = RequirementsReader(view)
+    """Yield the requirements of the next task of each slot that moves, including stopped slots.
+
+    An instance of a group is represented by its root.
+    """
+    reader, seen = RequirementsReader(view), set[str]()
     locations = (at for row in list_volumes(view, move) for at in locations_on(row, move.source_id))
     for name, slot in sorted({(at.service_name, at.slot) for at in locations}):
         if (service := view.named(Service, name)) is None or service.is_removing:
@@ -195,7 +202,10 @@ def _list_requirements(view: View, move: VolumeMove) -> Iterator[TaskRequirement
         )
         requirements = reader.read(task)
         if requirements and any(use.name in move.names for use in requirements.volumes):
-            yield requirements
+            root = as_root_task(view, task)
+            if root.name not in seen and (requirements := reader.read(root)) is not None:
+                seen.add(root.name)
+                yield requirements
 
 
 def is_in_use(view: View, move: VolumeMove) -> bool:
@@ -220,7 +230,10 @@ def _find_placement_problem(view: View, move: VolumeMove, target: Node) -> str:
             reason = _describe_pins(view, move, requirements)
         elif (failed := first_failed_filter(load, requirements)) is not None:
             reason = failed.explain(1).replace("1 node", "that node")
-        elif _has_other_member(volumes, requirements, target.id):
+        elif any(
+            _has_other_member(volumes, member, target.id)
+            for member in (requirements, *requirements.companions)
+        ):
             reason = "another member has its data there"
         if reason:
             return f"{requirements.task.name} cannot run on node {target.name}: {reason}"
@@ -243,7 +256,8 @@ def _count_load(view: View, move: VolumeMove, target: Node) -> NodeLoad:
 
 
 def _describe_pins(view: View, move: VolumeMove, requirements: TaskRequirements) -> str:
-    for use in requirements.volumes:
+    members = requirements, *requirements.companions
+    for use in (use for member in members for use in member.volumes):
         row = view.named(Volume, use.name)
         if row is None or use.is_movable or use.kind is StorageKind.SHARED:
             continue

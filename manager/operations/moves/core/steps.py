@@ -7,6 +7,7 @@ certain that no task has started on the target.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
@@ -27,6 +28,12 @@ from skep.manager.operations.core.step import NewId, Step, list_states
 from skep.manager.operations.moves.core import planning
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_live
+from skep.manager.orchestration.scheduler.core.members import (
+    find_root_task,
+    list_bound,
+    list_instance_tasks,
+    name_root,
+)
 from skep.manager.orchestration.volumes.copies import with_handover
 from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.resources.core import holds
@@ -62,10 +69,12 @@ def list_claims(view: View, move: VolumeMove) -> list[OperationClaim]:
     """Return what a move needs from start to finish."""
     volumes = planning.list_volumes(view, move)
     locations = (at for row in volumes for at in planning.locations_on(row, move.source_id))
+    slots = {(location.service_name, location.slot) for location in locations}
+    members = {task.service_name for slot in slots for task in list_instance_tasks(view, *slot)}
     return [
         *map(claims.on_node, (move.source_id, move.target_id)),
         *map(claims.on_volume, move.names),
-        *map(claims.on_service, sorted({location.service_name for location in locations})),
+        *map(claims.on_service, sorted(members.union(name for name, _ in slots))),
     ]
 
 
@@ -161,7 +170,12 @@ def find_hold_blocker(tx: Transaction, move: VolumeMove) -> OperationWait | None
     """Return why the services of a move may not be stopped now, or None if they may."""
     blockers = (
         holds.find_hold_blocker(
-            tx, volume, tx.now_ns, move.source_id, ignore_budget=move.ignore_budget
+            tx,
+            volume,
+            tx.now_ns,
+            move.source_id,
+            ignore_budget=move.ignore_budget,
+            with_groups=True,
         )
         for volume in planning.list_volumes(tx, move)
     )
@@ -213,18 +227,32 @@ def _create_trials(tx: Transaction, move: VolumeMove, new_id: NewId) -> None:
     volumes = planning.list_volumes(tx, move)
     users = (task for row in volumes for task in holds.find_users(tx, row, move.source_id))
     live = (task for task in users if is_live(task) and not task.run and task.origin is None)
-    for task in {task.service_id: task for task in live}.values():
-        trial = Task(
-            id=TaskId(new_id()),
-            service_id=task.service_id,
-            service_name=task.service_name,
-            revision=task.revision,
-            slot=task.slot,
-            desired_state=DesiredState.READY,
-            role=TaskRole.TRIAL,
-            target_node_id=move.target_id,
-        )
-        tx.create(trial)
+    roots = (find_root_task(tx, task) for task in live)
+    for root in {task.service_id: task for task in roots}.values():
+        # The members of a group are prepared together, each bound to the trials of its owners.
+        bound = (task for task in list_bound(tx, root) if is_live(task) and task.origin is None)
+        instance = {task.service_id: task for task in (root, *bound)}.values()
+        trial_ids = {task.id: TaskId(new_id()) for task in instance}
+        for task in instance:
+            if trial_ids.keys() >= set(task.owner_task_ids):
+                owner_ids = tuple(trial_ids[owner_id] for owner_id in task.owner_task_ids)
+                trial = _build_trial(task, trial_ids[task.id], move.target_id)
+                tx.create(replace(trial, owner_task_ids=owner_ids))
+            else:
+                del trial_ids[task.id]
+
+
+def _build_trial(task: Task, trial_id: TaskId, node_id: NodeId) -> Task:
+    return Task(
+        id=trial_id,
+        service_id=task.service_id,
+        service_name=task.service_name,
+        revision=task.revision,
+        slot=task.slot,
+        desired_state=DesiredState.READY,
+        role=TaskRole.TRIAL,
+        target_node_id=node_id,
+    )
 
 
 def _list_trials(step: Step[VolumeMove]) -> list[Task]:
@@ -239,7 +267,13 @@ def _await_trials(step: Step[VolumeMove]) -> None:
         if task.is_wanted and (task.is_terminal or _is_unschedulable(step, task)):
             fail(step, _describe_failure(step.tx, step.state, task))
             return
-    _remove_tasks(step.tx, (task for task in trials if task.status.state is TaskState.READY))
+    # Removing the trial of an owner would end those of its dependents.
+    preparing = (
+        task for task in trials if task.is_wanted and task.status.state is not TaskState.READY
+    )
+    busy = {find_root_task(step.tx, task).id for task in preparing}
+    ready = [task for task in trials if task.status.state is TaskState.READY]
+    _remove_tasks(step.tx, [task for task in ready if find_root_task(step.tx, task).id not in busy])
     if remaining := [task.name for task in trials if not task.is_terminal]:
         wait = OperationWait(reason=WaitReason.TASK_PREPARATION, subject=min(remaining))
         _wait(step, wait, PREPARE_NS)
@@ -304,7 +338,12 @@ def _hold_services(step: Step[VolumeMove]) -> None:
         for volume in planning.list_volumes(tx, move):
             for node_id in (move.source_id, move.target_id):
                 holds.hold_volume(
-                    tx, volume.id, step.id, node_id=node_id, ignore_budget=move.ignore_budget
+                    tx,
+                    volume.id,
+                    step.id,
+                    node_id=node_id,
+                    ignore_budget=move.ignore_budget,
+                    with_groups=True,
                 )
         step.update(service_ids=tuple(row.id for row in holds.held_services(tx, step.id)))
         step.enter(OperationPhase.STOPPING)
@@ -325,17 +364,21 @@ def _list_services(view: View, move: VolumeMove) -> list[Service]:
     return [service for id_ in move.service_ids if (service := view.get(Service, id_))]
 
 
-def _list_new_tasks(step: Step[VolumeMove]) -> list[Task]:
-    """Return the tasks that have been assigned to the new copies or are waiting for them."""
+def _list_new_tasks(step: Step[VolumeMove], *, with_groups: bool) -> list[Task]:
+    """Return the tasks that have been assigned to the new copies or are waiting for them.
+
+    `with_groups` adds the other members of their groups.
+    """
     view, move = step.tx, step.state
+    name_of = functools.cache(lambda name: name_root(view, name) if with_groups else name)
     volumes = planning.list_volumes(view, move)
     locations = (at for row in volumes for at in planning.locations_on(row, move.target_id))
-    slots = {(location.service_name, location.slot) for location in locations}
+    slots = {(name_of(location.service_name), location.slot) for location in locations}
     return [
         task
         for service_id in move.service_ids
         for task in view.tasks_of_service(service_id)
-        if (task.service_name, task.slot) in slots
+        if (name_of(task.service_name), task.slot) in slots
         and task.node_id in (None, move.target_id)
         and (task.is_wanted or task.updated_at_ns > step.operation.phase_started_at_ns)
     ]
@@ -349,8 +392,8 @@ def may_have_started(task: Task) -> bool:
 
 def _await_start(step: Step[VolumeMove]) -> None:
     tx, move = step.tx, step.state
-    tasks, services = _list_new_tasks(step), _list_services(tx, move)
-    started = list(filter(may_have_started, tasks))
+    tasks, services = _list_new_tasks(step, with_groups=True), _list_services(tx, move)
+    started = list(filter(may_have_started, _list_new_tasks(step, with_groups=False)))
     # Finished tasks are deleted, so the row has to remember that there were any.
     is_gone = len(services) < len(move.service_ids) or tx.get(Node, move.target_id) is None
     has_run = any(task.status.is_up or task.is_terminal or not task.is_wanted for task in started)

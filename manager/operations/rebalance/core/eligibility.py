@@ -20,6 +20,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core import claims
 from skep.manager.orchestration.orchestrator.core.slots import is_up_to_date
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.services.groups import group_of
 
 
 def has_replicas(service: Service) -> bool:
@@ -37,6 +38,8 @@ def list_claimed_services(view: View) -> set[str]:
 
 def find_obstacle(view: View, snapshot: Snapshot) -> Text:
     """Return why a service's tasks must stay where they are, or "" if they may be moved."""
+    if group_of(view, snapshot.service) is not None:
+        return "it shares namespaces with other services"
     return _find_in_spec(snapshot) or _find_in_status(view, snapshot)
 
 

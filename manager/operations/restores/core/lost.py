@@ -23,6 +23,7 @@ from skep.manager.operations.restores.core.selection import (
     why_unusable,
 )
 from skep.manager.operations.restores.core.survivors import is_survived
+from skep.manager.orchestration.scheduler.core.members import name_root
 from skep.manager.orchestration.volumes.copies import stop_lost_tasks, without_copies
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
@@ -60,10 +61,14 @@ def list_current_slots(view: View, copy: StrandedCopy) -> list[Slot]:
 
 
 def find_groups(view: View) -> list[list[StrandedCopy]]:
-    """Return all stranded copies. Copies that a slot uses together are in the same group."""
+    """Return all stranded copies. Copies that must be on the same node are in the same group.
+
+    These are the copies of one slot, including the services that share namespaces with it.
+    """
     groups: list[tuple[set[tuple[str, Slot]], list[StrandedCopy]]] = []
     for copy in sorted(_find_copies(view), key=lambda copy: (copy.node_name, copy.volume.name)):
-        keys = {(copy.node_name, slot) for slot in list_current_slots(view, copy) if copy.node_name}
+        slots = list_current_slots(view, copy) if copy.node_name else ()
+        keys = {(copy.node_name, (name_root(view, name), slot)) for name, slot in slots}
         linked = [group for group in groups if not keys.isdisjoint(group[0])]
         groups = [group for group in groups if keys.isdisjoint(group[0])]
         members = [member for _, copies in linked for member in copies]

@@ -27,6 +27,7 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.restores.core.runs import needs_run
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
+from skep.manager.orchestration.scheduler.core.members import as_root_task, name_root
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, nodes_for
 from skep.manager.workloads.resources.core.volumes import volume_views
 
@@ -141,7 +142,9 @@ def _find_service_nodes(
     places = [(at.service, at.slot, row.node_id) for row in creating for at in row.parts]
     for volume in view.all(Volume):
         places += [(at.service_name, at.slot, at.node_id) for at in volume.locations]
-    slots = [(slot, node_id) for name, slot, node_id in places if name == part.service]
+    root = name_root(view, part.service)
+    members = {name for name in {place[0] for place in places} if name_root(view, name) == root}
+    slots = [(slot, node_id) for name, slot, node_id in places if name in members]
     own = {node_id for slot, node_id in slots if slot == part.slot}
     return own, {node_id for slot, node_id in slots if slot != part.slot}
 
@@ -179,7 +182,10 @@ def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> str:
     is_chosen = is_chosen and part.volume != part.replaces
     if service is None or ((is_in_place or is_chosen) and not has_run):
         return ""
-    requirements = RequirementsReader(view).without_storage(_build_task(service, part.slot))
+    task, reader = _build_task(service, part.slot), RequirementsReader(view)
+    requirements = reader.without_storage(task if is_chosen else as_root_task(view, task))
+    if requirements and is_chosen:
+        requirements = replace(requirements, members=())
     # Constraints may keep a service's secrets off a node, so deployers cannot override them.
     if requirements and is_chosen and is_admin:
         placement = replace(requirements.spec.placement, constraints=())
@@ -211,11 +217,13 @@ def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:
 
 def _may_compete(view: View, tasks: list[Task], other: Restore) -> bool:
     """Return whether the tasks that another restore will start may leave no space for these."""
-    services = filter(None, (view.get(Service, task.service_id) for task in tasks))
+    reader = RequirementsReader(view)
+    roots = filter(None, (reader.without_storage(as_root_task(view, task)) for task in tasks))
     return other.target is RestoreTarget.LOST and any(
-        service.spec.task.reservations != Resources()
-        or any(part.service == service.name for part in other.parts)
-        for service in services
+        member.spec.reservations != Resources()
+        or any(part.service == member.task.service_name for part in other.parts)
+        for root in roots
+        for member in (root, *root.members)
     )
 
 
