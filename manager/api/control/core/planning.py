@@ -32,6 +32,7 @@ from skep.manager.orchestration.orchestrator.core.disruptions import find_violat
 from skep.manager.orchestration.orchestrator.core.progress import effective_order
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.members import find_root, list_related
 from skep.manager.orchestration.scheduler.core.place import NO_PORT_YET, count_loads, place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
@@ -273,16 +274,21 @@ def _sort_by_dependencies(spec: StackSpec, planned: dict[str, PlannedService]) -
 def _simulate_placement(
     tx: Transaction, names: Sequence[str]
 ) -> Mapping[str, dict[str, int | str]]:
-    """Count each service's total and unschedulable tasks, assuming that old tasks have stopped."""
+    """Count each service's total and unschedulable tasks, assuming that old tasks have stopped.
+
+    A dependent shares the result of its group's root.
+    """
     services = [row for name in names if (row := tx.named(Service, name)) is not None]
-    changing = {service.id: service for service in services}
+    roots = {service.name: find_root(tx, service) for service in services}
+    changing = {row.id for service in services for row in (service, *list_related(tx, service))}
     loads = loads_by_node({node.id: node for node in tx.all(Node)})
     requirements = RequirementsReader(tx)
     other_tasks = (task for task in tx.all(Task) if task.service_id not in changing)
     count_loads(loads, other_tasks, requirements.without_storage, tx.now_ns)
-    tasks = [task for service in services for task in _desired_tasks(tx, service)]
+    placed = {root.name: root for root in roots.values()}
+    tasks = [task for service in placed.values() for task in _desired_tasks(tx, service)]
     results: dict[str, dict[str, int | str]] = {
-        service.name: {"tasks": 0, "unplaced": 0} for service in services
+        name: {"tasks": 0, "unplaced": 0} for name in placed
     }
     for placement in place(tasks, loads, requirements.read, VolumeLocations(tx.all(Volume), loads)):
         result = results[placement.task.service_name]
@@ -290,7 +296,7 @@ def _simulate_placement(
         if placement.node_id is None and placement.problem is not NO_PORT_YET:
             result["unplaced"] = int(result["unplaced"]) + 1
             result["problem"] = "" if placement.problem is None else str(placement.problem.text)
-    return results
+    return {name: results[root.name] for name, root in roots.items()}
 
 
 def _desired_tasks(tx: Transaction, service: Service) -> Iterator[Task]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from skep.domain.base import replace
 from skep.domain.ingress import survives_drain
@@ -14,8 +14,13 @@ from skep.explain.storage import drain_notes, sleeper_drain_note
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.scheduler.core.place import count_loads, place
-from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, is_pinned
+from skep.manager.orchestration.scheduler.core.requirements import (
+    RequirementsReader,
+    has_local_data,
+    is_pinned,
+)
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 
 
@@ -29,6 +34,7 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
     warnings = [note for node in nodes for note in drain_notes(node, specs, view.all(Task), fixed)]
     warnings += list_sleeper_warnings(view, nodes, moved)
     reader = RequirementsReader(view)
+    warnings += (note for node in nodes for note in _list_group_notes(view, node, reader, moved))
     evicted = {
         task.name: replace(task, node_id=None)
         for node in nodes
@@ -49,6 +55,31 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
         f"{join_names(names)} cannot run elsewhere: {reason}"
         for (_, reason), names in sorted(slots.items())
     ]
+
+
+def _list_group_notes(
+    view: View, node: Node, reader: RequirementsReader, moved: Container[str]
+) -> Iterator[str]:
+    """Name the members of groups that are down during a drain because of another member's data."""
+    for root in sorted(view.tasks_of_node(node.id), key=lambda task: task.name):
+        if root.owner_task_ids or root.pinned_node_id or root.is_extra or not root.is_wanted:
+            continue
+        bound = [task for task in list_bound(view, root) if task.is_wanted and not task.origin]
+        if not bound or (requirements := reader.read(root)) is None:
+            continue
+        pinned = {
+            member.task.name
+            for member in (requirements, *requirements.companions)
+            if has_local_data(
+                view,
+                replace(member, volumes=tuple(u for u in member.volumes if u.name not in moved)),
+            )
+        }
+        if pinned and (others := sorted({task.name for task in (root, *bound)} - pinned)):
+            yield (
+                f"{join_names(others)} cannot run elsewhere either: the group includes "
+                f"{join_names(sorted(pinned))}"
+            )
 
 
 def list_sleeper_warnings(

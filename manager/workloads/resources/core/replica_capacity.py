@@ -20,6 +20,7 @@ from skep.manager.orchestration.scheduler.core.filters import (
     first_failed_filter,
     loads_by_node,
 )
+from skep.manager.orchestration.scheduler.core.members import find_root
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
@@ -30,6 +31,8 @@ class CapacitySearch:
     """Finds capacity for `desired` replicas one node at a time, so that the leader can yield."""
 
     def __init__(self, view: View, service: Service, desired: int) -> None:
+        # A replica of any member needs capacity for its whole group.
+        service = find_root(view, service)
         self._view = view
         self._desired = desired
         self._reader = RequirementsReader(view)
