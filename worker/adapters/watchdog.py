@@ -3,7 +3,8 @@
 Managers start a replacement once this node is guaranteed to have stopped the task. A dead or
 suspended agent cannot stop it, so a small shell script runs alongside each such task. The script
 outlives the agent, reads the time of the leader's last response
-(`skep.worker.session.leader_contact`), and stops the task slightly later than the agent would.
+(`skep.worker.session.leader_contact`), and stops the task slightly later than the agent would. It
+first kills the task's dependents, which must not outlive the rules that the task removes.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import logging
 import math
 import os
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from skep.domain.base import SECOND_NS, TaskId
@@ -22,6 +23,7 @@ from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, DOCKER, TaskSpec
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.adapters.procfs import is_namespace_init, read_stat
 from skep.worker.engine.core.procstat import Stat
+from skep.worker.engine.docker.adapters.processes import identify_main
 from skep.worker.session.leader_contact import PATH
 
 log = logging.getLogger(__name__)
@@ -37,15 +39,22 @@ EXTRA_DELAY_S = 2
 _SCRIPT = """\
 trap : HUP INT QUIT TERM
 pid=$1 born=$2 answers=$3 limit=$4 signal=$5 grace=$6 lock=$7 last=0
-runs() {
-  read -r stat 2>/dev/null <"/proc/$pid/stat" || return 1
+is_alive() {
+  read -r stat 2>/dev/null <"/proc/$1/stat" || return 1
+  since=$2
   set -- ${stat##*) }
-  [ "${20}" = "$born" ] && [ "$1" != Z ]
+  [ "${20}" = "$since" ] && [ "$1" != Z ]
 }
+runs() { is_alive "$pid" "$born"; }
 while runs; do
   while read -r line; do last=${line:-$last}; done 2>/dev/null <"$answers"
   read -r up rest </proc/uptime
   if [ $((${up%.*} - ${last%.*})) -ge "$limit" ]; then
+    killed=
+    while read -r other ticks; do
+      is_alive "$other" "$ticks" && kill -s KILL "$other" && killed=yes
+    done 2>/dev/null <"$lock.dependents"
+    [ -z "$killed" ] || sleep 0.2
     kill -s "$signal" "$pid"
     deadline=$((${up%.*}${up#*.} + grace * 100))
     while runs && [ "${up%.*}${up#*.}" -lt "$deadline" ]; do
@@ -57,7 +66,7 @@ while runs; do
   fi
   sleep 1
 done
-rm -f "$lock"
+rm -f "$lock" "$lock.dependents"
 """
 
 
@@ -69,9 +78,11 @@ class FencingWatchdogs:
         self._locks = directory / LOCK_DIRECTORY
         # The value is None for a watchdog that a previous agent process started.
         self._watchdogs: dict[TaskId, subprocess.Popen[bytes] | None] = {}
+        self._dependents: dict[TaskId, list[int]] = {}
 
     def reconcile(self, tasks: Iterable[TaskMachine]) -> None:
         """Ensure that every running at-most-once task in `tasks` has a watchdog."""
+        tasks = tuple(tasks)
         exclusive = {
             task.assignment.task.id: task
             for task in tasks
@@ -87,12 +98,25 @@ class FencingWatchdogs:
                 self._watchdogs[task_id] = self._start(exclusive[task_id])
             except OSError as error:
                 log.warning("task=%s watchdog not started why=%s", task_id, error)
+        dependents = [task for task in tasks if task.assignment.task.owner_task_ids]
+        previous = self._dependents
+        self._dependents = {task_id: _list_pids(task_id, dependents) for task_id in exclusive}
+        for task_id, pids in self._dependents.items():
+            if pids != previous.get(task_id, []):
+                self._write_dependents(task_id, pids)
+
+    def _write_dependents(self, task_id: TaskId, pids: list[int]) -> None:
+        lines = [f"{stat.pid} {stat.start_ticks}\n" for stat in filter(None, map(read_stat, pids))]
+        try:
+            (self._locks / f"{task_id}.dependents").write_text("".join(lines))
+        except OSError as error:
+            log.warning("task=%s dependents not watched why=%s", task_id, error)
 
     def _start(self, task: TaskMachine) -> subprocess.Popen[bytes] | None:
         task_id, spec, pid = task.assignment.task.id, task.assignment.spec.task, task.status.pid
         assert pid is not None
         stat = read_stat(pid)
-        if stat is None or (spec.engine == DOCKER and not is_namespace_init(pid)):
+        if stat is None or not _is_visible(task, pid):
             log.warning(
                 "task=%s watchdog not started why=process %d is not visible to the agent",
                 task_id,
@@ -123,3 +147,23 @@ class FencingWatchdogs:
         grace_s = spec.run.stop_grace_ns // SECOND_NS
         arguments = (stat.pid, stat.start_ticks, self._contact_path, limit_s, signal, grace_s, lock)
         return tuple(map(str, arguments))
+
+
+def _is_visible(task: TaskMachine, pid: int) -> bool:
+    """Return whether a PID is the task's. With a remote engine, it is an unrelated process."""
+    if task.assignment.spec.task.engine != DOCKER:
+        return True
+    return is_namespace_init(pid) or identify_main(task.status.container_id.hex(), pid) is not None
+
+
+def _list_pids(owner_id: TaskId, dependents: Sequence[TaskMachine]) -> list[int]:
+    """Return the main processes of the tasks that are bound to an owner, directly or not."""
+    pids: list[int] = []
+    owner_ids = [owner_id]
+    for task_id in owner_ids:
+        for machine in dependents:
+            task, pid = machine.assignment.task, machine.status.pid
+            if task_id in task.owner_task_ids and task.id not in owner_ids:
+                owner_ids.append(task.id)
+                pids += [pid] if pid and _is_visible(machine, pid) else []
+    return pids

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.worker.adapters.watchdog import LOCK_DIRECTORY, FencingWatchdogs
@@ -87,3 +87,23 @@ def test_slow_node_does_not_extend_the_grace_period(
     assert watchdog is not None
     watchdog.wait(timeout=20.0)
     assert calls.read_text() == "1\n"
+
+
+def test_dependents_are_killed_before_their_owner_is_signaled(
+    tmp_path: Path, program: subprocess.Popen[bytes]
+) -> None:
+    record_leader_contact(tmp_path, 0.0)
+    script = f"trap 'cut -d\\  -f3 /proc/{program.pid}/stat; exit' TERM; echo; sleep 9 >&- & wait"
+    with subprocess.Popen(("/bin/sh", "-c", script), stdout=subprocess.PIPE) as owner:
+        assert owner.stdout is not None
+        owner.stdout.readline()
+        app = assignment("app")
+        app = replace(app, task=replace(app.task, owner_task_ids=(TaskId("db"),)))
+        dependent = TaskMachine(app, TaskStatus(state=TaskState.RUNNING, pid=program.pid))
+        watchdogs = FencingWatchdogs(tmp_path)
+        watchdogs.reconcile([exclusive_task(owner.pid), dependent])
+        record_leader_contact(tmp_path, 60.0)
+        assert owner.stdout.readline() == b"Z\n"
+    [watchdog] = watchdogs._watchdogs.values()
+    assert watchdog is not None
+    watchdog.wait(timeout=20.0)
