@@ -91,12 +91,20 @@ async def purge_tasks(engines: Engines, assignments: Assignments) -> None:
 
 
 async def _purge_engine(engine: Engine, assignments: Assignments) -> None:
+    tasks = await engine.existing()
+    purged = {task.task_id: asyncio.Event() for task in tasks}
+
     async def purge_task(task: ExistingTask) -> None:
+        # An owner may remove its firewall rules when it is stopped.
+        for dependent in tasks:
+            if task.task_id in dependent.owner_task_ids:
+                await purged[dependent.task_id].wait()
         known = assignments.get(task.task_id)
         await engine.stop(task.task_id, None if known is None else policy_of(known))
         await engine.remove(task.task_id, *retained_volumes(known, task.volumes))
+        purged[task.task_id].set()
 
-    await asyncio.gather(*map(purge_task, await engine.existing()))
+    await asyncio.gather(*map(purge_task, tasks))
 
 
 if __name__ == "__main__":
