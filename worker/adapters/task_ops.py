@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from skep.domain.base import TaskId
+from skep.domain.base import TaskId, replace
 from skep.domain.messages.execution import (
     ExecOutput,
     ExecSpec,
@@ -20,6 +20,7 @@ from skep.domain.messages.execution import (
     TaskUsage,
     UsageReport,
 )
+from skep.domain.messages.session import Assignment
 from skep.domain.principal import Principal
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER
@@ -27,6 +28,7 @@ from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.adapters import forwarding
 from skep.worker.adapters.attached_run import AttachedRun
+from skep.worker.core.groups import list_chain
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -84,7 +86,7 @@ class TaskOperations:
             return await forwarding.connect(
                 self._env,
                 self._connecting,
-                task.assignment,
+                self._with_owners_network(task.assignment),
                 pid,
                 job.port,
                 tools=self._attacher.processes.tools,
@@ -114,6 +116,14 @@ class TaskOperations:
 
     def _find(self, task_id: str) -> TaskMachine | None:
         return next((task for task in self._tasks() if task.assignment.task.id == task_id), None)
+
+    def _with_owners_network(self, assignment: Assignment) -> Assignment:
+        """Return a task with the addresses and the mode of the network namespace that it is in."""
+        tasks = {task.assignment.task.id: task for task in self._tasks()}
+        if not (chain := list_chain(tasks, assignment, "network_mode")):
+            return assignment
+        task = replace(assignment.task, attachments=chain[-1].task.attachments)
+        return replace(assignment, task=task, spec=chain[-1].spec)
 
     async def _attach(self, task: TaskMachine, streams: ExecSpec) -> Execution:
         """Attach to a one-off run that has been prepared and has not started."""

@@ -93,7 +93,7 @@ class AgentCore:
         self._is_durable = state == AgentState()
         self._tasks: dict[TaskId, TaskMachine] = {}
         self._orphans: dict[TaskId, ExistingTask] = {}
-        self.groups = Groups(self._tasks, self._orphans)
+        self._groups = Groups(self._tasks, self._orphans)
         self._reports = Reports()
         self._deferred = DeferredCalls()
         self._session: _Session | None = None
@@ -300,7 +300,7 @@ class AgentCore:
             ) or self._storage_blocker(new.assignment)
 
         machine = TaskMachine(assignment, status, blocker_of)
-        self.groups.add(machine)
+        self._groups.add(machine)
         return machine
 
     def _add_task(
@@ -371,10 +371,10 @@ class AgentCore:
         """Collect a task's effects and record its new status."""
         machine = self._tasks[task_id]
         self._effects.extend(self._deferred.filter_effects(effects))
-        self.groups.note_change(task_id)
+        self._groups.note_change(task_id)
         if machine.is_forgotten:
             del self._tasks[task_id]
-            self.groups.forget(task_id)
+            self._groups.forget(task_id)
             self._reports.forget(task_id)
             self._changed.discard(task_id)
             self._removed.add(task_id)
@@ -460,7 +460,7 @@ class AgentCore:
 
     def _take_effects(self, at: EventTime) -> list[AgentEffect]:
         # This comes last, because one event can add or change several members of a group.
-        for task_id, task_effects in self.groups.reconcile(at):
+        for task_id, task_effects in self._groups.reconcile(at):
             self._collect_effects(at, task_id, task_effects)
         effects, self._effects = self._effects, []
         return effects

@@ -121,7 +121,7 @@ class Groups:
         dependent = machine.assignment
         if not all(owner_id in self._tasks for owner_id in dependent.task.owner_task_ids):
             return ""
-        owners = self._map_owners(dependent)
+        owners = _map_owners(self._tasks, dependent)
         for name in owners_of(dependent.spec):
             if name not in owners:
                 return f"cannot join the namespaces of {name}: it has no task for this slot"
@@ -135,14 +135,10 @@ class Groups:
             )
         return ""
 
-    def _map_owners(self, dependent: Assignment) -> dict[str, Assignment]:
-        owners = filter(None, map(self._tasks.get, dependent.task.owner_task_ids))
-        return {owner.assignment.task.service_name: owner.assignment for owner in owners}
-
     def _find_node_access(self, dependent: Assignment) -> str:
         """Return the owner through which a task would reach the node, or ""."""
         for field in ("network_mode", "pid", "ipc"):
-            for owner in self.list_chain(dependent, field):
+            for owner in list_chain(self._tasks, dependent, field):
                 container = owner.spec.task.run.container
                 # A process can use the files and devices of the processes that it sees.
                 is_exposed = field == "pid" and container.is_privileged
@@ -150,15 +146,23 @@ class Groups:
                     return owner.task.service_name
         return ""
 
-    def list_chain(self, member: Assignment, field: str) -> list[Assignment]:
-        """Return the owners of a namespace, ending with its creator. `field` is its setting."""
-        chain: list[Assignment] = []
-        while name := owner_in(getattr(member.spec.task.run.container, field)):
-            owner = self._map_owners(member).get(name)
-            if owner is None or owner in chain:
-                break
-            chain.append(member := owner)
-        return chain
+
+def list_chain(
+    tasks: Mapping[TaskId, TaskMachine], member: Assignment, field: str
+) -> list[Assignment]:
+    """Return the owners of a namespace, ending with its creator. `field` is its setting."""
+    chain: list[Assignment] = []
+    while name := owner_in(getattr(member.spec.task.run.container, field)):
+        owner = _map_owners(tasks, member).get(name)
+        if owner is None or owner in chain:
+            break
+        chain.append(member := owner)
+    return chain
+
+
+def _map_owners(tasks: Mapping[TaskId, TaskMachine], member: Assignment) -> dict[str, Assignment]:
+    owners = filter(None, map(tasks.get, member.task.owner_task_ids))
+    return {owner.assignment.task.service_name: owner.assignment for owner in owners}
 
 
 def _is_same_stack(dependent: Assignment, owner: Assignment) -> bool:
