@@ -373,7 +373,8 @@ def _create_recorder(
 def _usages(engines: Engines, read: kernelfiles.Read = kernelfiles.read) -> Usages:
     usages = {PROCESS: SessionUsageReader().usage}
     if engines.docker is not None:
-        usages[engines.docker.name] = UsageReader(read).read
+        reader = UsageReader(read, engines.docker.groups.has_joined_network)
+        usages[engines.docker.name] = reader.read
     return usages
 
 

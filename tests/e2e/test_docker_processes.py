@@ -190,3 +190,28 @@ def test_a_forgotten_container_keeps_its_storage_until_it_is_stopped(tmp_path: P
         pytest.skip(reason)
     with dockerd() as engine:
         on_bench(tmp_path, engine, body)
+
+
+def test_dependent_shares_its_owners_namespaces_and_is_killed_without_the_agent(
+    tmp_path: Path, docker: Dockerd
+) -> None:
+    """The other tests of groups are in tests/engines."""
+
+    async def body(bench: Bench) -> None:
+        owner = replace(assignment("t1", *STUBBORN, on_network=True), stack="shop")
+        modes = ContainerSpec(network_mode="service:web", ipc="service:web")
+        dependent = assignment("t2", *STUBBORN, container=modes)
+        dependent = replace(dependent, task=replace(dependent.task, owner_task_ids=(T1,)))
+        pids = []
+        for assigned in (owner, dependent):
+            await bench.engine.prepare(assigned, NODE)
+            pids.append((await bench.engine.start(assigned.task.id)).pid)
+        for path in ("ns/net", "ns/ipc", "root/dev/shm", "root/etc/resolv.conf"):
+            assert os.path.samefile(f"/proc/{pids[0]}/{path}", f"/proc/{pids[1]}/{path}")
+        await bench.engine.close()
+        os.kill(pids[0], signal.SIGKILL)
+        await eventually(lambda: not is_alive(pids[1]))
+        await bench.restart()
+        assert (await bench.wait_for_exit(T2)).has_lost_owner
+
+    on_bench(tmp_path, docker, body)

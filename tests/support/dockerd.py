@@ -216,9 +216,13 @@ class Dockerd:
 
     def clear(self) -> None:
         """Remove all containers and all named volumes."""
-        for item in self.get("/containers/json?all=1"):
-            with contextlib.suppress(ApiError):
-                self.call("DELETE", f"/containers/{item['Id']}?force=1&v=1")
+        # Podman removes a container only after those that have joined its namespaces.
+        previous = None
+        while (ids := {item["Id"] for item in self.containers()}) and ids != previous:
+            previous = ids
+            for container_id in ids:
+                with contextlib.suppress(ApiError):
+                    self.call("DELETE", f"/containers/{container_id}?force=1&v=1")
         for item in self.get("/volumes")["Volumes"] or ():
             with contextlib.suppress(ApiError):
                 self.call("DELETE", f"/volumes/{item['Name']}?force=1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -91,10 +91,16 @@ class UsageReader:
     """A blocking reader of container resource usage.
 
     It reads cgroup files directly using `read`. The engine would read the same files, with the
-    added cost of an HTTP request.
+    added cost of an HTTP request. Network usage is omitted for the processes that satisfy
+    `has_joined_network`, because the owner of their namespace reports it.
     """
 
-    def __init__(self, read: kernelfiles.Read = kernelfiles.read) -> None:
+    def __init__(
+        self,
+        read: kernelfiles.Read = kernelfiles.read,
+        has_joined_network: Callable[[int], bool] = lambda _: False,
+    ) -> None:
+        self._has_joined_network = has_joined_network
         self._read = read
         self._mounts = read_mounts(kernelfiles.read("/proc/self/mountinfo") or "")
         self._machine_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
@@ -109,6 +115,7 @@ class UsageReader:
         # Either the PID is new, or its cgroups are gone and another container may have reused it.
         files = find_usage_files(kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts)
         has_network = _get_network_namespace(pid) not in (self._host_network, "")
+        has_network = has_network and not self._has_joined_network(pid)
         if len(self._paths_by_pid) >= CONTAINER_CACHE_SIZE:
             self._paths_by_pid.clear()
         paths = self._paths_by_pid[pid] = _Paths(

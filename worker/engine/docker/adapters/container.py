@@ -71,6 +71,8 @@ class TrackedTask:
     is_exit_missed: bool = False
     """Whether the engine went down, and has not listed the container as running since."""
     is_stop_requested: bool = False
+    step_pid: int = 0
+    """The first process of the pre-start container that was started last, if it is known."""
     is_evicting: bool = False
     """Whether the containers in its network namespace are killed, and no others may join it."""
     external_signal: tuple[str, float] | None = None

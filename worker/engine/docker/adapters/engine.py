@@ -98,6 +98,7 @@ CANCEL_START_DEADLINE_S = 5.0
 THREADS = 2
 # dockerd's error for a running container that it has lost track of.
 ID_IN_USE_ERROR = "id already in use"
+STARTED_IN_ISOLATION = "the container was started outside of Skep, without its owner's namespaces"
 
 
 class DockerEngine:
@@ -116,6 +117,7 @@ class DockerEngine:
         self._ports = PortWatcher(env.clock, self._work)
         node_id = config.owner.node_id
         self._tasks = TaskTracker(env, api, self._files, self._work, config)
+        self.groups = self._tasks.groups
         self.leftovers = ContainerLeftovers(
             api, self._tasks, self._files, self._work, self._remove_containers
         )
@@ -134,7 +136,7 @@ class DockerEngine:
         self._preparer = Preparer(
             api, self.images, self._files, self._work, config, self._preflight, populator
         )
-        self._hooks = HookRunner(env, api, self._files, self._work)
+        self._hooks = HookRunner(env, api, self._files, self._work, self.groups.update_watchdog)
         self._watching: asyncio.Task[None] | None = None
         self._notes: tuple[EngineCapabilities, Pairs] | None = None
         self._has_info = False
@@ -281,7 +283,7 @@ class DockerEngine:
         await self._work.wait_for(undo)  # A pending cleanup would undo this attempt's work.
         self._tasks.preparing[task_id] = self._env.now()
         try:
-            owners = self._tasks.groups.require_owners(assignment.task.owner_task_ids)
+            owners = self.groups.require_owners(assignment.task.owner_task_ids)
             joined = select_owners(assignment.spec.task.run.container, owners)
             attached = await self._preparer.attach(assignment)
             record = await self._preparer.create(assignment, node, attached, joined, report)
@@ -300,7 +302,7 @@ class DockerEngine:
         if task.record.started is None:
             # A request to an engine that hangs could not be withdrawn if the task must stop.
             await self._api.ping()
-            with self._tasks.groups.joining(task):
+            with self.groups.joining(task):
                 await self._work.run_shielded(f"docker-start-{task_id}", self._start(task))
         started = get_started(task.record)
         assert started is not None
@@ -369,10 +371,10 @@ class DockerEngine:
         task = self._get(task_id)
         if not run.is_pre_start:
             return await self._hooks.run(task, run)
-        with self._tasks.groups.joining(task):
+        with self.groups.joining(task):
             error = await self._hooks.run(task, run)
         # The step may have been killed because of an owner.
-        self._tasks.groups.require_owners(task.record.owner_task_ids)
+        self.groups.require_owners(task.record.owner_task_ids)
         return error
 
     async def existing(self) -> Sequence[ExistingTask]:
@@ -390,6 +392,7 @@ class DockerEngine:
             self._tasks.watch(task)
         with contextlib.suppress(TimeoutError):
             await self._env.clock.within(FIRST_LISTING_DEADLINE_S, self._wait_for_past_exits())
+        await self.groups.update_watchdog()
         tasks = [_to_existing_task(task.record) for task in self._tasks]
         live = [existing.task_id for existing in tasks if existing.state is not ExistingState.ENDED]
         self._network.take_over(live, DOCKER)
@@ -517,7 +520,7 @@ class DockerEngine:
             await self._work.in_thread(self._files.write, record)
             try:
                 await self._work.in_thread(self._files.link, record)
-                self._tasks.groups.require_owners(record.owner_task_ids)
+                self.groups.require_owners(record.owner_task_ids)
                 await self._api.start(record.container_id)
             except ApiError as error:
                 self._preflight.clear_cache()
@@ -535,6 +538,8 @@ class DockerEngine:
             task.has_died |= not is_live(state)
             self._tasks.record_start(task, started)
             await self._work.in_thread(self._files.write, task.record)
+            if record.network_owner_id is not None:
+                await self.groups.update_watchdog()
             if record.steps:
                 self._work.spawn(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))
 
@@ -630,7 +635,14 @@ class DockerEngine:
                     await self._work.in_thread(cgroups.kill_conmon, container["Id"])
 
     async def _remove_container(self, listed: dict[str, Any]) -> None:
-        task = self._tasks.find(TaskId(listed["Labels"].get(TASK_LABEL, "")))
+        task_id = TaskId(listed["Labels"].get(TASK_LABEL, ""))
+        dependents = self.groups.list_dependents(task_id)
+        if dependents and (await self._api.get_capabilities()).tracks_dependents:
+            for dependent in dependents:
+                if dependent.is_running:
+                    raise Retryable(f"its dependent {dependent.record.name} is still running")
+                await self._remove_containers(dependent.record.task_id)
+        task = self._tasks.find(task_id)
         await remove_container(self._api, listed, None if task is None else task.record)
 
 
@@ -643,4 +655,5 @@ def _to_existing_task(record: ContainerRecord) -> ExistingTask:
         exit=record.exit,
         volumes=record.volumes,
         owner_task_ids=record.owner_task_ids,
+        problem=STARTED_IN_ISOLATION if record.is_isolated and record.started else "",
     )

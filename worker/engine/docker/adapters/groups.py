@@ -10,8 +10,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import signal
+import subprocess
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.signals import parse_signal
@@ -19,6 +22,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine import supervision
 from skep.worker.engine.docker.adapters import processes
 from skep.worker.engine.docker.adapters.container import EngineClient, EngineContainer, TrackedTask
+from skep.worker.engine.docker.adapters.group_watchdog import MainProcess, replace_watchdog
 from skep.worker.engine.docker.core.errors import ApiError
 from skep.worker.engine.docker.core.records import ContainerRecord
 from skep.worker.engine.protocol import Exit
@@ -30,11 +34,48 @@ KILL_RETRY_S = 1.0
 
 
 class ContainerGroups:
-    """The bindings between containers. `tasks` is a live view of the engine's tasks."""
+    """The bindings between containers.
 
-    def __init__(self, engine: EngineClient, tasks: Mapping[TaskId, TrackedTask]) -> None:
+    `tasks` is a live view of the engine's tasks, and `directory` lasts until the next reboot.
+    """
+
+    def __init__(
+        self, engine: EngineClient, tasks: Mapping[TaskId, TrackedTask], directory: Path
+    ) -> None:
         self._engine = engine
         self._tasks = tasks
+        self._directory = directory
+        self._watchdog_lock = asyncio.Lock()
+
+    async def update_watchdog(self) -> None:
+        """Have the watchdog cover all running dependents. Only root can signal containers."""
+        async with self._watchdog_lock:
+            if os.geteuid() != 0 or not (pairs := list(self._list_pairs())):
+                return
+            try:
+                await self._engine.work.in_thread(replace_watchdog, self._directory, pairs)
+            except (OSError, subprocess.SubprocessError) as error:
+                log.warning("group watchdog not started why=%s", type(error).__name__)
+
+    def _list_pairs(self) -> Iterator[tuple[MainProcess, MainProcess]]:
+        for task in self._tasks.values():
+            record, owner = task.record, self._tasks.get(task.record.network_owner_id or TaskId(""))
+            if owner is None or owner.record.started is None or record.exit is not None:
+                continue
+            main = MainProcess(owner.record.container_id, owner.record.started.pid)
+            if record.started is not None:
+                yield main, MainProcess(record.container_id, record.started.pid)
+            elif task.step_pid:
+                yield main, MainProcess(record.step_id, task.step_pid)
+
+    def has_joined_network(self, pid: int) -> bool:
+        """Return whether a main process is a dependent's in a shared network. Thread-safe."""
+        records = (task.record for task in tuple(self._tasks.values()) if task.is_running)
+        return any(r.network_owner_id and r.started and r.started.pid == pid for r in records)
+
+    def list_dependents(self, owner_id: TaskId) -> list[TrackedTask]:
+        """Return the tasks whose containers were created with a reference to an owner's."""
+        return [task for task in self._tasks.values() if owner_id in task.record.owner_task_ids]
 
     def require_owners(self, owner_ids: Iterable[TaskId]) -> list[ContainerRecord]:
         """Return the records of owners. Raises Retryable unless all of them can be joined."""

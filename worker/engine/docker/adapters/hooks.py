@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import weakref
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from skep.domain.base import TaskId, replace
@@ -51,11 +51,20 @@ STEP_LINES = 1000
 
 
 class HookRunner:
-    """Runs the hooks of container tasks."""
+    """Runs the hooks of container tasks.
+
+    `on_join` is called when a pre-start container has joined an owner's network namespace.
+    """
 
     def __init__(
-        self, env: Env, api: DockerApi, files: ContainerFiles, work: BackgroundWork
+        self,
+        env: Env,
+        api: DockerApi,
+        files: ContainerFiles,
+        work: BackgroundWork,
+        on_join: Callable[[], Awaitable[None]],
     ) -> None:
+        self._on_join = on_join
         self._env = env
         self._api = api
         self._files = files
@@ -229,6 +238,9 @@ class HookRunner:
                 await self._work.in_thread(self._files.link, record)
                 await self._api.start(details["Id"])
                 details = await self._inspect(name)
+            if task.record.network_owner_id is not None:
+                task.step_pid = int(details["State"].get("Pid") or 0)
+                await self._on_join()
             return details
 
     async def _inspect(self, name: str) -> dict[str, Any]:

@@ -133,7 +133,7 @@ async def kill_container(work: BackgroundWork, container_id: str) -> int:
         count += len(pids)
         _kill_all(container_id, pids)
         for pid in pids:
-            if (pidfd := _open_member(container_id, pid)) is not None:
+            if (pidfd := open_member(container_id, pid)) is not None:
                 try:
                     await _wait_for_exit(pidfd)
                 finally:
@@ -143,14 +143,15 @@ async def kill_container(work: BackgroundWork, container_id: str) -> int:
 
 def _kill_all(container_id: str, pids: Iterable[int]) -> None:
     for pid in pids:
-        if (pidfd := _open_member(container_id, pid)) is not None:
+        if (pidfd := open_member(container_id, pid)) is not None:
             with contextlib.suppress(PermissionError):
                 procfs.send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
             cgroups.thaw(container_id, pid)
 
 
-def _open_member(container_id: str, pid: int) -> int | None:
+def open_member(container_id: str, pid: int) -> int | None:
+    """Return a pidfd for a process, or None if it is not a visible process of the container."""
     pidfd = open_process(pid)
     if pidfd is not None and not _is_member(container_id, pid):
         os.close(pidfd)

@@ -82,7 +82,7 @@ class TaskTracker:
         self._node_id = config.owner.node_id
         self._tasks: dict[TaskId, TrackedTask] = {}
         self._by_container: dict[str, TrackedTask] = {}
-        self.groups = ContainerGroups(self.engine, self._tasks)
+        self.groups = ContainerGroups(self.engine, self._tasks, config.paths.running)
         self.preparing: dict[TaskId, float] = {}
         """Monotonic start time of each task that is being prepared."""
         self.is_reported = False

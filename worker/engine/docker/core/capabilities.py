@@ -63,6 +63,8 @@ class EngineCapabilities:
     """
     confines_copies: bool = False
     """Whether the engine populates a volume on first mount without ever writing outside it."""
+    tracks_dependents: bool = False
+    """Whether a container can be removed only after those that have joined its namespaces."""
     has_ambient_capabilities: bool = False
     """Whether a container's user gets the added capabilities even if it is not root."""
 
@@ -91,6 +93,7 @@ def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
             stops_before_removal=True,
             has_log_defaults=False,
             confines_copies=True,
+            tracks_dependents=True,
             has_ambient_capabilities=True,
         )
     return EngineCapabilities(

@@ -105,6 +105,7 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
     for signal_name in (signal, image_stop_signal):
         parse_signal(signal_name, "spec.task.run.stop_signal")
     network = inputs.joined.network
+    own_hostname = get_hostname(inputs) if _sets_hostname(inputs.run.container) else ""
     return ContainerRecord(
         format=RECORD_FORMAT,
         task_id=task.id,
@@ -126,6 +127,7 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
         storage=_list_storage(inputs),
         owner_task_ids=task.owner_task_ids,
         network_owner_id=network.task_id if network else None,
+        hostname=network.hostname if network else own_hostname,
         is_isolated=bool(namespace_owners(inputs.run.container)) and not task.owner_task_ids,
     )
 
@@ -159,7 +161,9 @@ def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, A
         "Domainname": "",
         "Env": [f"{name}={value}" for name, value in run.env],
         "Labels": task_labels(inputs, record),
-        "StopSignal": record.stop_signal,
+        # Only the engine uses this. When it shuts down, it signals an owner without waiting for
+        # its dependents.
+        "StopSignal": record.stop_signal if inputs.joined.network is None else "SIGKILL",
         "StopTimeout": -(-record.stop_grace_ns // SECOND_NS),
         # Skep runs health checks itself, so that they behave the same on every engine.
         "Healthcheck": {"Test": ["NONE"]},

@@ -12,6 +12,7 @@ from typing import Any
 from skep.errors import Rejected
 from skep.worker.engine.docker.core import unsupported
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
+from skep.worker.engine.docker.core.namespaces import CONTAINER_PREFIX
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord
 
@@ -64,6 +65,9 @@ def translate_body(body: Body, record: ContainerRecord) -> Body:
             host["NetworkMode"] = f"ns:{record.namespace}"
         if record.cgroup_parent:
             host["CgroupParent"] = record.cgroup_parent
+    if host.get("NetworkMode", "").startswith(CONTAINER_PREFIX) and host.get("UTSMode") != "host":
+        # Docker takes the hostname from the owner of the network namespace.
+        body = {**body, "Hostname": record.hostname}
     if host.get("LogConfig", {}).get("Type") == "local":
         # Podman has only one driver that writes files.
         host["LogConfig"] = {**host["LogConfig"], "Type": "json-file"}

@@ -93,6 +93,8 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     """The tasks that must be running when the container starts."""
     network_owner_id: TaskId | None = None
     """The task whose network namespace the container has joined."""
+    hostname: str = ""
+    """The hostname of the container, or of its network owner. Empty if it is the node's."""
     is_isolated: bool = False
     """Whether the container stands in for a dependent's, and must not start; see `namespaces`."""
 
