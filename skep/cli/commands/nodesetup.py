@@ -26,7 +26,7 @@ def setup(options: NodeEngineOptions) -> None:
 
 def _set_up_docker(options: NodeEngineOptions) -> None:
     """Install the runtime, register it with dockerd, and enable Docker on this node's agent."""
-    directory = Path(options.folder or docker.INSTALL_DIR).absolute()
+    directory = Path(options.directory or docker.INSTALL_DIR).absolute()
     daemon_file = Path(options.config or docker.DAEMON_FILE).absolute()
     pid_file = Path(options.pid_file or docker.PID_FILE)
     try:
@@ -70,8 +70,8 @@ def _enable_docker(machine: Layout) -> None:
 
 def _set_up_podman(options: NodeEngineOptions) -> None:
     """Write the Podman configuration and print how to apply it."""
-    if options.folder or options.pid_file or options.no_reload:
-        raise Failure("--folder, --pid-file and --no-reload require --engine docker", Exit.USAGE)
+    if options.directory or options.pid_file or options.no_reload:
+        raise Failure("--to, --pid-file and --no-reload require --engine docker", Exit.USAGE)
     file = Path(options.config or docker.PODMAN_FILE).absolute()
     try:
         is_changed = docker.configure_podman(file)

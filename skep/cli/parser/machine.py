@@ -425,7 +425,7 @@ class NodeEngineOptions(Options):
 
     engine: str | None
     config: str | None
-    folder: str | None
+    directory: str | None
     pid_file: str | None
     no_reload: bool
 
@@ -441,7 +441,7 @@ def _add_setup(node: Subparsers) -> None:
     )
     setup.value("--config", "FILE", text)
     text = "directory to install Docker's runtime in (default: /usr/local/lib/skep)"
-    setup.value("--folder", "DIR", text)
+    setup.value("--to", "DIR", text, dest="directory")
     setup.value("--pid-file", "FILE", "dockerd PID file (default: /var/run/docker.pid)")
     setup.switch("--no-reload", "do not reload a running dockerd")
 

@@ -32,6 +32,7 @@ REMOVED: dict[str, str] = {
     "node setup-podman": "'skep node setup --engine podman'",
     "node accept-duplicate": "'skep node resolve-duplicate --keep duplicate'",
     "node dismiss-duplicate": "'skep node resolve-duplicate --keep original'",
+    "node setup --folder": "--to",
     "node setup --daemon-file": "--config",
     "node setup --config-file": "--config",
     "cluster force-new --unlock-key-file": "--key-file",

@@ -109,7 +109,7 @@ def test_setup_docker_enables_containers_on_an_existing_node(
     engine = shell.directory / "docker.sock"
     monkeypatch.setattr(host, "DOCKER_SOCKET", engine)
     etc = shell.directory / "etc"
-    files = f"--folder {etc}/lib --config {etc}/daemon.json --pid-file {etc}/none"
+    files = f"--to {etc}/lib --config {etc}/daemon.json --pid-file {etc}/none"
     assert shell.skep(f"init {NODE_FLAGS}") == 0, shell.err
     config = etc / "skep/agent.json"
     before = json.loads(config.read_text())
