@@ -25,6 +25,12 @@ from skep.domain.messages.preflight import CHECKS_LIMIT
 from skep.domain.messages.sleep import REPORTED_SERVICES_LIMIT, REPORTED_TASKS_LIMIT
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT
 from skep.domain.rows.datapaths import CHECKED_PATHS_LIMIT, REPORTED_FAILURES_LIMIT
+from skep.domain.rows.devices import (
+    DEVICE_DETAILS_LIMIT,
+    DEVICE_PATHS_LIMIT,
+    DEVICE_WARNINGS_LIMIT,
+    DEVICES_LIMIT,
+)
 from skep.domain.rows.outages import STALE_TASKS_LIMIT
 from skep.domain.rows.positions import HELD_TASKS_LIMIT
 from skep.errors import Rejected
@@ -132,6 +138,15 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "attributes": Budget(length=64 * KIB, items=1000),
         "disk_problem": Budget(length=4 * KIB),
         "disk_warning": Budget(length=4 * KIB),
+    },
+    "DeviceInventory": {
+        "devices": Budget(items=DEVICES_LIMIT),
+        "paths": Budget(length=256, items=DEVICE_PATHS_LIMIT),
+        "warnings": Budget(length=256, items=DEVICE_WARNINGS_LIMIT),
+    },
+    "NodeDevice": {
+        **dict.fromkeys(("kind", "id", "problem"), Budget(length=256)),
+        **dict.fromkeys(("aliases", "paths"), Budget(length=256, items=DEVICE_DETAILS_LIMIT)),
     },
     "MeshLocation": {
         "public_addresses": Budget(length=1 * KIB, items=8),

@@ -12,6 +12,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import SECOND_NS, encode, lookup, pairs, replace
+from skep.domain.devices import without_reservations
 from skep.domain.fencing import without_default_fencing
 from skep.domain.options.templates import map_strings
 from skep.domain.rows.objects import Task
@@ -269,6 +270,8 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
         pre_start=(),
         post_start=(),
         pre_stop=(),
+        # The service's old tasks hold its devices until the step has completed.
+        container=without_reservations(run.container),
     )
     return ServiceSpec(
         name=f"{spec.name}-pre-start-{number}",

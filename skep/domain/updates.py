@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 
 from skep.domain.base import Struct, replace
 from skep.domain.confidential import REDACTED
+from skep.domain.devices import list_needs, requests_devices
 from skep.domain.fencing import without_default_fencing
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
@@ -105,7 +106,7 @@ def can_overlap(
 def may_compete(spec: ServiceSpec) -> bool:
     """Return whether `compete_for_node` can be true for a spec."""
     container = spec.task.run.container
-    has_devices = bool(container.devices or container.device_requests)
+    has_devices = requests_devices(container)
     return has_devices or container.network_mode == "host" or spec.task.engine == PROCESS
 
 
@@ -114,9 +115,7 @@ def compete_for_node(old: ServiceSpec, new: ServiceSpec, nodes: Iterable[Node]) 
     first, second = old.task.run.container, new.task.run.container
     if first.network_mode == second.network_mode == "host":
         return True
-    if set(first.devices) & set(second.devices) or (
-        first.device_requests and second.device_requests
-    ):
+    if set(first.devices) & set(second.devices) or (list_needs(first) and list_needs(second)):
         return True
     if old.task.engine != PROCESS or new.task.engine != PROCESS:
         return False
@@ -193,7 +192,7 @@ def _exclusive_resource_obstacles(spec: ServiceSpec) -> Iterator[Obstacle]:
         yield Obstacle("host networking", "remove 'network_mode'")
     if container.hostname and not _mentions_any(_PER_TASK_TEMPLATES, container.hostname):
         yield Obstacle(f"the hostname {container.hostname}", "remove 'hostname'")
-    if container.devices or container.device_requests or container.is_privileged:
+    if requests_devices(container) or container.is_privileged:
         yield Obstacle("access to host devices")
     if _mentions_any((".Task.Slot",), *_texts(spec)):
         yield Obstacle("its slot number in its command or environment")

@@ -96,7 +96,7 @@ def _diagnose_tasks(
                 f"{_name_task(previous, nodes)} is still running; its replacement is {message}"
             )
             is_start_first = service.spec.update.order is UpdateOrder.START_FIRST
-            if is_start_first and "resources" in _failed_filters(task):
+            if is_start_first and {"resources", "free devices"} & set(_failed_filters(task)):
                 option = "--update-order stop-first"
                 advice += "; or stop the old task first: " + command(
                     f"skep service update {service.name} {option}"
@@ -443,7 +443,9 @@ def _diagnose_pending(
     )
     if task.status.state is TaskState.NEW:
         return f"waiting for address and port allocation for {since}: {reason}", ""
-    failed_filters = _failed_filters(task)
+    failed_filters = set(_failed_filters(task))
+    if "free devices" in failed_filters:
+        failed_filters.discard("devices")
     advice = [
         text for name, text in _filter_advice(service, nodes).items() if name in failed_filters
     ]
@@ -508,6 +510,12 @@ def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, 
             if platforms
             else f"the image is built only for {', '.join(task.run.image_architectures)}: add such "
             "a node, or use an image that is built for the other nodes"
+        ),
+        "devices": "attach the device, or generate its CDI specification; to see a node's devices: "
+        + command("skep node inspect NODE --pretty"),
+        "free devices": (
+            "a device that a task reserves with a count is not shared: scale down, add a device, "
+            "or use 'count: all' in the services that can share one"
         ),
         "host port": (
             "a host-mode port is already in use on the other nodes; it allows only one task per "

@@ -12,6 +12,7 @@ from skep.client import Cluster, PermissionDenied
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Task
 from skep.explain import datapaths, outages
+from skep.explain.devices import list_device_states
 from skep.explain.host_networks import describe_conflicts
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import list_revert_warnings
@@ -160,7 +161,14 @@ async def _inspect_services(cluster: Cluster, request: GetTableRequest) -> list[
 
 
 async def _inspect_nodes(cluster: Cluster, request: GetTableRequest) -> list[Any]:
-    return [(None, to_json_value(await cluster.nodes.get(ref))) for ref in request.refs]
+    documents = []
+    for ref in request.refs:
+        node = await cluster.nodes.get(ref)
+        inventory = node.description.inventory
+        held = await cluster.tasks.list(node=node.id, include_extra=True)
+        states = [state._asdict() for state in list_device_states(inventory, held)]
+        documents.append((None, {**to_json_value(node), "devices": states}))
+    return documents
 
 
 async def _stacks(cluster: Cluster, request: GetTableRequest) -> Listing:

@@ -153,13 +153,7 @@ SECTIONS = {
 SECTIONS["deploy.resources.reservations"] = Section(
     "reservations",
     supported=_set("cpus memory"),
-    container=_set("devices"),
-    ignored={
-        "generic_resources": (
-            "nodes do not advertise generic resources; use a placement constraint to select "
-            "nodes, and 'devices' to request GPUs"
-        )
-    },
+    container=_set("devices generic_resources"),
 )
 HEALTHCHECK = _options(
     "healthcheck",

@@ -654,7 +654,7 @@ def test_waiting_task_reports_start_failure_during_preparation(
     ("container", "said"),
     [
         ({"devices": (Device(source="/dev/nosuch"),)}, "device /dev/nosuch not found"),
-        ({"devices": (Device(source="acme.com/card=0"),)}, "CDI"),
+        ({"devices": (Device(source="acme.com/card=0"),)}, "not assigned any devices"),
         ({"sysctls": (("net.ipv4.nosuch", "1"),)}, "sysctl net/ipv4/nosuch is not supported"),
         ({"ulimits": (Ulimit(name="nofile", soft=1 << 40, hard=1 << 40),)}, "`ulimits` exceed"),
     ],

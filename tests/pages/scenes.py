@@ -226,7 +226,7 @@ ONE_MACHINE = {
             "file 2": "skep exec -i store_db.1 -- psql -U postgres -c 'SELECT * FROM sold'",
             "skep node update *": f"curl -sf {WORKER}",
             "skep registry *": """
-                until skep why service/learn_model | grep -q nvidia-container; do sleep 1; done
+                until skep why service/learn_model | grep -q 'device not found'; do sleep 1; done
                 skep stack rm learn
             """,
             "curl *": """

@@ -74,6 +74,8 @@ NETWORK_PERIOD_S = 5.0
 HOST_PAUSE_S = 30.0
 # Polling more often would account for 10% of an idle agent's CPU usage.
 DOCKER_PERIOD_S = 10.0
+# A deploy may follow right after a device is plugged in. Each check is a dozen system calls.
+DEVICES_PERIOD_S = 2.0
 # Applies until a component responds, or responds again.
 RETRY_PERIOD_S = 1.0
 
@@ -224,6 +226,7 @@ class NodeDescriber:
                 *self._restic_notes,
                 *self._reboot_notes,
             ),
+            inventory=docker.inventory,
             disk_problem=self._disks.problem,
             disk_warning=self._disks.warning,
             is_engine_disk_full=self._disks.is_engine_disk_full,
@@ -372,7 +375,8 @@ async def _query_netproxy(channel: Channel, deadline_s: float) -> Pairs:
 async def docker_notes(engine: DockerEngine) -> DockerNotes:
     """Return the Docker engine's attributes, or else the reason why it does not respond."""
     try:
-        return DockerNotes(engines=(DOCKER,), notes=await engine.notes())
+        notes = await engine.notes()
+        return DockerNotes(engines=(DOCKER,), notes=notes, inventory=await engine.read_inventory())
     except Retryable as error:
         return DockerNotes(notes=unavailable_attributes(str(error)))
 
@@ -386,7 +390,10 @@ async def watch_docker(
     """
     while True:
         period_s = DOCKER_PERIOD_S if previous.engines else RETRY_PERIOD_S
-        await env.clock.sleep(env.until_tick(period_s))
+        due = env.now() + env.until_tick(period_s)
+        await env.clock.sleep(env.until_tick(min(period_s, DEVICES_PERIOD_S)))
+        while env.now() + DEVICES_PERIOD_S / 2 < due and not engine.devices.has_changed():
+            await env.clock.sleep(env.until_tick(DEVICES_PERIOD_S))
         current = await docker_notes(engine)
         if current.engines and current != previous:
             log.info("docker=there notes=changed")

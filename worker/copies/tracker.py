@@ -160,8 +160,9 @@ class CopyTracker:
 
     async def before_start(self, assignment: Assignment) -> None:
         """Verify a task's copies, and record it as their writer. Raises as `before_prepare`."""
-        if reason := await self.strays.find_before_start(assignment):
-            raise CopyBlocked(reason)
+        for find in (self.strays.find_before_start, self.strays.find_device_holder):
+            if reason := await find(assignment):
+                raise CopyBlocked(reason)
         if (inventory := self._inventory_of(assignment)) is None:
             return
         copies = self._list_copies(assignment)

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.base import TaskId
+from skep.domain.devices import are_in_conflict
 from skep.domain.storage import (
     forbids_overlap,
     has_writable_storage,
@@ -40,6 +41,8 @@ def start_blocker(
         return reason
     if writer := _removed_writer(new, machines):
         return f"waiting for {writer} to stop because it writes to the same storage"
+    if holder := _device_holder(new, machines):
+        return f"waiting for {holder} to stop because it holds the same device"
     if _has_unrecorded_volumes(new):
         return "waiting for the managers to record its anonymous volumes"
     if addresses.are_provisional(new.assignment):
@@ -66,6 +69,15 @@ def _may_outlive_start(old: TaskMachine) -> bool:
     """Return whether a task is being replaced start-first because its engine has lost it."""
     spec, task = old.assignment.spec, old.assignment.task
     return old.status.is_unlisted and not (spec.task.is_exclusive or forbids_overlap(spec, (task,)))
+
+
+def _device_holder(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:
+    """Return the name of a task that has to release a device before `new` starts, or ""."""
+    grants = new.assignment.task.devices
+    for old in machines if grants else ():
+        if old is not new and old.may_run and are_in_conflict(grants, old.assignment.task.devices):
+            return old.assignment.task.name
+    return ""
 
 
 def _has_unrecorded_volumes(new: TaskMachine) -> bool:

@@ -14,6 +14,7 @@ from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.session import Assignment, RegistryCredentials
+from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.problems import Cause
 from skep.domain.spec.hooks import Hook
@@ -156,6 +157,7 @@ class RunningTask(Struct, frozen=True, kw_only=True):
     task_id: TaskId
     storage: tuple[str, ...] | None = None
     """The volumes and host paths that it can write to, or None if they are unknown."""
+    devices: tuple[DeviceGrant, ...] = ()
 
 
 class LogQuery(Struct, frozen=True, kw_only=True):

@@ -71,7 +71,11 @@ async def inspect(cluster: Cluster, options: NodeInspectOptions) -> None:
 
     nodes = [await cluster.nodes.get(ref) for ref in options.refs]
     managers = await cluster.managers.snapshot()
-    print("\n\n".join(pretty.node_text(node, managers) for node in nodes))
+    texts = [
+        pretty.node_text(n, managers, await cluster.tasks.list(node=n.id, include_extra=True))
+        for n in nodes
+    ]
+    print("\n\n".join(texts))
 
 
 @session.on_cluster

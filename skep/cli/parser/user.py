@@ -55,6 +55,7 @@ class UserLimitOptions(ClusterOptions):
     memory_bytes: int | None
     disk_bytes: int | None
     checks: int | None
+    devices: int | None
     ports_add: str | None
     ports_rm: str | None
 
@@ -123,6 +124,7 @@ def user(user: Subparsers) -> None:
     text = "maximum size of all task logs, of pushed images, and of retained copies"
     limit.value("--disk", "SIZE", text, type=size, dest="disk_bytes")
     limit.value("--checks", "N", "maximum health checks per second across all tasks", type=count)
+    limit.value("--devices", "N", "maximum number of GPUs and other devices in use", type=count)
     limit.value("--ports-add", "PORTS", "allow publishing these ports, such as 80,443 or 600-699")
     limit.value(
         "--ports-rm", "PORTS", "disallow publishing these ports; existing services keep their ports"

@@ -13,7 +13,7 @@ from skep.domain.messages.managers import ListManagersResponse
 from skep.domain.options.ports import format_exposed_port
 from skep.domain.options.values import duration_text, size_text
 from skep.domain.rows.nodes import Node, NodeRole
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.imagename import with_digest
@@ -30,6 +30,7 @@ from skep.domain.spec.service import (
 )
 from skep.explain import canary, datapaths, jobs, outages, state
 from skep.explain.autoscale import describe_autoscaling
+from skep.explain.devices import list_device_states
 from skep.explain.diff import IMAGE_DEFAULT, backup_fields, container_fields, health_test
 from skep.explain.host_networks import describe_conflicts
 from skep.explain.images import describe_cached, list_cache_warnings
@@ -133,12 +134,12 @@ def _job(service: Service, job: JobStatus) -> Iterator[Line]:
     yield 1, "Last", jobs.state_text(run) if run else None
 
 
-def node_text(node: Node, managers: ListManagersResponse) -> str:
+def node_text(node: Node, managers: ListManagersResponse, tasks: Iterable[Task]) -> str:
     """Format a node for --pretty."""
-    return text_of(_node(node, managers))
+    return text_of(_node(node, managers, tasks))
 
 
-def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
+def _node(node: Node, managers: ListManagersResponse, tasks: Iterable[Task]) -> Iterator[Line]:
     description, role = node.description, node.role.value
     reachable = [view.node_id for view in managers.managers if view.is_reachable]
     if node.role is NodeRole.MANAGER and node.id == managers.leader_id:
@@ -172,6 +173,10 @@ def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
             "memory"
         )
         yield 0, "Resources", amounts
+    if devices := list_device_states(description.inventory, tasks):
+        yield 0, "Devices", ""
+        yield from ((1, device.label, device.text) for device in devices)
+    yield from ((0, "Device warning", text) for text in description.inventory.warnings)
     yield 0, "Engines", ", ".join(description.engines) or None
     yield 0, "Data plane", DATA_PLANES.get(description.plane, description.plane) or None
     yield 0, "Ingress address", node.ingress_address or None

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS
 from skep.domain.options import mountoptions
-from skep.domain.spec.container import BlockLimit, ContainerSpec, DeviceRequest, Ulimit
+from skep.domain.spec.container import BlockLimit, ContainerSpec, Ulimit
 from skep.domain.spec.service import PROCESS, RunSpec, TaskSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.errors import Rejected
@@ -42,7 +42,6 @@ _SAFE_LOG_OPTIONS = frozenset(
         "env-regex",
     )
 )
-_GPU_DRIVERS = frozenset({"", "nvidia"})
 # These limits let a process gain real-time priority without any capability.
 _PRIORITY_LIMITS = frozenset({"nice", "rtprio"})
 # Docker's default weights, which every other container has.
@@ -174,16 +173,6 @@ def find_unsafe_security_option(option: str) -> str:
 def find_unsafe_ulimit(limit: Ulimit) -> str:
     """Return a description if the ulimit allows raising scheduling priority, or ""."""
     return f"the ulimit {limit.name!r}" if limit.name in _PRIORITY_LIMITS else ""
-
-
-def find_unsafe_device_request(request: DeviceRequest) -> str:
-    """Return a description if the request is for non-GPU devices, or "".
-
-    GPUs are shared by all tasks that request them. Other drivers and CDI names can refer to any
-    device.
-    """
-    is_named = any("=" in device_id for device_id in request.device_ids)
-    return "host devices" if request.driver not in _GPU_DRIVERS or is_named else ""
 
 
 def find_unsafe_oom_score(score: int) -> str:

@@ -102,7 +102,7 @@ CONTAINER = (
     Option("devices", types.DEVICES, "devices"),
     Option(
         "device_requests", types.REQUESTS, "deploy.resources.reservations.devices"
-    ).allow_deployers(unless=confinement.find_unsafe_device_request),
+    ).allow_deployers(),
     Option(
         "device_cgroup_rules",
         types.DEVICE_RULES,

@@ -24,7 +24,14 @@ from skep.domain.options.types import (
     number,
     texts,
 )
-from skep.domain.spec.container import BlockLimit, Device, DeviceRequest, PullPolicy, Ulimit
+from skep.domain.spec.container import (
+    BlockLimit,
+    Device,
+    DeviceRequest,
+    GenericResource,
+    PullPolicy,
+    Ulimit,
+)
 
 NETWORK_MODES = ("host", "none", "bridge")
 
@@ -344,11 +351,6 @@ def _count(text: str) -> int:
 def _gpus_problem(request: DeviceRequest) -> str:
     if request.count is not None and request.device_ids:
         return "count and device_ids are mutually exclusive"
-    if request.driver == _CDI and not request.device_ids:
-        return (
-            "the 'cdi' driver selects devices by name; use device_ids, such as "
-            "[nvidia.com/gpu=0], instead of count"
-        )
     if request.driver == _CDI and request.options:
         return "the 'cdi' driver does not take options; remove them"
     return ""
@@ -378,6 +380,16 @@ _REQUEST = (
 REQUESTS = items(DeviceRequest, _REQUEST, problem=_device_request_problem)
 # The key `gpus` implies the capability "gpu".
 GPUS = items(DeviceRequest, _REQUEST, problem=_gpus_problem)
+
+_GENERIC_RESOURCE = (
+    Option(
+        "kind", NAME, "discrete_resource_spec.kind", "DiscreteResourceSpec.Kind"
+    ).allow_deployers(),
+    Option(
+        "value", number(0, 2**31 - 1), "discrete_resource_spec.value", "DiscreteResourceSpec.Value"
+    ).allow_deployers(),
+)
+GENERIC_RESOURCES = items(GenericResource, _GENERIC_RESOURCE)
 
 
 def _block_limit_problem(limit: BlockLimit) -> str:

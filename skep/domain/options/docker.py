@@ -92,9 +92,6 @@ _ADVICE = {
     "pluginspec": "install the plugin on the nodes",
     "networkattachmentspec": "create a service with a ContainerSpec",
     "credentialspec": "it is only supported on Windows; remove it",
-    "genericresources": (
-        "label the nodes that have them, and add a constraint such as node.labels.gpu == true"
-    ),
     "nonrecursive": "submounts are always included; remove it",
     "readonlynonrecursive": "remove it",
     "readonlyforcerecursive": "remove it",

@@ -9,7 +9,7 @@ from typing import Any
 
 from skep.domain.options.container import CONTAINER
 from skep.domain.options.option import iter_non_default, put
-from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.container import ContainerSpec, DeviceRequest
 
 _BLOCK_LIMITS = {
     "device_read_bps": "BlkioDeviceReadBps",
@@ -29,6 +29,17 @@ def container_to_engine(container: ContainerSpec) -> dict[str, Any]:
     return body
 
 
+def request_to_engine(request: DeviceRequest) -> dict[str, Any]:
+    """Return a request for devices that the engine's driver selects."""
+    return {
+        "Driver": request.driver,
+        "Count": -1 if request.count is None and not request.device_ids else request.count or 0,
+        "DeviceIDs": list(request.device_ids),
+        "Capabilities": [list(request.capabilities)],
+        "Options": dict(request.options),
+    }
+
+
 def _devices(container: ContainerSpec) -> dict[str, Any]:
     devices = [
         {
@@ -39,16 +50,7 @@ def _devices(container: ContainerSpec) -> dict[str, Any]:
         for device in container.devices
         if device.source.startswith("/")
     ]
-    requests: list[dict[str, Any]] = [
-        {
-            "Driver": device.driver,
-            "Count": -1 if device.count is None and not device.device_ids else device.count or 0,
-            "DeviceIDs": list(device.device_ids),
-            "Capabilities": [list(device.capabilities)],
-            "Options": dict(device.options),
-        }
-        for device in container.device_requests
-    ]
+    requests = list(map(request_to_engine, container.device_requests))
     names = [device.source for device in container.devices if not device.source.startswith("/")]
     if names:
         requests.append({"Driver": "cdi", "DeviceIDs": names})

@@ -98,7 +98,7 @@ OPT_IN = frozenset[str]().union(
         _CONTAINER,
         """annotations is_privileged devices.* device_requests.* device_cgroup_rules
         is_oom_kill_disabled cpu_realtime_period cpu_realtime_runtime cgroup_parent uts
-        userns_mode runtime storage_options""",
+        userns_mode runtime storage_options generic_resources.*""",
     ),
 )
 """Fields that need the allowance "option:KEY" for any value except the default."""

@@ -22,7 +22,7 @@ from skep.domain.options.backups import BACKUP, BACKUP_DEFAULTS
 from skep.domain.options.budgets import BUDGET
 from skep.domain.options.canary import CANARY
 from skep.domain.options.container import CONTAINER
-from skep.domain.options.containertypes import NAME
+from skep.domain.options.containertypes import GENERIC_RESOURCES, NAME
 from skep.domain.options.health import (
     HEALTH,
     READY,
@@ -301,6 +301,12 @@ SERVICE = (
     Option("task.run.log.max_bytes", LOG_SIZE, "logging.options.max-size").allow_deployers(),
     Option("task.run.log.max_files", number(1), "logging.options.max-file").allow_deployers(),
     *within("task.run.container", "", "TaskTemplate.ContainerSpec.", CONTAINER),
+    Option(
+        "task.run.container.generic_resources",
+        GENERIC_RESOURCES,
+        "deploy.resources.reservations.generic_resources",
+        "TaskTemplate.Resources.Reservations.GenericResources",
+    ).allow_deployers(),
     Option("task.run.container.log_driver", NAME, "logging.driver", "TaskTemplate.LogDriver.Name")
     .with_flag("log-driver", "DRIVER", "logging driver; set its options with --log-opt")
     .allow_deployers(unless=confinement.find_unsafe_log_driver),

@@ -12,6 +12,7 @@ from skep.domain.mesh import MeshLocation
 from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.datapaths import PathFault
+from skep.domain.rows.devices import DeviceInventory
 from skep.domain.rows.objects import Object
 from skep.domain.rows.outages import NodeOutage, OutageStage
 from skep.domain.rows.positions import NewerState, StatePosition
@@ -148,6 +149,8 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     """Present exactly if the cluster is a mesh. `address` may then be private, be shared with other
     nodes, and change.
     """
+    inventory: DeviceInventory = DeviceInventory()
+    """The node's devices."""
 
     @property
     def ip_address(self) -> str:

@@ -40,6 +40,7 @@ from skep.domain.rows.copies import (
     RetainedCopy,
     Survivor,
 )
+from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.instances import InstanceStatus
@@ -654,6 +655,9 @@ class Task(Object, frozen=True, kw_only=True):
         return self.status.listening in _NOT_LISTENING or (
             self.instance is not None and bool(self.instance.awaited)
         )
+
+    devices: tuple[DeviceGrant, ...] = ()
+    """The devices that the scheduler chose together with the node."""
 
     @property
     def stop_check_result(self) -> StopCheckResult | None:

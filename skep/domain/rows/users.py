@@ -56,6 +56,8 @@ class Quota(Struct, frozen=True, kw_only=True):
     """
     checks: int = node_limits.USER_CHECKS_PER_S
     """Maximum number of health, readiness and leader checks per second, across all tasks."""
+    devices: int = 0
+    """Maximum number of GPUs and other CDI devices that all tasks reserve or share."""
 
 
 class Usage(Struct, frozen=True, kw_only=True):

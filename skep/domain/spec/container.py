@@ -44,16 +44,24 @@ class Device(Struct, frozen=True, kw_only=True):
 
 
 class DeviceRequest(Struct, frozen=True, kw_only=True):
-    """A request for devices, such as GPUs, that the engine's driver selects."""
+    """A request for devices, such as GPUs. See `skep.domain.devices` for its meaning."""
 
     driver: str = ""
     count: int | None = None
-    """Number of devices, or -1 for all."""
+    """The number of devices to reserve, or -1 to share all."""
     device_ids: tuple[str, ...] = ()
     """Specific devices, as an alternative to `count`."""
     capabilities: tuple[str, ...] = ()
     """Capabilities that the devices must all have."""
     options: Pairs = ()
+
+
+class GenericResource(Struct, frozen=True, kw_only=True):
+    """A request for devices in Swarm's form."""
+
+    kind: str
+    value: int = 0
+    """The number of devices to reserve, or 0 to share all."""
 
 
 class BlockLimit(Struct, frozen=True, kw_only=True):
@@ -133,3 +141,4 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     log_driver: str = ""
     """If empty, the engine's default driver is used."""
     log_options: Confidential[Pairs] = ()
+    generic_resources: tuple[GenericResource, ...] = ()

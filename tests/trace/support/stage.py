@@ -30,6 +30,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.messages.session import TaskReport
+from skep.domain.rows.devices import DeviceInventory
 from skep.domain.rows.nodes import (
     Availability,
     Node,
@@ -330,6 +331,7 @@ class Stage:
         cpu_nano: int = 8 * SECOND_NS,
         memory_bytes: int = (8 << 30) + DEFAULT_SYSTEM_MEMORY_BYTES,
         attributes: Pairs = (),
+        inventory: DeviceInventory | None = None,
     ) -> None:
         """Register a worker, or register it again after it was down."""
         description = NodeDescription(
@@ -339,6 +341,7 @@ class Stage:
             memory_bytes=memory_bytes,
             engines=ENGINES,
             attributes=attributes,
+            inventory=inventory or DeviceInventory(),
         )
         node_id = NodeId(name)
 

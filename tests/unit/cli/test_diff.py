@@ -13,7 +13,14 @@ from skep.domain.options.autoscale import AUTOSCALE_DEFAULTS
 from skep.domain.options.backups import BACKUP_DEFAULTS
 from skep.domain.spec.autoscale import QueueSpec
 from skep.domain.spec.canary import DEFAULT_STEPS, CanaryPolicy, CanaryPromotion
-from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
+from skep.domain.spec.container import (
+    BlockLimit,
+    ContainerSpec,
+    Device,
+    DeviceRequest,
+    GenericResource,
+    Ulimit,
+)
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
@@ -55,6 +62,7 @@ CONTAINER = ContainerSpec(
     sysctls=(("net.a", "1"),),
     ulimits=(Ulimit(name="core", soft=1, hard=2),),
     devices=(Device(source="/dev/a", target="/dev/b", permissions="r"),),
+    generic_resources=(GenericResource(kind="gpu", value=1),),
     device_requests=(
         DeviceRequest(
             driver="d", count=1, device_ids=("0",), capabilities=("gpu",), options=(("a", "b"),)

@@ -118,6 +118,8 @@ def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeSwarm
 
 def test_dry_run_writes_nothing_and_reports_the_differences(shell: Shell, swarm: FakeSwarm) -> None:
     before = set(shell.directory.iterdir())
+    container = swarm.service("cache")["TaskTemplate"]["ContainerSpec"]
+    container["Privileges"] = {"CredentialSpec": {"File": "x"}}
     assert shell.skep("import swarm") == 0, shell.err
     assert (
         shell.out
@@ -130,8 +132,8 @@ once.yaml      once
 prepare.sh     network front, config shared.conf, secret shared-key, node labels
 
 not supported by Skep, and omitted:
-  cache: TaskTemplate.Resources.Reservations.GenericResources: not supported; label the \
-nodes that have them, and add a constraint such as node.labels.gpu == true
+  cache: TaskTemplate.ContainerSpec.Privileges.CredentialSpec: not supported; it is only \
+supported on Windows
 
 note:
   shop_db: data in volume shop_data is stored on srv2, so the service is constrained to that node
@@ -175,6 +177,11 @@ def test_generated_stack_file_matches_the_swarm_services(shell: Shell, swarm: Fa
     host = json.loads(shell.out)["services"]["hostnet"]
     assert host["network_mode"] == "host"
     assert host["deploy"]["placement"]["constraints"] == ["node.hostname == srv1"]
+    assert shell.skep(f"stack config --format json -c {out}/cache.yaml") == 0
+    reserved = json.loads(shell.out)["services"]["cache"]["deploy"]["resources"]["reservations"]
+    assert reserved["generic_resources"] == [
+        {"discrete_resource_spec": {"kind": "gpu", "value": 1}}
+    ]
 
 
 def test_docker_specific_settings_are_translated(shell: Shell, swarm: FakeSwarm) -> None:

@@ -68,7 +68,7 @@ def test_an_admin_changes_a_quota(desk: Shell) -> None:
     assert desk.skep("user limit anna --tasks 8000 --data 256M") == 0, desk.err
     assert desk.out == (
         "anna: 0/8000 tasks, 0/1000 objects, 0/256M data, 100 streams, 10G log, 256M memory, "
-        "200G disk, 500 checks\n"
+        "200G disk, 500 checks, 0 devices\n"
     )
     [admin, anna] = desk.rows("user ls")
     assert admin["quota"] == {}

@@ -25,6 +25,7 @@ from skep.domain.options.option import with_value
 from skep.domain.options.values import size_text
 from skep.domain.rows.objects import Config, Secret, Service
 from skep.domain.spec.autoscale import AutoscaleSpec, QueueSpec
+from skep.domain.spec.container import DeviceRequest, GenericResource
 from skep.domain.spec.service import HealthCheck, StackSpec
 from skep.domain.spec.storage import (
     ConfigSpec,
@@ -47,7 +48,8 @@ class Bound(enum.Enum):
     MEMORY = "memory_bytes"
     DISK = "disk_bytes"
     CHECKS = "checks"
-    TASKS = "the task quota, which also multiplies the three costs above"
+    DEVICES = "devices"
+    TASKS = "the task quota, which also multiplies the four costs above"
     PACED = "the agent's rate limits per account"
     SLOTS = "a fair share of a pool of slots"
     SPEC = "only the spec's own size and its lists, which `spec_limits` limits over all tasks"
@@ -115,7 +117,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     },
     "TrackedFiles": {B.SPEC: "digest expanded_bytes problem parts bundle"},
     "ContainerSpec": {
-        B.PARTS: "ulimits devices device_requests block_limits",
+        B.PARTS: "ulimits devices device_requests generic_resources block_limits",
         B.DISK: "log_options",
         B.PULL: "pull_policy pull_refresh_ns",
         B.CGROUP: """init shm_bytes memory_swap_bytes memory_swappiness oom_score_adj cpu_shares
@@ -129,7 +131,8 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     },
     "Ulimit": {B.CGROUP: "name soft hard"},
     "Device": {B.CLUSTER: "source target permissions"},
-    "DeviceRequest": {B.SPEC: "driver count device_ids capabilities options"},
+    "DeviceRequest": {B.DEVICES: "count device_ids", B.SPEC: "driver capabilities options"},
+    "GenericResource": {B.DEVICES: "value", B.SPEC: "kind"},
     "BlockLimit": {B.CGROUP: "kind path rate"},
     "Hook": {
         B.PACED: "command is_per_replica",
@@ -292,6 +295,19 @@ SAMPLES: dict[str, tuple[str, Any, Any]] = {
     "LogPolicy.max_bytes": ("task.run.log.max_bytes", 1 << 20, 2 << 20),
     "LogPolicy.max_files": ("task.run.log.max_files", 1, 2),
     "ContainerSpec.log_options": ("task.run.container.log_options", (), (("max-size", "1g"),)),
+    **{
+        f"DeviceRequest.{name}": (
+            "task.run.container.device_requests",
+            (DeviceRequest(count=1),),
+            (with_value(DeviceRequest(), name, value),),
+        )
+        for name, value in (("count", 2), ("device_ids", ("0", "1")))
+    },
+    "GenericResource.value": (
+        "task.run.container.generic_resources",
+        (GenericResource(kind="gpu", value=1),),
+        (GenericResource(kind="gpu", value=2),),
+    ),
     "Mount.driver_options": ("task.run.mounts", (), mount(MountKind.VOLUME, driver_options=TMPFS)),
     **{
         f"ProjectMount.{name}": (
@@ -304,7 +320,7 @@ SAMPLES: dict[str, tuple[str, Any, Any]] = {
 }
 
 
-@pytest.mark.parametrize("bound", [B.MEMORY, B.DISK, B.CHECKS])
+@pytest.mark.parametrize("bound", [B.MEMORY, B.DISK, B.CHECKS, B.DEVICES])
 def test_fields_of_a_quota_are_measured_by_it(bound: Bound) -> None:
     tx = Transaction(Tables(), 0)
     kinds: tuple[tuple[Any, Any], ...] = ((Config, ConfigSpec), (Secret, SecretSpec))

@@ -12,6 +12,7 @@ from skep.domain.spec.container import (
     ContainerSpec,
     Device,
     DeviceRequest,
+    GenericResource,
     PullPolicy,
     Ulimit,
 )
@@ -101,6 +102,11 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     (
         "devices: [{source: /dev/a, target: /dev/b, permissions: rw}]",
         {"devices": (Device(source="/dev/a", target="/dev/b", permissions="rw"),)},
+    ),
+    (
+        "deploy: {resources: {reservations: {generic_resources: "
+        "[{discrete_resource_spec: {kind: NVIDIA-GPU, value: 2}}]}}}",
+        {"generic_resources": (GenericResource(kind="NVIDIA-GPU", value=2),)},
     ),
     ("gpus: all", {"device_requests": (DeviceRequest(count=-1, capabilities=("gpu",)),)}),
     (
@@ -232,16 +238,8 @@ def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
         ("gpus: some", "gpus must be 'all' or a list"),
         ("gpus: [{count: 1, device_ids: ['0']}]", "count and device_ids are mutually exclusive"),
         (
-            "gpus: [{driver: cdi, count: 1}]",
-            "a.yml:5:12: the 'cdi' driver selects devices by name",
-        ),
-        (
             "gpus: [{driver: cdi, device_ids: [a/b=c], options: {d: e}}]",
             "'cdi' driver does not take options",
-        ),
-        (
-            "deploy: {resources: {reservations: {devices: [{driver: cdi, capabilities: [gpu]}]}}}",
-            "use device_ids, such as [nvidia.com/gpu=0]",
         ),
         ("device_cgroup_rules: [x]", "'x' is not a valid device cgroup rule"),
         ("memswap_limit: 1g", "requires a memory limit"),

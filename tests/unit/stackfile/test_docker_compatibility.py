@@ -159,10 +159,6 @@ def test_zero_valued_health_check_inherits_from_image() -> None:
             "deploy: {placement: {preferences: [{spread: node.os}]}}",
             "'node.os' is ignored because it is not a node label",
         ),
-        (
-            "deploy: {resources: {reservations: {generic_resources: [{kind: gpu}]}}}",
-            "'generic_resources' is ignored",
-        ),
         ("volumes: ['/a:/b:r0']", "ignoring unknown mount option 'r0'"),
     ],
 )

@@ -7,6 +7,7 @@ can therefore reach a database while its dump is loading, and a crash is never h
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.devices import without_reservations
 from skep.domain.groups import owner_in
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
@@ -135,7 +136,7 @@ def _isolate(original: RunSpec, task: TaskSpec, restore: Restore, part: RestoreP
     if task.engine == DOCKER:
         shared = {key: "" for key in ("pid", "ipc") if owner_in(getattr(run.container, key))}
         container = replace(run.container, network_mode="none", mac_address="", **shared)
-        run = replace(run, container=container)
+        run = replace(run, container=without_reservations(container))
     placement = Placement(constraints=(f"node.id=={restore.node_id}",))
     return replace(task, run=run, networks=(), placement=placement, reservations=Resources())
 

@@ -12,6 +12,13 @@ from typing import Any
 
 from skep.domain.base import encode, pairs, replace
 from skep.domain.mesh import MeshLocation, check_location
+from skep.domain.rows.devices import (
+    DEVICE_ID,
+    DEVICE_KIND,
+    DEVICE_PATH,
+    DeviceInventory,
+    NodeDevice,
+)
 from skep.domain.rows.images import PORT_ATTRIBUTE, image_port
 from skep.domain.rows.nodes import NodeDescription
 from skep.errors import Rejected
@@ -25,6 +32,9 @@ valid.
 DESCRIPTION_LIMIT_BYTES = 64 * 1024
 # Encoding overhead per attribute, and space reserved for `IGNORED_NOTE`.
 _NOTE_OVERHEAD_BYTES, _RESERVE_BYTES = 11, 1024
+
+# Leaves space for the longest attributes.
+_DEVICES_LIMIT_BYTES, _PATHS_LIMIT_BYTES = 28 * 1024, 8 * 1024
 
 _WORD = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9_.-]{0,63})?")
 # The total resources of 8,000 such nodes still fit in 64 bits.
@@ -42,6 +52,7 @@ def sanitize_description(reported: NodeDescription) -> NodeDescription:
         "cpu_nano": _resource(reported.cpu_nano),
         "memory_bytes": _resource(reported.memory_bytes),
         "mesh": _location(reported.mesh),
+        "inventory": _inventory(reported.inventory),
     }
     ignored = [name for name, value in valid.items() if value != getattr(reported, name)]
     notes = dict(reported.attributes)
@@ -68,6 +79,28 @@ def _select_notes(notes: dict[str, str], free_bytes: int) -> dict[str, str]:
         if free_bytes >= 0:
             fitting[name] = notes[name]
     return fitting
+
+
+def _inventory(inventory: DeviceInventory) -> DeviceInventory:
+    """Return the valid devices that fit, each once. Their names reach engines and messages."""
+    devices: dict[str, NodeDevice] = {}
+    free_bytes = _DEVICES_LIMIT_BYTES
+    for device in filter(_is_valid_device, inventory.devices):
+        free_bytes -= len(encode(device))
+        if free_bytes >= 0:
+            devices.setdefault(device.name, device)
+    paths = inventory.paths
+    if sum(map(len, paths)) > _PATHS_LIMIT_BYTES or not all(map(DEVICE_PATH.fullmatch, paths)):
+        inventory = replace(inventory, lists_paths=False, paths=())
+    return replace(inventory, devices=tuple(devices.values()))
+
+
+def _is_valid_device(device: NodeDevice) -> bool:
+    return (
+        DEVICE_KIND.fullmatch(device.kind) is not None
+        and all(map(DEVICE_ID.fullmatch, (device.id, *device.aliases)))
+        and all(map(DEVICE_PATH.fullmatch, device.paths))
+    )
 
 
 def _location(location: MeshLocation | None) -> MeshLocation | None:

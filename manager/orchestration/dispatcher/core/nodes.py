@@ -295,7 +295,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         message="",
         runs_tasks=True,
     )
-    changed = inherit_labels(tx, changed)
+    changed = inherit_labels(tx, _without_shared_devices(tx, changed))
     if node.reboot is not None and node.is_rebooting:
         # The node may have missed the order, and a reboot may no longer be safe.
         changed = replace(changed, reboot=replace(node.reboot, is_suspended=True))
@@ -319,7 +319,23 @@ def _with_engine(node: Node, new: NodeDescription) -> NodeDescription:
         if name == DOCKER or name.startswith((f"{DOCKER}.", ENGINE_LABELS))
     }
     attributes = pairs(dict(new.attributes) | known)
-    return sanitize_description(replace(new, engines=(*new.engines, DOCKER), attributes=attributes))
+    new = replace(new, engines=(*new.engines, DOCKER), inventory=old.inventory)
+    return sanitize_description(replace(new, attributes=attributes))
+
+
+def _without_shared_devices(view: View, node: Node) -> Node:
+    """Leave the devices of an engine to one node, if several use it as in a local cluster."""
+    inventory = node.description.inventory
+    for other in view.all(Node) if inventory.devices else ():
+        if (
+            other.id != node.id
+            and other.description.inventory.devices
+            and share_engine(node, other)
+        ):
+            warning = f"the devices of this node's engine are assigned through node {other.name}"
+            inventory = replace(inventory, devices=(), has_gpu_hook=False, warnings=(warning,))
+            return replace(node, description=replace(node.description, inventory=inventory))
+    return node
 
 
 def _merge_description(old: NodeDescription, new: NodeDescription) -> NodeDescription:

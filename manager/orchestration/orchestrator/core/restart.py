@@ -18,7 +18,7 @@ from skep.domain.spec.service import RestartCondition, RestartPolicy
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestration.orchestrator.core.slots import Slot, may_serve
-from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot, passes_devices
 
 # A quick failure is one that happens before a task becomes healthy, or within this time afterward.
 # After two consecutive quick failures, restarts back off exponentially even if the policy's delay
@@ -157,7 +157,7 @@ def start_when_due(snapshot: Snapshot, new: Task, blockers: Sequence[Task], plan
     """
     if any(old.service_id != new.service_id for old in blockers):
         plan.recheck(snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
-    if any(map(snapshot.must_await_exit, blockers)):
+    if any(snapshot.must_await_exit(old) or passes_devices(old, new) for old in blockers):
         return
     due_ns = new.start_at_ns or 0
     for old in blockers:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId
+from skep.domain.devices import are_in_conflict
 from skep.domain.groups import owner_in
 from skep.domain.ingress import survives_drain
 from skep.domain.members import is_numbered
@@ -300,8 +301,8 @@ class Snapshot:
     def blockers(self, new: Task) -> list[Task]:
         """Return the tasks that must exit before a new task may start.
 
-        These are the tasks in its slot that are stopping or forbid overlap, and the previous
-        writers of its storage.
+        These are the tasks in its slot that are stopping, forbid overlap or pass their devices on,
+        and the previous writers of its storage.
         """
         candidates = self._by_slot.get(new.slot, ())
         if self._removed_writers:
@@ -324,7 +325,11 @@ class Snapshot:
         return (
             self.is_alive(old)
             and not self.is_abandoned(old)
-            and (old.desired_state is DesiredState.SHUTDOWN or self.forbids_overlap(old))
+            and (
+                old.desired_state is DesiredState.SHUTDOWN
+                or self.forbids_overlap(old)
+                or passes_devices(old, new)
+            )
         )
 
     def is_blocked(self, new: Task) -> bool:
@@ -646,6 +651,11 @@ class Snapshot:
 
 def _find_network_owner(spec: ServiceSpec) -> str:
     return owner_in(spec.task.run.container.network_mode)
+
+
+def passes_devices(old: Task, new: Task) -> bool:
+    """Return whether a task was placed in the expectation that it gets another task's devices."""
+    return old.node_id == new.node_id and are_in_conflict(old.devices, new.devices)
 
 
 def _find_unlisted(task: Task) -> str | None:

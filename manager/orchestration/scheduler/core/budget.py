@@ -24,6 +24,7 @@ REVISION_STEPS_LIMIT = 40_000
 TASK_STEPS_LIMIT = 60_000
 SERVICE_STEPS_LIMIT = 30_000
 _MOUNT_STEPS = 16
+_DEVICE_STEPS = 32
 _EFFORT_PER_STEP = 4
 
 
@@ -103,6 +104,8 @@ def _count_steps(requirements: TaskRequirements) -> int:
     placement = requirements.spec.placement
     lists = placement.constraints, placement.preferences, placement.platforms
     own = sum(map(len, (*lists, requirements.host_ports, requirements.spec.run.mounts)))
+    if (needs := requirements.devices) is not None:
+        own += _DEVICE_STEPS * len(needs.requests) + len(needs.implied)
     return own + sum(map(_count_steps, requirements.members)) if requirements.members else own
 
 

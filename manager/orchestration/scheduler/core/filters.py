@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from skep.domain.base import NodeId, ServiceId, Struct, TaskId, replace
+from skep.domain.devices import DeviceNeeds
 from skep.domain.hostpaths import supports_subpaths, uses_subpath
 from skep.domain.options.constraints import are_met, suits_platform
 from skep.domain.options.templates import may_expand_to
@@ -42,6 +43,14 @@ from skep.domain.spec.storage import MountKind
 from skep.domain.storage import StorageKind, may_be_anonymous_volume_of
 from skep.domain.system_memory import system_memory_bytes
 from skep.domain.volumes import has_storage
+from skep.manager.orchestration.scheduler.core.devices import (
+    DeviceHolder,
+    Grants,
+    add_expected,
+    assume_devices,
+    choose_devices,
+    has_devices,
+)
 
 HostPort = tuple[int, Protocol] | tuple[int, Protocol, ServiceId]
 """The published number and protocol of a host-mode port.
@@ -114,6 +123,8 @@ class TaskRequirements(Struct, frozen=True):
     """Whether the task may run on a drained or paused node."""
     may_use_system_memory: bool = False
     """Whether the task is global, or reserves no more memory than a predecessor in its slot."""
+    devices: DeviceNeeds | None = None
+    """None if the task uses no devices."""
     members: tuple[TaskRequirements, ...] = ()
     """For the root of a group, the other members, without a slot or storage. The root's node keeps
     capacity for them while they have no task there.
@@ -234,6 +245,10 @@ class NodeLoad:
     """Whether the node may be lost."""
     rooms: dict[RoomKey, Room] = field(default_factory=dict)
     """The capacity that is kept for the dependents of groups."""
+    device_holders: dict[TaskId, DeviceHolder] = field(default_factory=dict)
+    """The tasks that hold devices."""
+    expected_devices: dict[tuple[str, DeviceNeeds], int] = field(default_factory=dict)
+    """The number of placeholders and hypothetical tasks, by service name and needs."""
 
     def add(self, requirements: TaskRequirements) -> None:
         """Add a task to the node's load."""
@@ -312,6 +327,8 @@ class NodeLoad:
         for node_filter in SINGLE_HOLDER_FILTERS:
             for resource in node_filter.held(requirements):
                 _add(self.held, (node_filter.name, resource), count)
+        if requirements.devices is not None:
+            self._count_devices(requirements.devices, task, count)
         if task.is_wanted:
             self.tasks += count
             service = self.by_service.get(task.service_id)
@@ -320,6 +337,47 @@ class NodeLoad:
             service.add(task.run_slot, count)
             if not service.total:
                 del self.by_service[task.service_id]
+
+    def _count_devices(self, needs: DeviceNeeds, task: Task, count: int) -> None:
+        if task.node_id != self.node.id:
+            _add(self.expected_devices, (task.service_name, needs), count)
+        elif count > 0:
+            grants = task.devices or assume_devices(needs)
+            self.device_holders[task.id] = DeviceHolder(task.name, grants)
+        else:
+            self.device_holders.pop(task.id, None)
+
+    def list_device_holders(self) -> list[DeviceHolder]:
+        """Return the tasks that hold devices, and the devices that expected tasks would get."""
+        holders = list(self.device_holders.values())
+        return add_expected(self.node.description.inventory, holders, self.expected_devices)
+
+    def choose_devices(self, needs: DeviceNeeds) -> Grants | None:
+        """Return the devices that another task would get, or None if too few are free."""
+        return choose_devices(self.node.description.inventory, self.list_device_holders(), needs)
+
+    def devices_for(self, requirements: TaskRequirements) -> Grants:
+        """Return the devices for a task that has passed the filters."""
+        if requirements.devices is None:
+            return ()
+        kept = self.list_placeholders() if requirements.task.owner_task_ids else []
+        with _counting(self, kept, -1):
+            grants = self.choose_devices(requirements.devices)
+        if grants is None:
+            replaced = [
+                old for item in requirements.companions for old in self.list_unclaimed(item)
+            ]
+            with _counting(self, replaced, -1):
+                grants = self.choose_devices(requirements.devices)
+        assert grants is not None, f"task={requirements.task.id} node={self.node.id}"
+        return grants
+
+    def assign(self, requirements: TaskRequirements, devices: Grants) -> None:
+        """Add a task that is being placed on the node with these devices."""
+        task = requirements.task
+        if devices:
+            task = replace(task, node_id=self.node.id, devices=devices)
+        self.count(requirements, task, 1)
 
     def add_failure(self, service_id: ServiceId, revision: int, weight: int) -> None:
         """Record a failure. A negative `weight` removes one."""
@@ -460,6 +518,15 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
             requirements.spec.placement.platforms or requirements.spec.run.image_architectures
         ),
     ),
+    Filter(
+        "devices",
+        lambda load, requirements: (
+            requirements.devices is None
+            or has_devices(load.node.description.inventory, requirements.devices)
+        ),
+        lambda count: f"device not found on {_nodes(count)}",
+        lambda requirements: requirements.devices is not None,
+    ),
 )
 """Filters that depend only on the node, not on its tasks. The orchestrator also uses them (see
 `incompatibility`): a global service has no slots on nodes that they reject.
@@ -527,6 +594,14 @@ FILTERS: tuple[Filter, ...] = (
         lambda count: f"agent stalled on {_nodes(count)}",
     ),
     *SINGLE_HOLDER_FILTERS,
+    Filter(
+        "free devices",
+        lambda load, requirements: (
+            requirements.devices is None or load.choose_devices(requirements.devices) is not None
+        ),
+        lambda count: f"no free device on {_nodes(count)}",
+        lambda requirements: requirements.devices is not None,
+    ),
     Filter(
         "system memory",
         _leaves_system_memory,
@@ -675,14 +750,14 @@ class Rejections:
             _add(counts, name, count)
         return counts
 
-    def explain(self, pins: tuple[str, ...] = ()) -> str:
+    def explain(self, pins: tuple[str, ...] = (), notes: Iterable[str] = ()) -> str:
         """Return a message that explains why no node is suitable.
 
         Volumes that restrict the nodes are listed first, followed by the filters in order of how
-        many nodes they rejected.
+        many nodes they rejected, and by `notes`.
         """
         ranked = sorted(self._counts.items(), key=lambda item: (-item[1], item[0]))
-        reasons = [*pins, *(self._filters[key].explain(count) for key, count in ranked)]
+        reasons = [*pins, *(self._filters[key].explain(count) for key, count in ranked), *notes]
         return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
 
 

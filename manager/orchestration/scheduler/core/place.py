@@ -14,6 +14,11 @@ from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, TaskId, pairs
 from skep.domain.rows.objects import Task, VolumeLocation
 from skep.domain.rows.problems import Cause, Problem, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, Writer, check_transition
+from skep.manager.orchestration.scheduler.core.devices import (
+    Grants,
+    describe_absent,
+    describe_shortage,
+)
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
     Rejections,
@@ -35,6 +40,9 @@ FAILURE_WINDOW_NS = 300 * SECOND_NS
 RequirementsOf = Callable[[Task], TaskRequirements | None]
 """Returns a task's requirements, or None if its revision was deleted."""
 
+_DEVICE_FILTERS = ("devices", "free devices")
+_SHOWN_NODES = 3
+
 NO_PORT_YET = Problem(text="waiting for a host-mode port to be allocated")
 
 
@@ -48,6 +56,7 @@ class Placement(Struct, frozen=True):
     node_id: NodeId | None
     problem: Problem | None = None
     volumes: Mapping[str, tuple[VolumeLocation, ...]] = {}
+    devices: Grants = ()
 
     @property
     def explanation(self) -> str:
@@ -169,12 +178,13 @@ class _Placer:
         else:
             best = _best_pinned(requirements, requirements.nodes, self._loads)
         if best is not None:
-            best.add(requirements)
+            devices = () if requirements.devices is None else best.devices_for(requirements)
+            best.assign(requirements, devices)
             self._index.refresh_task(best, requirements)
             for branch in self._branches.get(task.service_id, {}).values():
                 branch.count(requirements, best)
             volumes = self._places.take(requirements, best.node.id) if requirements.volumes else {}
-            return Placement(task, best.node.id, volumes=volumes)
+            return Placement(task, best.node.id, volumes=volumes, devices=devices)
         if requirements.nodes is not None:
             pinned_nodes = {id_: self._loads[id_] for id_ in requirements.nodes}
             problem = unschedulable_problem(requirements, pinned_nodes, requirements.pins)
@@ -251,10 +261,12 @@ def place_as_replacement(
             continue
         with load.without(replaced):
             is_fit = first_failed_filter(load, requirements) is None
+            # These may be the devices of the replaced tasks.
+            devices = load.devices_for(requirements) if is_fit else ()
         if is_fit:
-            load.add(requirements)
+            load.assign(requirements, devices)
             volumes = places.take(requirements, load.node.id) if requirements.volumes else {}
-            return Placement(task, load.node.id, volumes=volumes)
+            return Placement(task, load.node.id, volumes=volumes, devices=devices)
     return placement
 
 
@@ -262,11 +274,13 @@ def unschedulable_problem(
     requirements: TaskRequirements, loads: Mapping[NodeId, NodeLoad], pins: tuple[str, ...] = ()
 ) -> Problem:
     """Return the problem that explains why every node rejects a task."""
-    rejections = Rejections()
+    rejections, shortages = Rejections(), list[tuple[NodeLoad, str]]()
     for load in loads.values():
         failed = first_failed_filter(load, requirements)
         assert failed is not None, f"task={requirements.task.id} fits on node={load.node.id}"
         rejections.add(failed)
+        if failed.name in _DEVICE_FILTERS:
+            shortages.append((load, failed.member))
     details = pairs((name, str(count)) for name, count in rejections.by_name().items())
     cause = Cause(
         code=ProblemCode.NO_NODE,
@@ -274,7 +288,31 @@ def unschedulable_problem(
         data_node_ids=tuple(sorted(frozenset[NodeId]().union(*requirements.data_nodes))),
         is_data_lost=not all(requirements.data_nodes),
     )
-    return Problem(cause=cause, text=rejections.explain(pins))
+    notes = _describe_devices(requirements, shortages) if shortages else ()
+    return Problem(cause=cause, text=rejections.explain(pins, notes))
+
+
+def _describe_devices(
+    requirements: TaskRequirements, shortages: Sequence[tuple[NodeLoad, str]]
+) -> list[str]:
+    """Name the holders of the devices on the first few nodes, or the devices that no node has.
+
+    `shortages` has each node with the member of the group that it rejected, or "" for the task.
+    """
+    members = {member.task.service_name: member for member in requirements.companions}
+    absent, busy = set(), list[str]()
+    for load, member in sorted(shortages, key=lambda shortage: shortage[0].node.name):
+        inventory, needs = (
+            load.node.description.inventory,
+            members.get(member, requirements).devices,
+        )
+        assert needs is not None, requirements.task.id
+        if name := describe_absent(inventory, needs):
+            absent.add(f"it needs {name}")
+        elif len(busy) < _SHOWN_NODES:
+            shortage = describe_shortage(inventory, load.list_device_holders(), needs)
+            busy.append(f"on {load.node.name}, {shortage}")
+    return busy or sorted(absent)[:_SHOWN_NODES]
 
 
 def apply_placement(placement: Placement, now_ns: int) -> Task | None:
@@ -294,7 +332,7 @@ def apply_placement(placement: Placement, now_ns: int) -> Task | None:
         cause=None,
         since_ns=now_ns,
     )
-    return replace(task, node_id=placement.node_id, status=status)
+    return replace(task, node_id=placement.node_id, status=status, devices=placement.devices)
 
 
 def is_placeable(task: Task) -> bool:

@@ -6,10 +6,11 @@ import functools
 from collections.abc import Collection, Iterable
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
+from skep.domain.devices import read_needs
 from skep.domain.ingress import survives_drain
 from skep.domain.members import is_numbered
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Network, Service, Task, TaskRole, Volume
+from skep.domain.rows.objects import Network, Revision, Service, Task, TaskRole, Volume, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, Protocol, ServiceSpec
 from skep.domain.storage import StorageKind, writable_storage_of
@@ -34,6 +35,7 @@ from skep.manager.orchestration.scheduler.core.paths import restrict_to_paths
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.storage import ServiceStorage, StorageReader
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, belongs_to_slot
+from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import spec_of
 
 
@@ -213,6 +215,10 @@ class RequirementsReader:
         ):
             names = tuple(item.name for item in writable_storage_of(spec) if item.is_local)
             requirements = replace(requirements, member_volumes=names, member_count=spec.replicas)
+        if (needs := read_needs(spec.task.run)) is not None:
+            row = self._view.get(Revision, revision_id(task.service_id, task.revision))
+            needs = replace(needs, is_admin=revision_principal(self._view, row).is_admin)
+            requirements = replace(requirements, devices=needs)
         if service is not None and survives_drain(service.spec):
             requirements = replace(requirements, survives_drain=True)
         return requirements

@@ -340,6 +340,7 @@ def equivalence_key(requirements: TaskRequirements) -> Hashable:
     if (
         requirements.volumes
         or requirements.path_nodes is not None
+        or requirements.devices is not None
         or requirements.awaits_port
         or requirements.is_held
         or requirements.task.pinned_node_id is not None

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import msgspec
 
 from skep.domain.base import NodeId, replace
+from skep.domain.devices import read_needs
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.members import SLOT
 from skep.domain.options.templates import may_expand_to
@@ -445,7 +446,10 @@ class VolumeLocations:
 
     def _nodes_for_all(self, services: Sequence[ServiceSpec], task: Task) -> set[NodeId]:
         """Return the nodes that could run all of these services, preferring those with capacity."""
-        all_requirements = [TaskRequirements(task, spec.task) for spec in services]
+        all_requirements = [
+            TaskRequirements(task, spec.task, devices=read_needs(spec.task.run))
+            for spec in services
+        ]
         cpu = sum((s.task.reservations.cpu_nano or 0) * s.replicas for s in services)
         memory = sum((s.task.reservations.memory_bytes or 0) * s.replicas for s in services)
         compatible = [

@@ -1,4 +1,4 @@
-"""Limits the memory, disk space and agent time that nodes spend on a user's or preview's services.
+"""Limits the memory, disk space, agent time and devices of a user's or preview's services.
 
 Costs are measured after expansion, for every mount and every task. A task is charged for the spec
 that it runs until it has exited. As with the other quotas, only a change that increases a total is
@@ -16,12 +16,16 @@ from typing import NamedTuple
 
 from skep.domain import bundles, node_limits
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.devices import DeviceNeed, list_needs
 from skep.domain.options.template_budget import FILES_LIMIT
+from skep.domain.options.types import INT64_MAX
+from skep.domain.rows.devices import DeviceInventory
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Revision, Secret, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.shipping import list_layers
-from skep.domain.spec.service import RunSpec
+from skep.domain.spec.service import RunSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.domain.tmpfs import measure_tmpfs_volume, with_default_size
 from skep.explain.text import data_size
@@ -62,7 +66,8 @@ class Meter:
         planned = cost.measure(self, service, count) if count else 0
         if len(tasks) <= count and all(task.revision == service.task_revision for task in tasks):
             return planned
-        missing = cost.measure(self, service, max(count - len(tasks), 0))
+        extra = _count_overlapping(service, tasks) if cost.is_scarce else 0
+        missing = cost.measure(self, service, max(count + extra - len(tasks), 0))
         return max(planned, missing + self._measure_tasks(cost, service, tasks))
 
     def measure_stopping(self, cost: Cost, service: Service) -> float:
@@ -118,6 +123,21 @@ class Meter:
             rate += SECOND_NS / max(policy.queue.interval_ns, _MIN_QUEUE_INTERVAL_NS)
         return rate
 
+    def measure_devices(self, service: Service, tasks: int) -> float:
+        """Return how many devices a service's tasks hold if each runs on the largest node."""
+        needs = list_needs(service.spec.task.run.container)
+        return tasks * sum(
+            need.count or self._count_shared(need) for need in needs if need.is_grantable
+        )
+
+    def _count_shared(self, need: DeviceNeed) -> int:
+        return max([1, *(len(need.list_candidates(inventory)) for inventory in self._inventories)])
+
+    @cached_property
+    def _inventories(self) -> list[DeviceInventory]:
+        inventories = (node.description.inventory for node in self._view.all(Node))
+        return [inventory for inventory in inventories if inventory.devices]
+
     def _measure_content(self, service: Service, mounts: Iterable[Mount]) -> int:
         total = 0
         is_planned = service.id in self._planned and self._view.get(Service, service.id) is service
@@ -154,6 +174,15 @@ class Meter:
         return self._templates[row.id]
 
 
+def _count_overlapping(service: Service, tasks: list[Task]) -> int:
+    """Return how many additional tasks a start-first update runs at a time."""
+    policy = service.spec.update
+    if policy.order is not UpdateOrder.START_FIRST or service.canary is not None:
+        return 0
+    outdated = sum(task.is_wanted and task.revision != service.task_revision for task in tasks)
+    return min(policy.parallelism or outdated, outdated)
+
+
 class Cost(NamedTuple):
     """A resource of the nodes, and its limits."""
 
@@ -163,6 +192,10 @@ class Cost(NamedTuple):
     measure: Callable[[Meter, Service, int], float]
     description: str
     remedy: str
+    is_scarce: bool = False
+    """Whether even a brief excess matters. A user's previews then get no separate quota, and the
+    additional tasks of an update are charged.
+    """
 
     def format(self, amount: float) -> str:
         """Format an amount of the resource."""
@@ -193,6 +226,15 @@ COSTS = (
         Meter.measure_checks,
         "checks per second",
         "use longer intervals",
+    ),
+    # A preview needs an allowance to use any device.
+    Cost(
+        "devices",
+        INT64_MAX,
+        Meter.measure_devices,
+        "devices",
+        "request fewer devices with 'count', run fewer replicas, or update it stop-first",
+        is_scarce=True,
     ),
 )
 
@@ -235,18 +277,20 @@ def _check_user(
     view: View, meter: Meter, user: User, changes: list[_Change], *, is_preview: bool
 ) -> None:
     """Check the totals of a user's previews, or of the user's other services."""
-    subject = f"{'the previews of ' if is_preview else ''}{describe_user(user)}"
-    account = _Account(
+    everything = _Account(view, meter, changes, lambda row: row.owner == user.id)
+    separate = _Account(
         view,
         meter,
         changes,
         lambda row: row.owner == user.id and (_find_preview(view, row) is not None) == is_preview,
     )
     for cost in COSTS:
+        account = everything if cost.is_scarce else separate
         if excess := account.describe_excess(cost, getattr(user.quota, cost.quota)):
+            subject = "the previews of " if is_preview and account is separate else ""
             raise denied(
-                f"{subject} {excess}. An admin can change the limit: skep user limit {user.id} "
-                f"--{cost.quota.removesuffix('_bytes')} N"
+                f"{subject}{describe_user(user)} {excess}. An admin can change the limit: "
+                f"skep user limit {user.id} --{cost.quota.removesuffix('_bytes')} N"
             )
 
 

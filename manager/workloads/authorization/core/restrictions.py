@@ -12,11 +12,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
+from skep.domain.devices import list_needs
 from skep.domain.options.confinement import find_unsafe_process_target
 from skep.domain.options.service import iter_admin_only_settings
 from skep.domain.options.templates import may_expand_to
 from skep.domain.principal import ADMIN_ONLY, DataRestriction
 from skep.domain.rows.images import builtin_images
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Config, Network, ProcessPolicy, Service, Volume
 from skep.domain.rows.users import User
 from skep.domain.spec.preview import READ_ONLY
@@ -124,6 +126,23 @@ def _list_admin_options(view: View, spec: ServiceSpec) -> Iterator[tuple[str, st
     if spec.task.engine == PROCESS and process_use(view) is not ProcessPolicy.DEPLOYERS:
         yield "task.engine", "a process without a container"
     yield from list_unsafe_targets(spec)
+    yield from _list_admin_devices(view, spec)
+
+
+def _list_admin_devices(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yield the requested kinds of devices that give access to a node's files."""
+    needs = [need for need in list_needs(spec.task.run.container) if need.is_grantable]
+    inventories = (node.description.inventory for node in (view.all(Node) if needs else ()))
+    kinds = {
+        device.kind
+        for inventory in inventories
+        if any(device.is_admin_only for device in inventory.devices)
+        for need in needs
+        for device in need.list_candidates(inventory)
+        if device.is_admin_only
+    }
+    for kind in sorted(kinds):
+        yield "task.run.container.device_requests", f"host paths through the device {kind}"
 
 
 def _list_used_objects(

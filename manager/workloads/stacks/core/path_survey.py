@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, ServiceId, TaskId, lookup
+from skep.domain.devices import DeviceNeeds, list_needs
 from skep.domain.hostpaths import find_path_uses
 from skep.domain.messages.paths import PATHS_LIMIT, PROBE_ATTRIBUTE, FileComparison, PathStatus
 from skep.domain.rows.copies import LocalCopy
@@ -57,7 +58,12 @@ def is_given_up(node: Node) -> bool:
 
 def eligible_nodes(nodes: tuple[Node, ...], specs: tuple[ServiceSpec, ...]) -> frozenset[NodeId]:
     """Return the nodes that could run all of these services, now or once they are available."""
-    requirements = [TaskRequirements(_ANY_TASK, spec.task) for spec in specs]
+    # Paths are left out, because the caller is about to decide on them.
+    needs = [DeviceNeeds(list_needs(spec.task.run.container)) for spec in specs]
+    requirements = [
+        TaskRequirements(_ANY_TASK, spec.task, devices=devices)
+        for spec, devices in zip(specs, needs, strict=True)
+    ]
     return frozenset(
         node.id
         for node in nodes

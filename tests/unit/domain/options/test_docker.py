@@ -131,9 +131,6 @@ def test_recorded_client_requests_read_back_as_posted() -> None:
         if request.get("method") != "POST" or "TaskTemplate" not in (posted or ()):
             continue
         count += 1
-        reserved = posted["TaskTemplate"].get("Resources", {}).get("Reservations", {})
-        if reserved.pop("GenericResources", None):
-            assert path.parent.name.startswith("service-create-full")
         assert lost_paths(posted, read_back(service_from_docker(posted))) == [], path
     assert count > 40
 
@@ -197,8 +194,8 @@ def test_docker_keys_map_to_spec_fields(path: str, value: Any, field: str, expec
         ),
         (
             "TaskTemplate.Resources.Reservations.GenericResources",
-            [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}],
-            "GenericResources: not supported; label the nodes",
+            [{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}],
+            "'discrete_resource_spec.kind' is required",
         ),
         (f"{RUN}.New.Thing", 1, "TaskTemplate.ContainerSpec.New: not supported; remove it"),
         (f"{RUN}.Env", ["A"], "Env: 'A' has no value, and"),

@@ -17,6 +17,7 @@ from typing import Any
 from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.messages.execution import ExecSpec, TaskJob
 from skep.domain.messages.session import Assignment
+from skep.domain.rows.devices import DeviceInventory
 from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, HealthCheck
@@ -37,6 +38,7 @@ from skep.worker.engine.docker.adapters.attach import ContainerAttachment
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.container import EngineContainer, TrackedTask
 from skep.worker.engine.docker.adapters.copies import DockerVolumes
+from skep.worker.engine.docker.adapters.devices import DeviceScanner
 from skep.worker.engine.docker.adapters.files import ContainerFiles, unmount_tmpfs
 from skep.worker.engine.docker.adapters.hooklog import open_merged_log
 from skep.worker.engine.docker.adapters.hooks import HookRunner
@@ -56,6 +58,7 @@ from skep.worker.engine.docker.core.description import (
     data_paths,
     find_unsupported_reason,
 )
+from skep.worker.engine.docker.core.devices import read_support
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.mounts import find_node_access
 from skep.worker.engine.docker.core.namespaces import select_owners
@@ -133,8 +136,16 @@ class DockerEngine:
         self.watch.on_disconnect = self._tasks.on_disconnect
         self._preflight = PreflightChecker(api, self._files, self._work)
         populator = Populator(api, self._work, config.filler)
+        self.devices = DeviceScanner(is_local=api.url.startswith("unix://"))
         self._preparer = Preparer(
-            api, self.images, self._files, self._work, config, self._preflight, populator
+            api,
+            self.images,
+            self._files,
+            self._work,
+            config,
+            self._preflight,
+            populator,
+            self.devices,
         )
         self._hooks = HookRunner(env, api, self._files, self._work, self.groups.update_watchdog)
         self._watching: asyncio.Task[None] | None = None
@@ -185,8 +196,14 @@ class DockerEngine:
             self.cleaner.data_paths = self.leftovers.data_paths
         if reason := find_unsupported_reason(info):
             raise Retryable(reason)
-        self._notes = capabilities, build_attributes(info, await self._api.version())
+        version = await self._api.version()
+        self.devices.set_engine(capabilities, read_support(info, version))
+        self._notes = capabilities, build_attributes(info, version)
         return self._notes[1]
+
+    async def read_inventory(self) -> DeviceInventory:
+        """Return the node's devices, according to the engine's last response to `notes`."""
+        return await self._work.in_thread(self.devices.read)
 
     async def create_volume(self, name: str) -> None:
         """Create an engine volume if it does not exist. Raises Retryable on failure."""
@@ -514,6 +531,8 @@ class DockerEngine:
         async with task.lock:
             if task.record.started is not None:
                 return
+            # A task can wait for a long time after it has been prepared.
+            await self._preparer.verify_devices(task.record.devices)
             await self._hooks.save_step_output(task)
             task.may_run = True
             record = task.record = replace(task.record, is_start_withheld=False)
@@ -535,6 +554,8 @@ class DockerEngine:
             if started is None:
                 # The container was removed right after it started.
                 started = Started(pid=0, started_at_ns=self._env.wall(), health=record.health)
+            if started.pid and any(grant.is_cdi for grant in record.devices):
+                await self._check_devices(record, started.pid)
             task.has_died |= not is_live(state)
             self._tasks.record_start(task, started)
             await self._work.in_thread(self._files.write, task.record)
@@ -542,6 +563,16 @@ class DockerEngine:
                 await self.groups.update_watchdog()
             if record.steps:
                 self._work.spawn(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))
+
+    async def _check_devices(self, record: ContainerRecord, pid: int) -> None:
+        """Kill a container that has been given the wrong device, and raise Rejected."""
+        is_cached = (await self._api.get_capabilities()).caches_device_numbers
+        check = partial(self.devices.check_container, pid, record.devices, is_cached=is_cached)
+        try:
+            await self._work.in_thread(check)
+        except Rejected:
+            await self._tasks.kill_processes(record)
+            raise
 
     async def _cancel_start(self, task: TrackedTask) -> None:
         """Leave a task either started, or without processes. Raises Rejected or Retryable."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.checks.container import file_target
+from skep.domain.devices import read_needs
 from skep.domain.fairness import account_of
 from skep.domain.ingress import has_default_user
 from skep.domain.messages.attach import AttachResponse
@@ -19,6 +20,7 @@ from skep.domain.messages.session import Assignment
 from skep.domain.node_limits import file_cost_bytes
 from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import TemplateValues, expand_run
+from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook, per_replica
 from skep.domain.spec.imagename import parse_image, select_credentials
@@ -28,6 +30,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.devices import DeviceScanner
 from skep.worker.engine.docker.adapters.dns_defaults import read_dns_defaults
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.images import Images
@@ -50,6 +53,7 @@ from skep.worker.engine.docker.core.create import (
     build_record,
     create_body,
 )
+from skep.worker.engine.docker.core.devices import DeviceSettings, read_support
 from skep.worker.engine.docker.core.errors import (
     ApiError,
     find_conflicting_container,
@@ -85,6 +89,7 @@ class Preparer:
     config: DockerEngineConfig
     preflight: PreflightChecker
     populator: Populator
+    devices: DeviceScanner
     _creating: dict[TaskId, asyncio.Task[ContainerRecord]] = field(default_factory=dict)
     _unpacking: dict[str, asyncio.Lock] = field(default_factory=dict)
 
@@ -126,6 +131,7 @@ class Preparer:
         if not assignment.principal.is_admin:
             check_expanded_run(assignment.spec.task.run, run)
         reject_unsupported(run, capabilities.unsupported)
+        devices = await self.verify_devices(assignment.task.devices, run)
         if has_default_user(assignment.spec):
             run = await confine_router(self.api, assignment.spec, run)
         if self.config.host_paths is not None:
@@ -159,7 +165,15 @@ class Preparer:
             defaults = await self.work.in_thread(read_dns_defaults, self.api.url)
             run = replace(run, container=replace(run.container, dns_options=defaults.options))
         creation = ContainerInputs(
-            assignment, run, image, attached, self.config.owner, mounts, values, joined=joined
+            assignment,
+            run,
+            image,
+            attached,
+            self.config.owner,
+            mounts,
+            values,
+            joined=joined,
+            devices=devices,
         )
         # The engine creates the container even if this call is canceled.
         creation_work = self._create_containers(creation, capabilities, steps, retained)
@@ -167,6 +181,27 @@ class Preparer:
         self._creating[task_id] = creating
         creating.add_done_callback(lambda _: self._creating.pop(task_id, None))
         return await asyncio.shield(creating)
+
+    async def verify_devices(
+        self, grants: Sequence[DeviceGrant], run: RunSpec | None = None
+    ) -> DeviceSettings:
+        """Return the settings for a task's devices.
+
+        Raises:
+            Rejected: A device is missing.
+            Retryable: The engine does not respond.
+        """
+        needs = None if run is None else read_needs(run)
+        if needs is None and not grants:
+            return DeviceSettings(has_counted_gpus=self.devices.has_counted_gpus)
+        capabilities = await self.api.get_capabilities()
+        if any(grant.is_cdi for grant in grants) and not capabilities.has_slow_info:
+            try:
+                support = read_support(await self.api.info(), await self.api.version())
+            except ApiError as error:
+                raise Retryable(f"failed to get Docker engine info: {error}") from error
+            self.devices.set_engine(capabilities, support)
+        return await self.work.in_thread(self.devices.verify, grants, needs.paths if needs else ())
 
     async def _write_files(
         self, assignment: Assignment, run: RunSpec, files: list[TaskFile], image: ImageInfo

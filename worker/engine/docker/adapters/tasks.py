@@ -135,7 +135,9 @@ class TaskTracker:
             if record.container_id in containers or record.step_id in containers:
                 volumes = (name for _, name in record.volumes)
                 storage = None if record.storage is None else (*record.storage, *volumes)
-                running.append(RunningTask(task_id=record.task_id, storage=storage))
+                running.append(
+                    RunningTask(task_id=record.task_id, storage=storage, devices=record.devices)
+                )
                 if record.exit is not None:
                     self._work.spawn(f"docker-again-{record.task_id}", self.kill_processes(record))
         return running

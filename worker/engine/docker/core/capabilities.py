@@ -67,6 +67,8 @@ class EngineCapabilities:
     """Whether a container can be removed only after those that have joined its namespaces."""
     has_ambient_capabilities: bool = False
     """Whether a container's user gets the added capabilities even if it is not root."""
+    caches_device_numbers: bool = True
+    """Whether the engine keeps the number of a CDI device after the device has been replaced."""
 
 
 def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
@@ -95,6 +97,7 @@ def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
             confines_copies=True,
             tracks_dependents=True,
             has_ambient_capabilities=True,
+            caches_device_numbers=False,
         )
     return EngineCapabilities(
         architecture=architecture, unsupported=_unsupported(str(version.get("ApiVersion", "")))

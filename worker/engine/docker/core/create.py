@@ -28,6 +28,7 @@ from skep.worker.engine.core.causes import TaskRejected, build_cause
 from skep.worker.engine.core.listeners import TASK_DNS
 from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
+from skep.worker.engine.docker.core.devices import DeviceSettings, apply_devices
 from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
 from skep.worker.engine.docker.core.logconfig import LogDefaults, build_log_config
 from skep.worker.engine.docker.core.mounts import FileMount, build_mount_config
@@ -73,6 +74,7 @@ class ContainerInputs:
     files: tuple[FileMount, ...] = ()
     values: TemplateValues | None = None
     log_defaults: LogDefaults = LogDefaults()  # noqa: RUF009 (immutable)
+    devices: DeviceSettings = DeviceSettings()  # noqa: RUF009 (immutable)
     joined: NamespaceOwners = NamespaceOwners()  # noqa: RUF009 (immutable)
 
     def in_isolation(self) -> ContainerInputs:
@@ -129,6 +131,7 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
         network_owner_id=network.task_id if network else None,
         hostname=network.hostname if network else own_hostname,
         is_isolated=bool(namespace_owners(inputs.run.container)) and not task.owner_task_ids,
+        devices=task.devices,
     )
 
 
@@ -175,6 +178,7 @@ def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, A
         # Otherwise the engine keeps stdin open after the client's input has ended.
         body["StdinOnce"] = True
     body["HostConfig"] = body.get("HostConfig", {}) | _host_config(inputs)
+    apply_devices(body, container, inputs.assignment.task.devices, inputs.devices, inputs.image.env)
     return body
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from skep.domain.base import Pairs, Struct, pairs
 from skep.domain.options.constraints import ENGINE_LABELS
+from skep.domain.rows.devices import DeviceInventory
 from skep.worker.engine.docker.core.capabilities import is_podman
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 
@@ -17,10 +18,11 @@ CONTAINERD_ROOT = "/var/lib/containerd"
 
 
 class DockerNotes(Struct, frozen=True, kw_only=True):
-    """The engine's node attributes, and its name if it has responded."""
+    """The engine's node attributes, and its name and devices if it has responded."""
 
     engines: tuple[str, ...] = ()
     notes: Pairs = ()
+    inventory: DeviceInventory = DeviceInventory()
 
 
 def build_attributes(info: Mapping[str, Any], version: Mapping[str, Any]) -> Pairs:

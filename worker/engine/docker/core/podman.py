@@ -33,7 +33,6 @@ _REASONS = {
     unsupported.DOMAINNAME: "`domainname`",
     unsupported.MAC_ADDRESS: "`mac_address`",
     unsupported.RUNTIME: "`runtime`: set it for all containers in containers.conf",
-    unsupported.GPUS: "`gpus`: use CDI devices instead, such as `devices: [nvidia.com/gpu=all]`",
     unsupported.SECCOMP: "an inline profile in `security_opt`: profiles must be files on the node",
     unsupported.SUBPATH: "`subpath` on a volume",
 }

@@ -14,6 +14,7 @@ import msgspec
 
 from skep.domain.base import Pairs, Struct, TaskId, replace
 from skep.domain.options.templates import TemplateValues, expand_run
+from skep.domain.rows.devices import DeviceGrant
 from skep.domain.spec.service import HealthCheck, RunSpec
 from skep.worker.engine.protocol import Exit, Started
 
@@ -89,6 +90,7 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     """ID of the pre-start container that was started last."""
     storage: tuple[str, ...] | None = None
     """The named volumes and host paths that the task can write to, or None if they are unknown."""
+    devices: tuple[DeviceGrant, ...] = ()
     owner_task_ids: tuple[TaskId, ...] = ()
     """The tasks that must be running when the container starts."""
     network_owner_id: TaskId | None = None

@@ -12,7 +12,6 @@ SUBPATH = "mounts.subpath"
 VOLUME_OPTIONS = "mounts.driver_options"
 ANNOTATIONS = "container.annotations"
 DOMAINNAME = "container.domainname"
-GPUS = "container.device_requests"
 MAC_ADDRESS = "container.mac_address"
 RUNTIME = "container.runtime"
 SECCOMP = "container.security_opt"
@@ -22,7 +21,6 @@ _USED: Mapping[str, Callable[[RunSpec], bool]] = {
     VOLUME_OPTIONS: lambda run: any(map(_is_anonymous_with_options, run.mounts)),
     ANNOTATIONS: lambda run: bool(run.container.annotations),
     DOMAINNAME: lambda run: bool(run.container.domainname),
-    GPUS: lambda run: bool(run.container.device_requests),
     MAC_ADDRESS: lambda run: bool(run.container.mac_address),
     RUNTIME: lambda run: bool(run.container.runtime),
     SECCOMP: lambda run: any(opt.startswith("seccomp={") for opt in run.container.security_opt),

@@ -9,8 +9,9 @@ import pytest
 from skep.domain.base import ClusterId, NodeId, SessionId, encode, lookup, replace
 from skep.domain.messages.endpoints import project_node
 from skep.domain.messages.session import ImageResponse, RegisterRequest, TaskReport
+from skep.domain.rows.devices import DeviceInventory, NodeDevice
 from skep.domain.rows.images import PORT_ATTRIBUTE
-from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.pool import (
     POOL_ID,
@@ -39,6 +40,7 @@ from tests.unit.manager.build import node, task
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 ADDRESSES = ("10.0.0.2\ncanary", "fe80::1%canary", "--canary", "unix:/canary")
+CARD = NodeDevice(kind="a.com/gpu", id="0", paths=("/dev/a0",))
 VALID = NodeDescription(
     hostname="n1",
     address="10.0.0.1",
@@ -48,8 +50,8 @@ VALID = NodeDescription(
 )
 
 
-def register_and_get(description: NodeDescription) -> NodeDescription:
-    store = MemoryStore()
+def register_and_get(description: NodeDescription, *others: Node) -> NodeDescription:
+    store = MemoryStore(*others)
     request = RegisterRequest(
         format=2,
         cluster_id=ClusterId("c1"),
@@ -59,7 +61,7 @@ def register_and_get(description: NodeDescription) -> NodeDescription:
         description=description,
     )
     store.transact(lambda tx: register(tx, request))
-    return next(iter(store.tables.all(Node))).description
+    return next(row for row in store.tables.all(Node) if row.id == N1).description
 
 
 def test_a_valid_description_is_stored_unchanged() -> None:
@@ -73,6 +75,11 @@ def test_a_valid_description_is_stored_unchanged() -> None:
         *((field, "../canary") for field in ("os", "arch", "plane")),
         ("engines", ("a canary",)),
         ("attributes", ((PORT_ATTRIBUTE, "canary"),)),
+        ("inventory", DeviceInventory(devices=(replace(CARD, kind="canary"),))),
+        ("inventory", DeviceInventory(devices=(replace(CARD, aliases=("0,canary",)),))),
+        ("inventory", DeviceInventory(devices=(replace(CARD, paths=("/dev/a\ncanary",)),))),
+        ("inventory", DeviceInventory(devices=(CARD, CARD))),
+        ("inventory", DeviceInventory(lists_paths=True, paths=("canary",))),
         ("cpu_nano", -1),
         ("memory_bytes", 2**62),
     ],
@@ -97,6 +104,21 @@ def test_a_stored_invalid_address_reaches_no_other_node(address: str) -> None:
     assert address_of(hostile) == ""
     assert "canary" not in repr(project_node(hostile))
     assert firewall_rules([VALID.address, address], {1}) == firewall_rules([VALID.address], {1})
+
+
+def test_an_oversized_inventory_is_truncated() -> None:
+    cards = tuple(replace(CARD, id=f"{number:0100}") for number in range(1000))
+    stored = register_and_get(replace(VALID, inventory=DeviceInventory(devices=cards)))
+    assert len(encode(stored)) <= DESCRIPTION_LIMIT_BYTES
+    assert stored.inventory.devices[:100] == cards[:100]
+
+
+def test_only_one_of_the_nodes_on_an_engine_offers_its_devices() -> None:
+    attributes = ((BOOT_ATTRIBUTE, "b"), (ENGINE_ATTRIBUTE, "e"))
+    equipped = replace(VALID, inventory=DeviceInventory(devices=(CARD,)))
+    local = replace(equipped, attributes=attributes)
+    assert register_and_get(local, node("n2", description=equipped)).inventory.devices == (CARD,)
+    assert register_and_get(local, node("n2", description=local)).inventory.devices == ()
 
 
 def test_oversized_attributes_are_dropped_on_registration() -> None:

@@ -115,8 +115,15 @@ FIELDS: dict[str, dict[Rule, str]] = {
         # Structured attributes, such as ports and keys, are validated by their parser.
         BOUNDED: "attributes disk_problem disk_warning",
         SCALAR: "is_engine_disk_full",
-        NESTED: "mesh",
+        NESTED: "mesh inventory",
     },
+    "DeviceInventory": {
+        VALIDATED: "paths",
+        BOUNDED: "warnings",
+        SCALAR: "has_gpu_hook lists_paths",
+        NESTED: "devices",
+    },
+    "NodeDevice": {VALIDATED: "kind id aliases paths", BOUNDED: "problem", SCALAR: "is_admin_only"},
     "MachineClaim": {BOUNDED: "fingerprint start_ids", MATCHED: "address boot_id"},
     "Heartbeat": {SCALAR: "number"},
     "StatusBatch": {SCALAR: "number", NESTED: "reports"},

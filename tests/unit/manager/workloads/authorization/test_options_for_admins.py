@@ -17,7 +17,7 @@ from skep.domain.options.option import Option
 from skep.domain.options.service import SERVICE, iter_admin_only_settings
 from skep.domain.options.types import TEXT
 from skep.domain.rows.objects import Cluster, ProcessPolicy, Volume
-from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
+from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, Ulimit
 from skep.domain.spec.service import (
     HttpRoute,
     NetworkSpec,
@@ -49,11 +49,6 @@ from tests.unit.manager.api.control.deployers import (
     update_request,
 )
 from tests.unit.manager.build import task
-
-
-def device_request(driver: str, name: str) -> DeviceRequest:
-    return DeviceRequest(driver=driver, device_ids=(name,), capabilities=("gpu",))
-
 
 ADMIN_ONLY_CASES: list[tuple[dict[str, Any], str]] = [
     ({"mounts": (Mount(kind=MountKind.BIND, source="/", target="/host"),)}, "the host path /"),
@@ -138,8 +133,6 @@ ADMIN_ONLY_CASES: list[tuple[dict[str, Any], str]] = [
             ({"security_opt": ("apparmor=unconfined",)}, "apparmor"),
             ({"devices": (Device(source="/dev/sda"),)}, "the option 'devices'"),
             ({"device_cgroup_rules": ("a *:* rwm",)}, "the option 'device_cgroup_rules'"),
-            ({"device_requests": (device_request("cdi", "a/b=c"),)}, "host devices"),
-            ({"device_requests": (device_request("", "a/b=c"),)}, "host devices"),
             ({"ulimits": (Ulimit(name="rtprio", soft=99, hard=99),)}, "the ulimit 'rtprio'"),
             ({"oom_score_adj": -1}, "a negative OOM score adjustment"),
             ({"is_oom_kill_disabled": True}, "the option 'oom_kill_disable'"),

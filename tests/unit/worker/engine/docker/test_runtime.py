@@ -130,7 +130,7 @@ def test_setup_docker_reports_changes_and_is_idempotent(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory, file, pid_file = tmp_path / "lib", tmp_path / "etc/daemon.json", tmp_path / "none"
-    args = ("node", "setup", "--folder", str(directory), "--config", str(file))
+    args = ("node", "setup", "--to", str(directory), "--config", str(file))
     assert main((*args, "--pid-file", str(pid_file))) == 0
     assert capsys.readouterr().out == (
         f"wrote {directory}/skep-runtime\n"

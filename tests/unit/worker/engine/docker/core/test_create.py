@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import pytest
 
 from skep.domain.base import SECOND_NS, NetworkId, ServiceId, TaskId, replace
+from skep.domain.devices import UNCOUNTED_GPUS
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.principal import CLUSTER_PRINCIPAL
+from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.objects import Attachment, Task
 from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
 from skep.domain.spec.service import (
@@ -199,6 +202,8 @@ def test_all_container_settings_of_a_service() -> None:
         limits=Resources(cpu_nano=1, memory_bytes=2, pids=3),
         reservations=Resources(cpu_nano=1, memory_bytes=1),
     )
+    task = replace(TASK, devices=(UNCOUNTED_GPUS, DeviceGrant(name="vendor.com/gpu=0")))
+    request = dataclasses.replace(request, assignment=replace(request.assignment, task=task))
     labels = {**PLAIN["Labels"], "a": "b"}  # type: ignore[dict-item]
     assert body_of(request) == {
         "Image": "nginx:1",
@@ -284,7 +289,7 @@ def test_all_container_settings_of_a_service() -> None:
                     "Capabilities": [["gpu", "nvidia"]],
                     "Options": {},
                 },
-                {"Driver": "cdi", "DeviceIDs": ["vendor.com/gpu=all"]},
+                {"Driver": "cdi", "DeviceIDs": ["vendor.com/gpu=0"]},
             ],
             "DeviceCgroupRules": ["c 1:1 r"],
             "Binds": [],

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import TaskId
-from skep.domain.spec.container import ContainerSpec, DeviceRequest
+from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
@@ -124,7 +124,6 @@ SUBPATH = Mount(kind=MountKind.VOLUME, target="/v", source="v", subpath="s")
         (RunSpec(container=ContainerSpec(runtime="runsc")), "`runtime`: set it for all"),
         (RunSpec(container=ContainerSpec(domainname="a.b")), "`domainname`"),
         (RunSpec(container=ContainerSpec(mac_address="02:42:ac:11:00:02")), "`mac_address`"),
-        (RunSpec(container=ContainerSpec(device_requests=(DeviceRequest(),))), "`gpus`: use CDI"),
         (
             RunSpec(container=ContainerSpec(security_opt=("seccomp={}",))),
             "an inline profile in `security",
