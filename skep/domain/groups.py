@@ -7,6 +7,7 @@ the group, which runs on one node.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -16,6 +17,8 @@ from skep.domain.spec.service import ServiceSpec
 SERVICE_PREFIX = "service:"
 NAMESPACE_KEYS = ("network_mode", "pid", "ipc")
 """The fields of `ContainerSpec`, and the keys of a stack file, that can name an owner."""
+
+_CACHE_SIZE = 4096
 
 
 def owner_in(mode: str) -> str:
@@ -27,7 +30,12 @@ def namespace_owners(container: ContainerSpec) -> tuple[str, ...]:
     """Return the services whose namespaces a container joins, without duplicates."""
     if not (container.network_mode or container.pid or container.ipc):
         return ()
-    modes = container.network_mode, container.pid, container.ipc
+    return _parse_owners(container.network_mode, container.pid, container.ipc)
+
+
+# Every pass over a member of a group looks up the whole group, usually several times.
+@functools.lru_cache(maxsize=_CACHE_SIZE)
+def _parse_owners(*modes: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(filter(None, map(owner_in, modes))))
 
 
@@ -79,7 +87,12 @@ def build_group(specs: Iterable[ServiceSpec]) -> Group:
     it. Owners that are not among `specs` are ignored, and so is the reference that closes a cycle.
     Validation rejects both, but they can exist briefly while a stack is being updated.
     """
-    declared = {spec.name: owners_of(spec) for spec in specs}
+    return _order_members(frozenset([(spec.name, owners_of(spec)) for spec in specs]))
+
+
+@functools.lru_cache(maxsize=_CACHE_SIZE)
+def _order_members(members: frozenset[tuple[str, tuple[str, ...]]]) -> Group:
+    declared = dict(members)
     ordered: dict[str, tuple[str, ...]] = {}
     waiting = sorted(declared)
     while waiting:

@@ -22,7 +22,7 @@ from skep.manager.database.store.core.command import Change, task_weight
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.scheduler.core.budget import PassBudget
-from skep.manager.orchestration.scheduler.core.filters import RunSlot, TaskRequirements
+from skep.manager.orchestration.scheduler.core.filters import RunSlot
 from skep.manager.orchestration.scheduler.core.members import (
     find_root_task,
     index_groups,
@@ -172,7 +172,7 @@ def place_pending(
         if task is not None:
             if task.node_id is not None:
                 usage.assigned(tx, task)
-                task = _with_storage(tx, task, requirements_of(task))
+                task = _with_storage(tx, task, reader)
             tx.update(task)
             followed.record_write(task)
             usage.wake_dependents(task)
@@ -213,6 +213,8 @@ def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
     A volume row that lists thousands of slots takes as much space as many tasks. Its size is not
     counted again if the row is already in the command.
     """
+    if not placement.volumes:
+        return 0
     added = (places for name, places in placement.volumes.items() if name not in written)
     return len(placement.volumes) + sum(map(encoded_size, added)) // _ROW_BYTES
 
@@ -306,8 +308,9 @@ def _log(written: list[Placement]) -> None:
     log_first(log, lines, len(written))
 
 
-def _with_storage(tx: Transaction, task: Task, requirements: TaskRequirements | None) -> Task:
+def _with_storage(tx: Transaction, task: Task, reader: RequirementsReader) -> Task:
     """Return a newly placed task with its retained anonymous volumes."""
+    requirements = reader.read(task) if reader.may_have_storage(task) else None
     if requirements is None:
         return task
     if any(map(is_templated_shared_volume, requirements.spec.run.mounts)):

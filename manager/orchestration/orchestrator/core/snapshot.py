@@ -145,12 +145,23 @@ class Snapshot:
         The store's time steps back slightly with each commit while the leader's clock is behind.
         A period that had ended in the earlier snapshot may then still be running.
         """
-        if self.now_ns < earlier.now_ns or self.membership or earlier.membership:
+        if self.now_ns < earlier.now_ns or not self._has_same_group(earlier):
             return False
         is_same = self.service is earlier.service and self.nodes == earlier.nodes
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
         is_same = is_same and self.provisional == earlier.provisional
         return is_same and not self.previous_writers() and not earlier.previous_writers()
+
+    def _has_same_group(self, earlier: Snapshot) -> bool:
+        """Return whether the service's group is known not to affect a plan differently now.
+
+        The plan of a dependent without tasks depends only on the instances that it joins.
+        """
+        new, old = self.membership, earlier.membership
+        if new is None or old is None:
+            return new is old
+        is_joining = bool(new.owner_names) and not self.tasks
+        return is_joining and new.others == old.others and new.instances == old.instances
 
     @property
     def spec(self) -> ServiceSpec:

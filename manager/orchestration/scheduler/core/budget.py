@@ -52,6 +52,7 @@ class PassBudget:
         self._places = places
         self._node_count = node_count
         self._revisions: set[tuple[ServiceId, int]] = set()
+        self._free: set[tuple[ServiceId, int]] = set()
         # Unschedulable tasks are older and are retried repeatedly, so they have a separate budget.
         self._first_tries, self._retries = _Account(), _Account()
         self._last_task: Task | None = None
@@ -63,11 +64,14 @@ class PassBudget:
         Return None if the task is postponed or its revision was deleted. The first task of a pass
         is always admitted.
         """
+        if (task.service_id, task.revision) in self._free:
+            return self._reader.read(task)
         base = self._reader.without_storage(task)
         if base is None:
             return None
         steps = _count_steps(base)
         if not steps:
+            self._free.add((task.service_id, task.revision))
             return self._reader.read(task)
         if self._last_task is not None:
             # The cost of a task's volumes cannot be computed until the task is scheduled.

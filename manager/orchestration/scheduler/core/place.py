@@ -20,9 +20,11 @@ from skep.manager.orchestration.scheduler.core.devices import (
     describe_shortage,
 )
 from skep.manager.orchestration.scheduler.core.filters import (
+    Filter,
     NodeLoad,
     Rejections,
     TaskRequirements,
+    filters_for,
     first_failed_filter,
 )
 from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
@@ -155,6 +157,7 @@ class _Placer:
         self._index = index
         self._groups_by_labels: dict[tuple[str, ...], NodeGroup] = {}
         self._branches: dict[ServiceId, dict[Hashable, Branch]] = {}
+        self._filters: dict[tuple[ServiceId, int], tuple[Filter, ...]] = {}
         # Nodes only fill up during a pass, so if a task is unschedulable, identical tasks are too.
         self._unplaceable: dict[Hashable, Problem] = {}
 
@@ -162,8 +165,8 @@ class _Placer:
         task = requirements.task
         if requirements.is_held or requirements.awaits_port:
             return Placement(task, None, None if requirements.is_held else NO_PORT_YET)
-        if task.owner_task_ids and find_owners_node(requirements) is None:
-            return Placement(task, None, _describe_unplaced_owner(requirements))
+        if task.owner_task_ids and (placement := self._follow_owners(requirements)) is not None:
+            return placement
         variant: Hashable = task.revision, requirements.may_use_system_memory
         is_slot_independent = _is_slot_independent(requirements)
         for member in requirements.companions:
@@ -192,6 +195,23 @@ class _Placer:
         if key not in self._unplaceable:
             self._unplaceable[key] = unschedulable_problem(requirements, self._loads)
         return Placement(task, None, self._unplaceable[key])
+
+    def _follow_owners(self, requirements: TaskRequirements) -> Placement | None:
+        """Decide for a bound task, unless its storage matters or its owners' node rejects it."""
+        task, node_id = requirements.task, find_owners_node(requirements)
+        if node_id is None:
+            return Placement(task, None, _describe_unplaced_owner(requirements))
+        load = self._loads.get(node_id)
+        if load is None or requirements.volumes or requirements.path_nodes is not None:
+            return None
+        key = task.service_id, task.revision
+        if key not in self._filters:
+            self._filters[key] = filters_for(requirements)
+        if first_failed_filter(load, requirements, self._filters[key]) is not None:
+            return None
+        load.add(requirements)
+        self._index.refresh(load, task.service_id)
+        return Placement(task, node_id)
 
     def _find_branch(self, requirements: TaskRequirements, variant: Hashable) -> Branch:
         task, index = requirements.task, self._index

@@ -75,6 +75,10 @@ class RequirementsReader:
         )
         return replace(requirements, companions=companions)
 
+    def may_have_storage(self, task: Task) -> bool:
+        """Return False if an earlier read has shown that a task's revision has no storage."""
+        return self._storage.get((task.service_id, task.revision), True) is not None
+
     def read_planned(self, stack: Stack, spec: ServiceSpec, slot: int) -> TaskRequirements:
         """Return a slot's own requirements under a spec that may not have been applied yet."""
         service = plan_service(stack, spec, self._view.named(Service, spec.name))
