@@ -181,13 +181,7 @@ class _Placer:
         else:
             best = _best_pinned(requirements, requirements.nodes, self._loads)
         if best is not None:
-            devices = () if requirements.devices is None else best.devices_for(requirements)
-            best.assign(requirements, devices)
-            self._index.refresh_task(best, requirements)
-            for branch in self._branches.get(task.service_id, {}).values():
-                branch.count(requirements, best)
-            volumes = self._places.take(requirements, best.node.id) if requirements.volumes else {}
-            return Placement(task, best.node.id, volumes=volumes, devices=devices)
+            return self._assign(requirements, best)
         if requirements.nodes is not None:
             pinned_nodes = {id_: self._loads[id_] for id_ in requirements.nodes}
             problem = unschedulable_problem(requirements, pinned_nodes, requirements.pins)
@@ -195,6 +189,16 @@ class _Placer:
         if key not in self._unplaceable:
             self._unplaceable[key] = unschedulable_problem(requirements, self._loads)
         return Placement(task, None, self._unplaceable[key])
+
+    def _assign(self, requirements: TaskRequirements, best: NodeLoad) -> Placement:
+        task = requirements.task
+        devices = () if requirements.devices is None else best.devices_for(requirements)
+        best.assign(requirements, devices)
+        self._index.refresh_task(best, requirements)
+        for branch in self._branches.get(task.service_id, {}).values():
+            branch.count(requirements, best)
+        volumes = self._places.take(requirements, best.node.id) if requirements.volumes else {}
+        return Placement(task, best.node.id, volumes=volumes, devices=devices)
 
     def _follow_owners(self, requirements: TaskRequirements) -> Placement | None:
         """Decide for a bound task, unless its storage matters or its owners' node rejects it."""
@@ -209,9 +213,7 @@ class _Placer:
             self._filters[key] = filters_for(requirements)
         if first_failed_filter(load, requirements, self._filters[key]) is not None:
             return None
-        load.add(requirements)
-        self._index.refresh(load, task.service_id)
-        return Placement(task, node_id)
+        return self._assign(requirements, load)
 
     def _find_branch(self, requirements: TaskRequirements, variant: Hashable) -> Branch:
         task, index = requirements.task, self._index
