@@ -383,8 +383,6 @@ class DependencyChecker:
             return status.phase is Phase.COMPLETED
         if status.service.is_sleeping:
             return False  # The waiting service wakes it.
-        if self._is_up_without_dependents(status):
-            return True
         if is_changed and status.service.update is not None:
             is_required = not self.is_optional(status.service.name)
             return self._is_healthy(status) or (is_required and self._overlap.may_follow(status))
@@ -393,17 +391,6 @@ class DependencyChecker:
         if condition is Condition.HEALTHY:
             return not is_changed and status.running > 0
         return status.running > 0 or self._has_started(status)
-
-    def _is_up_without_dependents(self, status: ServiceView) -> bool:
-        """Return whether an owner is healthy, apart from dependents that may be waiting for it."""
-        service = status.service
-        if not self._groups.has_dependents(service.name):
-            return False
-        if service.update is not None and service.update.state.is_active:
-            return False
-        tasks = [task for task in self._view.tasks_of_service(service.id) if task.is_wanted]
-        slots = {task.slot for task in tasks if task.status.is_available}
-        return not service.is_rolled_back and len(slots) >= max(status.desired, 1)
 
     def _has_started(self, status: ServiceView) -> bool:
         """Return whether a task has finished `post_start` and is not ready yet."""

@@ -31,10 +31,6 @@ class GroupOrder:
         group = self._groups.get(name)
         return () if group is None else group.find_owners(name)
 
-    def has_dependents(self, name: str) -> bool:
-        """Return whether a service is an owner."""
-        return name in self._groups and bool(self._groups[name].dependents_of(name))
-
     def is_left_to_nodes(self, dependency: Dependency) -> bool:
         """Return whether a dependency is on an owner that is updated along with the service."""
         owners = self.list_owners(dependency.service)
