@@ -436,8 +436,11 @@ def extended(deployer: Deployer) -> None:
 
 @case("g68")
 def shared_network_namespace(deployer: Deployer) -> None:
-    assert deployer.deploy() == Exit.USAGE
-    assert "network_mode" in deployer.output
+    assert deployer.deploy() == Exit.OK
+    assert deployer.events() == ["db.1 starts", "app.1 starts"]
+    assert deployer.deploy(V="2") == Exit.OK
+    stops = "app.1 ends 143", "db.1 gets its stop signal"
+    assert is_in_order(deployer.events(), *stops, "db.1 starts", "app.1 starts")
 
 
 @case("g101")

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from skep.domain.groups import owner_in
 from tests.compose.cluster import SKEP, Cluster, Project
 from tests.support.shared import shared
 
@@ -47,6 +48,8 @@ class Service:
     name: str
     config: Mapping[str, Any]
     is_one_shot: bool
+    owner: Mapping[str, Any] | None = None
+    """The configuration of the service whose network namespace it joins."""
 
     @property
     def arguments(self) -> list[str]:
@@ -76,7 +79,8 @@ class Service:
 
     def list_names(self, peer: Service) -> set[str]:
         """Return the names by which this service reaches `peer`."""
-        networks = self.config.get("networks", {}).keys() & peer.config.get("networks", {}).keys()
+        own = (self.owner or self.config).get("networks", {})
+        networks = own.keys() & peer.config.get("networks", {}).keys()
         if not networks:
             return set()
         names = {peer.name, peer.config.get("container_name"), peer.config.get("hostname")}
@@ -110,6 +114,8 @@ class Stack:
 
     def list_ports(self, service: Service) -> set[int]:
         """Return the TCP ports of a service that the file declares or refers to."""
+        if service.owner is not None:
+            return set()
         ports = {port["target"] for port in service.ports if port["protocol"] == "tcp"}
         for peer in self.services.values():
             text = json.dumps([peer.config.get("environment"), peer.arguments, peer.health_check])
@@ -186,7 +192,12 @@ def prepare(cluster: Cluster, application: Application, source: Path) -> Stack:
         if dependency["condition"] == "service_completed_successfully"
     }.union(application.one_shots)
     services = {
-        name: Service(name, service, name in one_shots)
+        name: Service(
+            name,
+            service,
+            name in one_shots,
+            config["services"].get(owner_in(service.get("network_mode", ""))),
+        )
         for name, service in config["services"].items()
     }
     return Stack(application, project, config, services)
