@@ -1,0 +1,186 @@
+"""Deploys, rollbacks and one-off runs of services that share namespaces never deadlock."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
+from skep.domain.messages.planning import PlannedChange
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.service import Port, ServiceSpec, StackSpec
+from skep.errors import CallError
+from skep.manager.api.control.core import lifecycle
+from skep.manager.workloads.stacks.core.oneoffs import start_one_off
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_deferred_writes import ANNA, FAILED_S
+from tests.trace.test_group_rules import ADMIN, app, call, counts, deploy, member, operate, vpn
+from tests.trace.test_partial_rollback import CRASHING, DATA, run, shop, version_of
+from tests.trace.test_stack_order import update
+
+__all__ = ["stage"]
+
+HTTP = (Port(target=80, published=80),)
+
+
+def stack(*specs: ServiceSpec, needs: str = "", **changes: Any) -> StackSpec:
+    """Return a stack with the dependencies that a file implies, and with those like "app>db"."""
+    modes = ((spec.name, spec.task.run.container.network_mode) for spec in specs)
+    edges = [(name, mode.removeprefix("service:")) for name, mode in modes if mode]
+    edges += (("shop_" + e.partition(">")[0], "shop_" + e.partition(">")[2]) for e in needs.split())
+    order = tuple(Dependency(service=a, on=b, condition=Condition.HEALTHY) for a, b in edges)
+    return shop(*specs, dependencies=order, **changes)
+
+
+def release(stage: Stage, spec: StackSpec, state: UpdateState = UpdateState.COMPLETED) -> None:
+    deploy(stage, spec, prune=True)
+    for _ in range(FAILED_S // 10):
+        run(stage, 10)
+        if not update(stage).state.is_active:
+            break
+    assert update(stage).state is state, update(stage).message
+
+
+def serving(stage: Stage) -> dict[str, int]:
+    """Return the version that each service runs, asserting that all services run."""
+    tasks = (task for task in stage.store.tables.all(Task) if task.is_wanted and task.is_available)
+    versions = {task.service_name: version_of(stage, task) for task in tasks}
+    assert versions.keys() == {row.name for row in stage.store.tables.all(Service)}
+    return {name.removeprefix("shop_"): version for name, version in versions.items()}
+
+
+def other(name: str, version: int = 1, owner: str = "", **changes: Any) -> ServiceSpec:
+    return member(f"shop_{name}", version, owner and f"shop_{owner}", **changes)
+
+
+@pytest.mark.parametrize(
+    "needs", ["", "app>db", "db>app", "app>db db>vpn", "app>log", "app>peer peer>vpn"]
+)
+def test_any_valid_order_is_deployed_and_updated(stage: Stage, needs: str) -> None:
+    for v in (1, 2):
+        specs = (app(v), other("log", v, "vpn"), vpn(v, ports=HTTP), other("db", v))
+        release(stage, stack(*specs, other("peer", v, "db"), needs=needs))
+        assert set(serving(stage).values()) == {v}
+
+
+def test_groups_that_need_each_other_s_owners_are_deployed(stage: Stage) -> None:
+    specs = vpn(), app(), other("db"), other("peer", 1, "db")
+    release(stage, stack(*specs, needs="app>db peer>vpn"))
+
+
+def test_new_owner_never_meets_the_old_version_of_a_changed_dependent(stage: Stage) -> None:
+    release(stage, stack(vpn(), app(mounts=(DATA,)), other("db"), needs="app>db"))
+    release(stage, stack(vpn(2), app(2, mounts=(DATA,)), other("db", 2), needs="app>db"))
+    owners = {task.id: version_of(stage, task) for task in stage.tasks("shop_vpn")}
+    pairs = [(owners[t.owner_task_ids[0]], version_of(stage, t)) for t in stage.tasks("shop_app")]
+    assert pairs == [(1, 1), (2, 2)]
+
+
+def test_dependents_come_and_go_without_restarting_their_owner(stage: Stage) -> None:
+    for specs in ((), (app(),), (app(2),), ()):
+        release(stage, stack(vpn(), *specs))
+    assert len(stage.tasks("shop_vpn")) == 1
+
+
+def test_service_moves_into_between_and_out_of_groups_with_its_port(stage: Stage) -> None:
+    release(stage, stack(app(owner="", ports=HTTP)))
+    release(stage, stack(vpn(ports=HTTP), app()))
+    assert serving(stage) == {"vpn": 1, "app": 1}
+    release(stage, stack(other("gw", ports=HTTP), app(owner="shop_gw")))
+    assert serving(stage) == {"gw": 1, "app": 1}
+    release(stage, stack(app(owner="", ports=HTTP)))
+    assert serving(stage) == {"app": 1}
+
+
+def test_owner_with_storage_is_renamed(stage: Stage) -> None:
+    release(stage, stack(vpn(ports=HTTP, mounts=(DATA,)), app()))
+    release(stage, stack(other("gw", ports=HTTP, mounts=(DATA,)), app(owner="shop_gw")))
+    assert serving(stage) == {"gw": 1, "app": 1}
+
+
+def test_owner_and_dependent_swap_roles(stage: Stage) -> None:
+    release(stage, stack(vpn(), app()))
+    release(stage, stack(other("vpn", 2, "app"), app(2, owner="")))
+    assert serving(stage) == {"vpn": 2, "app": 2}
+
+
+def test_renamed_dependent_frees_its_ports_and_is_restored_by_a_rollback(stage: Stage) -> None:
+    release(stage, stack(vpn(), app()))
+    deploy(stage, stack(vpn(), other("web", CRASHING, "vpn")), prune=True)
+    stage.settle()
+    assert not any(task.is_wanted for task in stage.tasks("shop_app"))
+    run(stage, 2 * FAILED_S)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert serving(stage) == {"vpn": 1, "app": 1}
+
+
+@pytest.mark.parametrize(("owner", "dependent"), [(CRASHING, 2), (2, CRASHING)])
+def test_failed_member_rolls_back_the_group_and_its_count(
+    stage: Stage, owner: int, dependent: int
+) -> None:
+    release(stage, stack(vpn(), app()))
+    failing = stack(vpn(owner, replicas=2), app(dependent, replicas=2))
+    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
+    assert (serving(stage), counts(stage)) == ({"vpn": 1, "app": 1}, [1, 1])
+
+
+def test_dependent_that_keeps_its_version_keeps_its_new_owner(stage: Stage) -> None:
+    release(stage, stack(app(owner="", mounts=(DATA,)), other("web")))
+    failing = stack(vpn(), app(2, mounts=(DATA,)), other("web", CRASHING), needs="web>app")
+    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
+    assert serving(stage) == {"vpn": 1, "app": 2, "web": 1}
+
+
+def test_failed_attempt_to_add_a_vpn_restores_a_deployer_s_service(stage: Stage) -> None:
+    deploy(stage, stack(app(owner="")), ANNA)
+    run(stage)
+    release(stage, stack(vpn(CRASHING, **ADMIN), app()), UpdateState.ROLLBACK_COMPLETED)
+    assert serving(stage) == {"app": 1}
+
+
+def test_plan_shows_that_dependents_restart_with_their_owner(stage: Stage) -> None:
+    first = stage.plan(stack(vpn(replicas=2), app(replicas=2))).services
+    assert [(item.tasks, item.unplaced) for item in first] == [(2, 0), (2, 0)]
+    release(stage, stack(vpn(), app()))
+    plan = stage.plan(stack(vpn(2), app())).services
+    assert [(item.change, item.waits_for, item.unplaced) for item in plan] == [
+        (PlannedChange.REPLACE, (), 0),
+        (PlannedChange.RESTART, ("shop_vpn",), 0),
+    ]
+    plan = stage.plan(stack(vpn(), app(2))).services
+    assert [(item.change, item.unplaced, item.is_interrupted) for item in plan] == [
+        (PlannedChange.NONE, 0, False),
+        (PlannedChange.REPLACE, 0, True),
+    ]
+
+
+def test_group_stops_starts_restarts_and_is_removed(stage: Stage) -> None:
+    release(stage, stack(vpn(ports=HTTP), app(), other("db"), needs="app>db db>vpn"))
+    for mutation in (lifecycle.stop_stack, lifecycle.start_stack, lifecycle.restart_stack):
+        operate(stage, mutation)
+        run(stage)
+    assert serving(stage) == {"vpn": 1, "app": 1, "db": 1}
+    assert len(stage.tasks("shop_app")) == 3
+    stage.remove_stack()
+    run(stage)
+    assert not stage.store.tables.count(Service)
+
+
+def test_run_of_a_dependent_joins_a_running_owner(stage: Stage) -> None:
+    release(stage, stack(vpn(), app()))
+    request = StartOneOffRequest(request_id="r", ref="shop_app", spec=OneOffSpec())
+    name = call(stage, start_one_off, request).service.name
+    stage.run()
+    (task,), owner = stage.tasks(name), stage.task("shop_vpn.1")
+    assert (task.status.state, task.node_id) == (TaskState.RUNNING, owner.node_id)
+    assert task.owner_task_ids == (owner.id,)
+    operate(stage, lifecycle.stop_stack, "vpn")
+    run(stage)
+    assert not any(task.status.is_up for task in stage.store.tables.all(Task))
+    with pytest.raises(CallError, match="needs the namespaces of shop_vpn"):
+        call(stage, start_one_off, request)
