@@ -26,11 +26,15 @@ def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int
     """Return the slots that count toward a rollout's parallelism because of other members.
 
     A dependent yields all slots to the rollout of an owner, which also updates the dependent, and
-    to the paced replacement of lost instances.
+    to the paced replacement of lost instances. A service that is joining other owners yields to no
+    rollout, because only its own rollout stops its old tasks.
     """
     update = snapshot.service.update
     roots = (item.root for instances in membership.instances.values() for item in instances)
     is_paced = not (update and update.ignores_budget) and any(t.awaits_pacing for t in roots)
+    revisions = {task.revision for task in snapshot.tasks if task.is_wanted}
+    if not is_paced and not all(map(membership.has_current_owners, revisions)):
+        return frozenset()
     if is_paced or any(map(_is_updating, membership.upstream)):
         return frozenset(membership.root_slots)
     updating = map(snapshot.read_member, filter(_is_updating, membership.others.values()))
