@@ -12,7 +12,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
-from skep.domain.spec.service import Port, ServiceSpec, StackSpec
+from skep.domain.spec.service import Port, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError
 from skep.manager.api.control.core import lifecycle
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
@@ -25,6 +25,7 @@ from tests.trace.test_stack_order import update
 
 __all__ = ["stage"]
 
+STOP_FIRST = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
 HTTP = (Port(target=80, published=80),)
 
 
@@ -77,7 +78,8 @@ def test_new_owner_never_meets_the_old_version_of_a_changed_dependent(stage: Sta
     release(stage, stack(vpn(), app(mounts=(DATA,)), other("db"), needs="app>db"))
     release(stage, stack(vpn(2), app(2, mounts=(DATA,)), other("db", 2), needs="app>db"))
     owners = {task.id: version_of(stage, task) for task in stage.tasks("shop_vpn")}
-    pairs = [(owners[t.owner_task_ids[0]], version_of(stage, t)) for t in stage.tasks("shop_app")]
+    started = (task for task in stage.tasks("shop_app") if task.healthy_at_ns)
+    pairs = [(owners[task.owner_task_ids[0]], version_of(stage, task)) for task in started]
     assert pairs == [(1, 1), (2, 2)]
 
 
@@ -101,6 +103,20 @@ def test_owner_with_storage_is_renamed(stage: Stage) -> None:
     release(stage, stack(vpn(ports=HTTP, mounts=(DATA,)), app()))
     release(stage, stack(other("gw", ports=HTTP, mounts=(DATA,)), app(owner="shop_gw")))
     assert serving(stage) == {"gw": 1, "app": 1}
+
+
+@pytest.mark.parametrize("owner", ["", "shop_gw"])
+@pytest.mark.parametrize(
+    "changes", [{"mounts": (DATA,)}, {"replicas": 3}, {"replicas": 3, "update": STOP_FIRST}]
+)
+def test_service_joins_an_owner_that_is_being_updated(
+    stage: Stage, owner: str, changes: dict[str, Any]
+) -> None:
+    count = changes.get("replicas", 1)
+    gateway = other("gw", replicas=count)
+    release(stage, stack(gateway, vpn(replicas=count), app(owner=owner, **changes)))
+    release(stage, stack(gateway, vpn(2, replicas=count), app(2, **changes)))
+    assert serving(stage) == {"gw": 1, "vpn": 2, "app": 2}
 
 
 def test_owner_and_dependent_swap_roles(stage: Stage) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
 
 from skep.domain.base import TaskId, pairs, replace
-from skep.domain.groups import find_groups
+from skep.domain.groups import find_groups, owner_in
 from skep.domain.members import keeps_members_up
 from skep.domain.messages.control import MountOutcome
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
@@ -212,6 +212,7 @@ def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -
     batch_size = spec.update.parallelism or spec.replicas
     is_all_at_once = spec.replicas <= batch_size and not keeps_members_up(spec)
     is_stopped_first = update is None or update.policy.order is not UpdateOrder.START_FIRST
+    is_stopped_first |= bool(owner_in(spec.task.run.container.network_mode))
     return PlannedService(
         name=change.name,
         change=kind,
@@ -232,11 +233,10 @@ def _with_followers(
         for name, owners in group.owners.items():
             causes = [planned[n] for n in owners if n in planned and planned[n].change in replacing]
             own = planned.get(name) or _unchanged(tx, name)
-            if causes and own.old and own.change in (PlannedChange.NONE, PlannedChange.ADJUST):
+            if causes and own.old:
+                change = own.change if own.change in replacing else PlannedChange.RESTART
                 is_interrupted = any(cause.is_interrupted for cause in causes)
-                planned[name] = replace(
-                    own, change=PlannedChange.RESTART, is_interrupted=is_interrupted
-                )
+                planned[name] = replace(own, change=change, is_interrupted=is_interrupted)
     return planned
 
 
