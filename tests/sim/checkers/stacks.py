@@ -13,6 +13,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.services.groups import group_of
 from skep.manager.workloads.resources.core.status import service_view
 
 
@@ -39,8 +40,10 @@ class StackChecker:
             # A waiting service may be rolling back an update from the previous deploy.
             is_rollback = row.update is not None and row.update.state.is_rollback
             if stack.update.state is UpdateState.UPDATING and not is_rollback:
+                owners = _list_owners(row, tables)
                 for dependency in stack.spec.dependencies:
-                    if dependency.service == row.name and dependency.is_required:
+                    is_gate = dependency.is_required and dependency.on not in owners
+                    if dependency.service == row.name and is_gate:
                         self._check_gate(dependency, tables)
                 self._check_overlap(row, stack, tables)
 
@@ -59,7 +62,7 @@ class StackChecker:
             edges = (edge for edge in stack.spec.dependencies if edge.service == name)
             upstream += [edge.on for edge in edges if edge.on not in upstream]
         for name in _list_monitored(stack, tables, service.updated_at_ns):
-            if name in upstream[1:]:
+            if name in upstream[1:] and name not in _list_owners(service, tables):
                 self.fail(f"{service.name} cannot be undone, but starts while {name} is monitored")
 
     def _check_completion(self, old: Stack, new: Stack, tables: Tables) -> None:
@@ -95,6 +98,12 @@ class StackChecker:
             self.fail(f"{gate.service} is released before {gate.on} is complete")
         if gate.condition is Condition.HEALTHY and not view.running:
             self.fail(f"{gate.service} is released before {gate.on} is healthy")
+
+
+def _list_owners(service: Service, tables: Tables) -> tuple[str, ...]:
+    """Return the services that change along with a service. The fake engine checks their order."""
+    group = group_of(tables, service)
+    return () if group is None else group.find_owners(service.name)
 
 
 def _list_monitored(stack: Stack, tables: Tables, now_ns: int) -> list[str]:
