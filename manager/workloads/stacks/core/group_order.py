@@ -47,12 +47,12 @@ class GroupOrder:
         return [other for other in changed if other in owners or not self._awaits_group(other)]
 
     def _awaits_group(self, name: str) -> bool:
-        group, owners = self._groups[name], self.list_owners(name)
-        needed = (item.on for item in self._stack.dependencies if item.service == name)
+        group = self._groups[name]
+        members = {member: group.find_owners(member) for member in (name, *self.list_owners(name))}
         return any(
-            on in group.owners or group.root in self._graph.find_dependencies(on)
-            for on in needed
-            if on not in owners
+            item.on in group.owners or group.root in self._graph.find_dependencies(item.on)
+            for item in self._stack.dependencies
+            if item.service in members and item.on not in members[item.service]
         )
 
     @cached_property
