@@ -1,7 +1,7 @@
 """Finds the services that run wherever a group's root runs; see `skep.domain.groups`.
 
-A deploy changes the members of a group one after another, owners first. The root's node must suit
-the members as they are about to be, including those that have not been created yet.
+A deploy may hold a member back for its dependencies. The root's node must suit the current members,
+and those that are about to join.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class PlannedGroup(NamedTuple):
 
 
 def find_planned_group(view: View, service: Service) -> PlannedGroup | None:
-    """Return the group that a service has once the deploy that changed it has finished."""
+    """Return a service's group, including the members that a deploy has yet to add to it."""
     if service.one_off is not None:
         return None
     current = group_of(view, service)
@@ -43,11 +43,9 @@ def find_planned_group(view: View, service: Service) -> PlannedGroup | None:
     rows = {name: row for name in names if (row := view.named(Service, name)) is not None}
     rows = {name: row for name, row in rows.items() if not (row.is_removing or row.one_off)}
     if stack and update and service.name not in (waiting := list_waiting(stack)):
-        for name in names:
-            if name in waiting:
-                rows[name] = plan_service(stack, waiting[name], rows.get(name))
-            elif name in update.removed:
-                rows.pop(name, None)
+        # Current members follow the root with the specs that they have, even if they are leaving.
+        for name in waiting.keys() & names.keys() - set(current.members if current else ()):
+            rows[name] = plan_service(stack, waiting[name], rows.get(name))
     elif current is not None and len(rows) == len(current.members) and planned is None:
         return PlannedGroup(current, tuple(rows.values()))
     groups = find_groups(row.spec for row in rows.values())
