@@ -52,17 +52,18 @@ def find_dependents(view: View, service: Service, pending: Pending) -> Dependent
 
 
 def find_pending(view: View, stack_id: str | None) -> Pending:
-    """Return the dependents that the current deploy of a stack has not applied yet."""
+    """Return the dependents of a deploy's new services that the deploy has not applied yet."""
     stack = view.get(Stack, stack_id or "")
     if stack is None or stack.update is None or not stack.update.state.is_active:
         return {}
     specs = [spec for spec in stack.spec.services if owners_of(spec) and not spec.mode.is_job]
     waiting = {change.name for change in stack.update.services if specs and change.is_waiting}
+    created = {change.name for change in stack.update.services if change.before is None}
     pending: dict[str, list[ServiceSpec]] = {}
     for spec in specs:
         row = view.named(Service, spec.name)
         if spec.name in waiting or (row is not None and row.awaits_dependencies):
-            for owner in owners_of(spec):
+            for owner in created.intersection(owners_of(spec)):
                 pending.setdefault(owner, []).append(spec)
     return pending
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import NodeId, ServiceId, StackId, TaskId, replace
+from skep.domain.groups import owners_of
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Object, Service, Task, TaskStatus
@@ -61,12 +62,15 @@ class Instance:
         )
 
     def defer(self, spec: ServiceSpec) -> None:
-        """Start a deploy that has yet to create a service."""
+        """Start a deploy that has created the owners of a service, but not the service."""
         update = StackUpdate(
             state=UpdateState.UPDATING,
             revision=1,
             started_at_ns=0,
-            services=(ServiceChange(name=spec.name),),
+            services=(
+                ServiceChange(name=spec.name),
+                *(ServiceChange(name=name, is_waiting=False) for name in owners_of(spec)),
+            ),
         )
         stack = StackSpec(name="s", services=(spec,))
         self.write(Stack(id=StackId("s"), name="s", spec=stack, update=update))
