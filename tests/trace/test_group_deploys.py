@@ -69,6 +69,12 @@ def test_any_valid_order_is_deployed_and_updated(stage: Stage, needs: str) -> No
         assert set(serving(stage).values()) == {v}
 
 
+def test_group_does_not_wait_for_a_member_behind_another_dependent(stage: Stage) -> None:
+    for v in (1, 2):
+        specs = vpn(v), app(v), other("log", v, "vpn"), other("db", v, "log", mounts=(DATA,))
+        release(stage, stack(*specs, needs="log>app"))
+
+
 def test_groups_that_need_each_other_s_owners_are_deployed(stage: Stage) -> None:
     specs = vpn(), app(), other("db"), other("peer", 1, "db")
     release(stage, stack(*specs, needs="app>db peer>vpn"))
@@ -117,6 +123,23 @@ def test_service_joins_an_owner_that_is_being_updated(
     release(stage, stack(gateway, vpn(replicas=count), app(owner=owner, **changes)))
     release(stage, stack(gateway, vpn(2, replicas=count), app(2, **changes)))
     assert serving(stage) == {"gw": 1, "vpn": 2, "app": 2}
+
+
+def test_owner_is_updated_while_a_dependent_with_data_waits_to_leave(stage: Stage) -> None:
+    release(stage, stack(vpn(), app(mounts=(DATA,))))
+    release(stage, stack(vpn(2), app(owner="", mounts=(DATA,)), needs="app>vpn"))
+    assert serving(stage) == {"vpn": 2, "app": 1}
+
+
+def test_rollout_does_not_wait_for_a_service_that_waits_for_it(stage: Stage) -> None:
+    release(stage, stack(vpn(), app(), other("log")))
+    release(stage, stack(vpn(2), app(owner=""), other("log", 2, "app"), needs="app>vpn"))
+
+
+def test_second_owner_joins_a_root_that_is_being_updated(stage: Stage) -> None:
+    release(stage, stack(other("db"), vpn(update=STOP_FIRST)))
+    specs = other("db", 2), vpn(2, update=STOP_FIRST), app(pid="service:shop_db")
+    release(stage, stack(*specs))
 
 
 def test_owner_and_dependent_swap_roles(stage: Stage) -> None:

@@ -330,9 +330,11 @@ class Snapshot:
         if old.owner_task_ids and old.owner_task_ids != new.owner_task_ids and old.is_wanted:
             # The task of another instance may start as soon as it is placed.
             may_run = self.is_alive(old) or old.node_id is None
-            return (
-                may_run and old.desired_state is DesiredState.RUNNING and self._is_sole_in_slot(old)
+            # A former dependent may now be the root of other services.
+            is_sole = self._is_sole_in_slot(old) or (
+                not new.owner_task_ids and self._group_forbids_overlap
             )
+            return may_run and old.desired_state is DesiredState.RUNNING and is_sole
         return (
             self.is_alive(old)
             and not self.is_abandoned(old)
