@@ -60,6 +60,8 @@ def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | 
         if task.name != new_task.name or old is new or not old.may_run:
             continue
         is_same = (task.revision, task.run) == (new_task.revision, new_task.run)
+        # A start-first update of an owner also runs a second task of each dependent.
+        is_same = is_same and (task.owner_task_ids == new_task.owner_task_ids or _is_sole(old))
         if old.should_stop or (is_same and not _may_outlive_start(old)):
             return task.id
     return None
@@ -67,8 +69,12 @@ def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | 
 
 def _may_outlive_start(old: TaskMachine) -> bool:
     """Return whether a task is being replaced start-first because its engine has lost it."""
-    spec, task = old.assignment.spec, old.assignment.task
-    return old.status.is_unlisted and not (spec.task.is_exclusive or forbids_overlap(spec, (task,)))
+    return old.status.is_unlisted and not _is_sole(old)
+
+
+def _is_sole(machine: TaskMachine) -> bool:
+    spec = machine.assignment.spec
+    return spec.task.is_exclusive or forbids_overlap(spec, (machine.assignment.task,))
 
 
 def _device_holder(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:

@@ -306,3 +306,17 @@ def test_unsafe_binding_is_rejected(owner: Assignment, dependent: Assignment, er
 def test_deployer_may_join_the_network_of_a_vpn_that_an_admin_has_deployed() -> None:
     node = running(member("vpn", cap_add=("NET_ADMIN",)), by_deployer(APP))
     assert node.status("app").state is TaskState.RUNNING
+
+
+@pytest.mark.parametrize(("stop_after_ns", "starts"), [(None, ["second"]), (60 * 10**9, [])])
+def test_dependent_overlaps_with_its_task_in_another_instance_unless_it_is_fenced(
+    stop_after_ns: int | None, starts: list[str]
+) -> None:
+    new_vpn = replace(VPN, task=replace(VPN.task, id=TaskId("new"), revision=2))
+    spec = replace(APP.spec, task=replace(APP.spec.task, stop_after_disconnect_ns=stop_after_ns))
+    first = replace(APP, spec=spec)
+    task = replace(APP.task, id=TaskId("second"), owner_task_ids=(new_vpn.task.id,))
+    node = running(VPN, first, new_vpn)
+    node.change(replace(first, task=task))
+    node.done(Call.PREPARE, "second")
+    assert node.called(Call.START) == starts
