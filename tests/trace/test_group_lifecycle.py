@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from skep.domain.base import replace
-from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Cluster, Task
+from skep.domain.crashes import CrashFinder
+from skep.domain.rows.nodes import Availability, Node
+from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.container import ContainerSpec
@@ -25,6 +26,7 @@ from tests.trace.support.events import assert_events, stage
 from tests.trace.support.members import set_status
 from tests.trace.support.stage import Stage
 from tests.trace.test_holds import finish, hold
+from tests.trace.test_mass_loss import lose, start
 from tests.trace.test_partial_rollback import CRASHING, DATA, deploy, run, shop, version_of
 from tests.trace.test_stack_lifecycle import request
 from tests.trace.test_stack_order import service
@@ -286,3 +288,43 @@ def test_removed_group_leaves_no_rows(stage: Stage) -> None:
     stage.remove_stack()
     run(stage, 6)
     assert list(stage.store.tables.all(Task)) == []
+
+
+def test_owner_is_retained_until_its_dependents_have_exited(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    stage.remove_stack()
+    stage.settle()
+    stage.fail("vpn.1")
+    run(stage, 4, stalled=["app"])
+    assert len(stage.tasks("vpn")) == 1
+    run(stage, 4)
+    assert stage.tasks("vpn") == []
+
+
+def test_mass_loss_paces_whole_instances_unless_a_member_is_fenced(stage: Stage) -> None:
+    start(stage)
+    fenced = app(1, "writer", "proxy", replicas=4, stop_after_disconnect_ns=600 * 10**9)
+    deploy(stage, vpn(replicas=4), app(replicas=4), vpn(1, "proxy", replicas=4), fenced)
+    lose(stage, "n1", "n2", "n3")
+    stage.settle()
+    assert [len(live(stage, name)) for name in ("vpn", "app", "proxy")] == [4, 4, 7]
+    assert sum(task.lost_at_ns is not None for task in live(stage, "app")) == 3
+
+
+def test_crash_of_a_dependent_is_not_attributed_to_it_while_its_owner_is_down(stage: Stage) -> None:
+    deploy(stage, vpn(restart=NEVER), app())
+    tables = stage.store.tables
+    finder = CrashFinder(
+        stage.stack().spec,
+        changed={"app"},
+        since_ns=stage.clock.wall(),
+        get_service=lambda name: tables.named(Service, name),
+        get_tasks=tables.tasks_of_service,
+        get_node=lambda node_id: tables.get(Node, node_id),
+    )
+    stage.fail("app.1")
+    run(stage, 10)
+    assert len(finder.find_crashes(stage.service("app"))) == 1
+    stage.fail("vpn.1")
+    stage.settle()
+    assert finder.find_crashes(stage.service("app")) == []

@@ -252,3 +252,30 @@ def test_owner_waits_for_the_safe_to_stop_check_of_a_dependent(stage: Stage) -> 
     run(stage)
     assert_paired(stage, 1)
     assert stage.task("app.1").node_id == "n2"
+
+
+def test_update_that_keeps_its_group_from_being_placed_is_rolled_back(stage: Stage) -> None:
+    policy = UpdatePolicy(healthy_deadline_ns=5 * SECOND_NS)
+    deploy(stage, vpn(update=policy), app(update=policy))
+    stage.fail("vpn.1")
+    stage.update(app(2, update=policy, reservations=Resources(memory_bytes=32 * GIB)))
+    run(stage, 60)
+    assert "because of task vpn.1" in reveal(status_of(stage, "app").message)
+    assert versions(stage, "app") == [1]
+
+
+def test_update_reaches_a_failing_slot_while_the_budget_protects_the_others(stage: Stage) -> None:
+    dependent = app(replicas=2, disruption_budget=ONE)
+    deploy(stage, vpn(replicas=2, update=STOP_FIRST), dependent)
+    update(stage, vpn(2))
+    stage.settle()
+    stage.fail("vpn.2")
+
+    def keep_old_owners_down(task: Task, state: TaskState | None) -> TaskState | None:
+        is_old = task.service_name == "vpn" and version_of(stage, task) == 1
+        return None if is_old and state is TaskState.RUNNING else state
+
+    for _ in range(30):
+        stage.advance(1)
+        stage.work(keep_old_owners_down)
+    assert versions(stage, "vpn") == [2, 2]

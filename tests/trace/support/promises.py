@@ -74,7 +74,7 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
             may_serve = older.healthy_at_ns is not None or older.id in lost
             assert may_serve, f"slot {slot} keeps an old task that never served: {tasks}"
     _check_ports(store)
-    assert not (splits := list_split_tasks(tables)), splits
+    assert not (splits := list(list_split_tasks(tables, tables.all(Task)))), splits
     _check_reservations(store)
     assert not (problems := violations(tables)), problems
 

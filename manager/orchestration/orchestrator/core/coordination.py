@@ -6,7 +6,7 @@ members therefore share their parallelism, and a stop is subject to every affect
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState
@@ -16,7 +16,7 @@ from skep.manager.orchestration.orchestrator.core.following import split_instanc
 from skep.manager.orchestration.orchestrator.core.membership import Membership
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
 from skep.manager.orchestration.orchestrator.core.progress import slot_update
-from skep.manager.orchestration.orchestrator.core.slots import slots_of
+from skep.manager.orchestration.orchestrator.core.slots import Slot, slots_of
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
 Stop = tuple[Decision, Task]
@@ -90,6 +90,20 @@ def enforce_member_budgets(
             disruptions.record_wait(snapshot, plan, dropped[0][1], wait)
             blocked += (task for _, task in dropped)
     return blocked
+
+
+def find_member_blocked_slots(snapshot: Snapshot, slots: Iterable[Slot]) -> frozenset[int]:
+    """Return the slots whose predecessors may not stop yet because of another member."""
+    if snapshot.membership is None:
+        return frozenset()
+    trial, numbers = Plan(), set()
+    for slot in slots:
+        numbers.add(slot.number)
+        decision = trial.decide()
+        for old in slot.predecessors:
+            decision.set_desired(old, DesiredState.SHUTDOWN, "")
+    blocked = enforce_member_budgets(snapshot, snapshot.membership, numbers, trial)
+    return frozenset(task.slot for task in blocked)
 
 
 def _find_voluntary_stops(snapshot: Snapshot, slots: Container[int], plan: Plan) -> list[Stop]:

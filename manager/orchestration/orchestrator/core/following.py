@@ -17,6 +17,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Task, TaskRole
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, desired_order
+from skep.domain.rows.updates import UpdateState
 from skep.manager.orchestration.orchestrator.core.canary import Track
 from skep.manager.orchestration.orchestrator.core.desired_slots import (
     DesiredSlots,
@@ -194,10 +195,15 @@ def _choose_secondary_revisions(
 
 
 def _is_updated_with_owner(membership: Membership) -> bool:
-    """Return whether an owner's rollout carries the service's update, so slots restart once."""
-    services = (membership.service, *membership.upstream)
-    active = [row.update is not None and row.update.state.is_active for row in services]
-    return active[0] and any(active[1:])
+    """Return whether an owner's rollout carries the service's update, so slots restart once.
+
+    A rollback does not depend on a revision that is still on trial.
+    """
+    own = membership.service.update
+    states = {row.update.state for row in membership.upstream if row.update is not None}
+    if own is None or not own.state.is_active:
+        return False
+    return not states.isdisjoint((UpdateState.UPDATING, own.state))
 
 
 def _was_started(task: Task) -> bool:

@@ -11,7 +11,7 @@ import itertools
 from dataclasses import dataclass
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
@@ -148,11 +148,7 @@ def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Slo
     """Return the update state of a slot that has neither succeeded nor seen a task fail."""
     current = slot.current
     if snapshot.awaits_owner(current):
-        # This is not the revision's fault, so there is no deadline.
-        owners = snapshot.list_owners(current)
-        if any(owner.node_id is None or owner.steady_after_ns for owner in owners):
-            return SlotUpdate(slot, Phase.UNPLACED)
-        return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True)
+        return _awaiting_update(snapshot, slot, status)
     if _is_unplaceable(snapshot, slot):
         return _unplaced_update(snapshot, slot)
     deadline_ns = _deadline_ns(snapshot, slot, status)
@@ -175,6 +171,35 @@ def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Slo
     changing = SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=is_busy, recheck_at_ns=deadline_ns)
     preparing = SlotUpdate(slot, Phase.PREPARING, recheck_at_ns=deadline_ns)
     return preparing if is_held_back(snapshot, slot) else changing
+
+
+def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate:
+    """Return the update state of a slot whose current task waits for its owners.
+
+    The owners get their own deadlines first. After that, the slot fails only if the revision runs
+    nowhere, since it may be the reason that its group cannot be placed.
+    """
+    current, owners = slot.current, snapshot.list_owners(slot.current)
+    is_looping = any(owner.steady_after_ns for owner in owners)
+    is_stalled = is_looping or any(not _may_be_placed(owner) for owner in owners)
+    since_ns = max(status.started_at_ns, 0 if is_looping else current.created_at_ns)
+    timeout_ns = status.policy.healthy_deadline_ns
+    for service in () if snapshot.membership is None else snapshot.membership.upstream:
+        finished_at_ns = 0 if service.update is None else service.update.finished_at_ns
+        is_changing = finished_at_ns is None or bool(service.holds)
+        resumed_at_ns = max(finished_at_ns or 0, service.hold_ended_at_ns)
+        since_ns = max(since_ns, snapshot.now_ns if is_changing else resumed_at_ns)
+        timeout_ns += service.spec.task.run.start_bound_ns + service.spec.update.healthy_deadline_ns
+    deadline_ns = since_ns + timeout_ns
+    is_overdue = snapshot.now_ns >= deadline_ns
+    if (is_stalled or is_overdue) and current.revision in snapshot.available_revisions:
+        return SlotUpdate(slot, Phase.UNPLACED)
+    if is_overdue:
+        owner = next(task for task in reversed(owners) if not task.status.is_available)
+        reason = f"{_label(current)} could not start because of {_label(owner)} ("
+        return SlotUpdate(slot, Phase.FAILED, reason=reason + explain_status(owner.status) + ")")
+    phase = Phase.UNPLACED if is_stalled else Phase.IN_FLIGHT
+    return SlotUpdate(slot, phase, is_busy=not is_stalled, recheck_at_ns=deadline_ns)
 
 
 def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate | None:
@@ -447,7 +472,18 @@ def _find_failed_dependent(snapshot: Snapshot, owner: Task, status: UpdateStatus
     if not snapshot.dependents or owner.created_at_ns < status.started_at_ns:
         return None
     dependents = _list_judged_dependents(snapshot, owner, status) if is_progressing(owner) else []
-    return next((task for member, task in dependents if _exited_early(member, task, status)), None)
+    failed = (
+        task
+        for member, task in dependents
+        if _exited_early(member, task, status) and not _is_abandoned(member.service, task)
+    )
+    return next(failed, None)
+
+
+def _is_abandoned(service: Service, task: Task) -> bool:
+    """Return whether a task has a revision that its service is rolling back, or has rolled back."""
+    is_rollback = service.update is not None and service.update.state.is_rollback
+    return is_rollback and task.revision != service.task_revision
 
 
 def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:

@@ -29,7 +29,10 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text, join_text
-from skep.manager.orchestration.orchestrator.core.coordination import find_busy_slots
+from skep.manager.orchestration.orchestrator.core.coordination import (
+    find_busy_slots,
+    find_member_blocked_slots,
+)
 from skep.manager.orchestration.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
 from skep.manager.orchestration.orchestrator.core.member_order import (
     deferred_leader_slot,
@@ -371,6 +374,7 @@ def _hand_over(
     due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number not in skipped]
     # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
     blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))
+    blocked |= find_member_blocked_slots(snapshot, due)
     due.sort(key=lambda slot: (slot.is_serving, slot.number in blocked))
     budget = _free_parallelism(status, updates, handled)
     if budget is not None and status.state is UpdateState.ROLLBACK_STARTED:

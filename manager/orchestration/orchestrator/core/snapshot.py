@@ -614,6 +614,11 @@ class Snapshot:
         placed = (task for task in self.tasks if task.node_id is not None and task.is_wanted)
         return frozenset(task.revision for task in placed)
 
+    @functools.cached_property
+    def available_revisions(self) -> frozenset[int]:
+        """The revisions of the desired tasks that are available."""
+        return frozenset(t.revision for t in self.tasks if t.is_wanted and t.status.is_available)
+
     def tasks_in_slot(self, slot: int) -> Sequence[Task]:
         """Return all tasks of a slot."""
         return self._by_slot.get(slot, ())
