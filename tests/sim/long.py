@@ -85,6 +85,8 @@ SCENARIOS = {
     "one-off-runs": "tests.sim.scenarios.oneoffs:one_off_runs",
     "previews": "tests.sim.scenarios.previews:previews",
     "overlapping-monitors": "tests.sim.scenarios.overlap:monitor_periods",
+    "group-storm": "tests.sim.scenarios.group_storm:group_storm",
+    "calm-groups": "tests.sim.scenarios.group_storm:calm_groups",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",
     "canaries": "tests.sim.scenarios.canaries:canaries",

@@ -26,7 +26,7 @@ from tests.sim.environment.world import simulate
 from tests.sim.long import scenario
 from tests.sim.operations import table
 from tests.sim.operations.starters import list_kinds
-from tests.sim.scenarios import budgets
+from tests.sim.scenarios import budgets, groups
 
 pytestmark = pytest.mark.sim
 
@@ -65,6 +65,8 @@ def _run(job: Job) -> int | str | None:
         return table.run_covering_cells(OperationKind(argument))
     if name == "budget variant":
         return simulate(argument, budgets.SCRIPTED[argument], 0).digest
+    if name == "group script":
+        return simulate(argument, groups.SCRIPTED[argument], 0).digest
     return simulate(name, scenario(name), argument).digest
 
 
@@ -296,6 +298,13 @@ def test_scripted_scenario_passes_with_safeguards(jobs: dict[Job, Future[Any]], 
 @pytest.mark.parametrize("job", _jobs_for("few-jobs-on-time", 1), ids=_name)
 def test_jobs_run_on_time(jobs: dict[Job, Future[Any]], job: Job) -> None:
     """Managers crash and their clocks jump. The longer `jobs-on-time` has over 1,000 runs."""
+    jobs[job].result()
+
+
+@pytest.mark.parametrize(
+    "job", [("group-storm", 10), *(("group script", name) for name in groups.SCRIPTED)], ids=str
+)
+def test_groups_stay_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 

@@ -20,6 +20,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
 from tests.sim.checkers.data import DataChecker
+from tests.sim.checkers.groups import GroupChecker
 from tests.sim.checkers.operations import OperationChecker
 from tests.sim.checkers.permissions import PermissionChecker
 from tests.sim.checkers.releases import ReleaseChecker
@@ -69,6 +70,7 @@ class ClusterChecker:
         self.permissions = PermissionChecker(self._fail)
         self.reports = ReportChecker(self._fail)
         self.operations = OperationChecker(self._fail)
+        self.groups = GroupChecker(self._fail)
         self.expects_honesty = True
         """If false, workers may lie about their own tasks, and releases are not checked, because
         users may override their order and policies and move ports within a stack.
@@ -151,6 +153,7 @@ class ClusterChecker:
         self.storage.applied(changes, tables)
         self.data.applied(changes, tables)
         self.operations.applied(changes, tables)
+        self.groups.applied(changes, tables)
 
     def started(self, node_id: NodeId, task: Task, files: Mapping[str, bytes]) -> None:
         """Check that a starting process is assigned to this node and has the right files.
@@ -277,13 +280,14 @@ class ClusterChecker:
         """Check that a slot has one desired task, or two during a replacement.
 
         During a replacement, the older task must have served or been lost with its node. It keeps
-        running until the newer task serves.
+        running until the newer task serves. For a dependent, this applies to each instance.
         """
         desired = [
             sibling
             for sibling in tables.tasks_of_service(task.service_id)
             if sibling.run_slot == task.run_slot and sibling.is_wanted
             if track_of(tables, sibling) == track_of(tables, task)
+            if sibling.owner_task_ids == task.owner_task_ids
         ]
         if len(desired) < 2:
             return

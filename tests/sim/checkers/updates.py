@@ -26,6 +26,7 @@ from skep.domain.storage import forbids_overlap, has_writable_storage, storage_o
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
+from skep.manager.orchestration.services.groups import group_of
 from tests.sim.checkers.rollback_specs import find_mismatch
 from tests.sim.cluster.operator_services import has_host_port
 
@@ -78,6 +79,8 @@ class UpdateChecker:
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
     _unaffected_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
     _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
+    _members: set[ServiceId] = field(default_factory=set)
+    """The services that have been in a group. The group scenarios check their availability."""
     _now: int = 0
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
@@ -99,6 +102,10 @@ class UpdateChecker:
                 # The user has decided about the data that these tasks were using.
                 tasks = (change.row for change in changes if isinstance(change.row, Task))
                 self._given_up.update(task.id for task in tasks if not task.is_wanted)
+        for service in (change.row for change in changes if isinstance(change.row, Service)):
+            group = group_of(tables, service)
+            rows = (tables.named(Service, name) for name in (group.members if group else ()))
+            self._members.update(row.id for row in rows if row is not None)
         touched: dict[ServiceId, None] = {}
         for change in changes:
             row = change.row
@@ -110,7 +117,7 @@ class UpdateChecker:
                 self._service(row, tables)
             self._mirror(row, is_gone=change.action is WatchAction.REMOVE)
         if self.is_calm:
-            for service_id in touched:
+            for service_id in (id_ for id_ in touched if id_ not in self._members):
                 self._check_floor(service_id)
 
     def was_unwanted_before(self, other: TaskId, task: TaskId) -> bool:
@@ -230,8 +237,8 @@ class UpdateChecker:
         self._check_failed_slots(new, before, after, tables, context)
         if after.is_proven and not before.is_proven:
             self._check_proof(new, after, context)
-        if after.state is before.state:
-            return
+        if after.state is before.state or new.is_stopped:
+            return  # Stopping a service pauses its update.
         if after.state in (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED):
             share = len(after.failed_slots) / max(self._count(new), 1)
             if action is FailureAction.CONTINUE or share <= before.policy.max_failure_ratio:
@@ -314,6 +321,8 @@ class UpdateChecker:
         another slot holds the ports there.
         """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
+        if tasks[-1].owner_task_ids and not tasks[-1].status.is_up:
+            return True  # It may be waiting for its owners.
         if tasks[-1].pinned_node_id is not None:
             has_capacity = tasks[-1].node_id is not None or not tasks[-1].status.error
             current = (task for task in tasks if task.revision == service.task_revision)
@@ -398,6 +407,8 @@ class UpdateChecker:
         old = self._tasks.get(new.service_id, {}).get(new.id)
         service = self._services.get(new.service_id)
         if old is None or service is None or not is_serving(old) or is_serving(new):
+            return
+        if service.id in self._members:
             return
         floor = self._floors.setdefault(service.id, _Floor())
         if new.desired_state is not DesiredState.SHUTDOWN or new.id in self._given_up:

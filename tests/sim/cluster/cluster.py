@@ -282,6 +282,7 @@ class SimCluster:
                     node_id, worker.dependencies, now, worker.reachable_since
                 )
         self.checker.traffic.check([worker.network_state() for worker in self.workers], now)
+        self.checker.groups.check(self.world, self.workers)
         is_slow = any(p.is_paused or is_disk_troubled(p) for p in managers)
         self._clients.check(
             None if is_slow else self.leader(), [*self.workers, *self.outsiders], now
@@ -303,6 +304,7 @@ class SimCluster:
         self.checker.data.started(process, self.list_running())
         self.starts[task.name] += 1
         self._check_overlap(worker, task)
+        self.checker.groups.started(assignment, worker.host.assignments())
         slot = (task.service_id, task.run_slot)
         for peer in self.workers:
             for running in peer.host.assignments():
@@ -345,7 +347,8 @@ class SimCluster:
                     # The whole slot is being removed while the newer task starts.
                     is_handover |= newer.should_stop
                 is_lost = old.id in peer.host.list_unlisted()
-                is_handover &= is_lost or (old.revision, old.run) != (new.revision, new.run)
+                is_apart = is_lost or old.owner_task_ids != new.owner_task_ids
+                is_handover &= is_apart or (old.revision, old.run) != (new.revision, new.run)
                 if running.spec.task.is_exclusive or (peer is worker and not is_handover):
                     self.world.problem(
                         f"violation: {new.id} ({new.name}) starts on {worker.name} alongside "

@@ -1,0 +1,232 @@
+"""A random group of services that share namespaces, under random operations and faults."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Generator
+from random import Random
+
+from skep.client import Cluster
+from skep.client.errors import ClientError
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import (
+    DisruptionBudget,
+    FailureAction,
+    Placement,
+    Port,
+    Resources,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    UpdateOrder,
+)
+from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
+from tests.sim.cluster.engine import TaskBehavior
+from tests.sim.cluster.groups import build_member, converge, list_problems
+from tests.sim.cluster.lifecycle import read_tables
+from tests.sim.cluster.operator_services import MILLI_CPU_NANO, Bad, draw_restart, with_release
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios import storms
+from tests.sim.scenarios.updates import start_cluster
+
+STACK = "shop"
+WORKERS = 3
+STORM_S = 25.0
+REPLICAS_LIMIT = 3
+# The first deploys after a storm may still fail because of its faults.
+REPAIR_ATTEMPTS = 4
+# For each member, the owners of its namespaces.
+SHAPES: tuple[dict[str, dict[str, str]], ...] = (
+    {"vpn": {}, "app": {"network": "vpn"}},
+    {"vpn": {}, "app": {"network": "vpn"}, "logs": {"ipc": "vpn"}},
+    {"vpn": {}, "app": {"network": "vpn"}, "logs": {"pid": "app"}},
+    {"vpn": {}, "watcher": {}, "app": {"network": "vpn", "pid": "watcher"}},
+)
+BAD_RELEASES = (Bad.CRASH, Bad.LATE, Bad.SICK, Bad.IMAGE, Bad.START, Bad.PLACE, Bad.STOP)
+
+
+async def group_storm(world: World) -> None:
+    """Operate a group under all fault types, then heal the cluster and check convergence."""
+    await _run(world, is_calm=False)
+
+
+async def calm_groups(world: World) -> None:
+    """Operate a group without faults. No task may be signaled while it receives traffic."""
+    await _run(world, is_calm=True)
+
+
+async def _run(world: World, *, is_calm: bool) -> None:
+    with errors_are_problems(world):
+        cluster = SimCluster(world, is_calm=is_calm, has_storage=True, workers=WORKERS)
+        operator = _Operator(cluster, await start_cluster(cluster), world.rng("groups"))
+        await operator.deploy()
+        await converge(cluster, storms.CONVERGED_WITHIN_S)
+        if is_calm:
+            await operator.run(world.now() + STORM_S)
+        else:
+            nemesis = make_nemesis(cluster)
+            await asyncio.gather(operator.run(world.now() + STORM_S), nemesis.run(STORM_S))
+            nemesis.heal()
+        for worker in cluster.workers:
+            worker.host.behavior = TaskBehavior()
+            calm_plane(worker.plane_behavior)
+        await operator.repair()
+        await converge(cluster, storms.CONVERGED_WITHIN_S)
+
+
+class _Operator:
+    """Makes random requests, any of which may be rejected or lost."""
+
+    def __init__(self, cluster: SimCluster, client: Cluster, rng: Random) -> None:
+        self._cluster, self._client, self._rng = cluster, client, rng
+        self._releases = 0
+        mode = ServiceMode.GLOBAL if rng.random() < 0.2 else ServiceMode.REPLICATED
+        replicas = rng.randint(1, REPLICAS_LIMIT) if mode.is_counted else 1
+        self._specs = {
+            name: replace(self._draw_member(name, owners), mode=mode, replicas=replicas)
+            for name, owners in rng.choice(SHAPES).items()
+        }
+
+    def _draw_member(self, name: str, owners: dict[str, str]) -> ServiceSpec:
+        rng, spec = self._rng, build_member(name, **owners)
+        is_fenced = rng.random() < 0.1
+        task = replace(
+            spec.task,
+            restart=draw_restart(rng),
+            reservations=Resources(cpu_nano=rng.choice((None, 200 * MILLI_CPU_NANO))),
+            stop_after_disconnect_ns=15 * SECOND_NS if is_fenced else None,
+        )
+        if rng.random() < 0.3:
+            task = replace(task, run=replace(task.run, health=None))
+        policy = replace(
+            spec.update,
+            parallelism=rng.choice((0, 1, 1, 2)),
+            order=None if is_fenced else rng.choice((None, None, *UpdateOrder)),
+            failure_action=rng.choice((None, *FailureAction)),
+        )
+        return replace(
+            spec,
+            task=task,
+            update=policy,
+            ports=(Port(target=80, published=8080),) if name == "vpn" else (),
+            disruption_budget=DisruptionBudget(max_unavailable=1) if rng.random() < 0.15 else None,
+        )
+
+    async def run(self, until: float) -> None:
+        """Make a request every few seconds."""
+        actions = (
+            *(self._release, self._release, self._update, self._roll_back, self._scale),
+            *(self._constrain, self._restart, self._stop, self._drain, self._crash, self._crash),
+        )
+        while self._cluster.world.now() < until:
+            await asyncio.sleep(self._rng.expovariate(1 / 1.5))
+            action, name = self._rng.choice(actions), self._rng.choice(list(self._specs))
+            self._cluster.world.trace.note("operator", f"{action.__name__} {name}")
+            with self._tolerate_errors():
+                await action(name)
+
+    async def repair(self) -> None:
+        """Activate all nodes, and deploy good releases until a deploy has succeeded."""
+        world = self._cluster.world
+        for _ in range(REPAIR_ATTEMPTS):
+            with self._tolerate_errors():
+                for worker in self._cluster.workers:
+                    await self._client.nodes.update(worker.name, availability=Availability.ACTIVE)
+                self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
+                await self.deploy()
+                await self._wait_for_deploy()
+                if all(row.is_updated for row in read_tables(self._cluster).all(Service)):
+                    return
+            await asyncio.sleep(5.0)
+        world.trace.note("operator", "no deploy has succeeded")
+
+    @contextlib.contextmanager
+    def _tolerate_errors(self) -> Generator[None]:
+        try:
+            yield
+        except ClientError as error:
+            self._cluster.world.trace.note("operator", f"failed: {error}")
+
+    async def _wait_for_deploy(self) -> None:
+        try:
+            await self._cluster.world.eventually(
+                "the deploy ends",
+                lambda: not self._is_deploying(),
+                within_s=storms.CONVERGED_WITHIN_S,
+            )
+        except Violation as error:
+            raise Violation(f"{error}: {'; '.join(list_problems(self._cluster))}") from None
+
+    def _is_deploying(self) -> bool:
+        tables = read_tables(self._cluster)
+        rows = (*tables.all(Stack), *tables.all(Service))
+        return any(row.update is not None and row.update.state.is_active for row in rows)
+
+    async def deploy(self) -> None:
+        """Deploy the current specs."""
+        await self._client.stacks.deploy(StackSpec(name=STACK, services=(*self._specs.values(),)))
+
+    def _renew(self, spec: ServiceSpec, bad: Bad | None = None) -> ServiceSpec:
+        self._releases += 1
+        return with_release(spec, f"r{self._releases}", bad)
+
+    def _draw_release(self, spec: ServiceSpec) -> ServiceSpec:
+        is_bad = self._rng.random() < 0.3
+        return self._renew(spec, self._rng.choice(BAD_RELEASES) if is_bad else None)
+
+    async def _release(self, name: str) -> None:
+        for other, spec in self._specs.items():
+            if other == name or self._rng.random() < 0.3:
+                self._specs[other] = self._draw_release(spec)
+        await self.deploy()
+
+    async def _update(self, name: str) -> None:
+        status = await self._client.services.get(name)
+        await self._client.services.update(name, self._draw_release(status.service.spec))
+
+    async def _roll_back(self, name: str) -> None:
+        if self._rng.random() < 0.5:
+            await self._client.services.rollback(name)
+        else:
+            await self._client.stacks.rollback(STACK)
+
+    async def _scale(self, name: str) -> None:
+        if self._specs[name].mode.is_counted:
+            count = self._rng.randint(1, REPLICAS_LIMIT)
+            self._specs = {key: replace(spec, replicas=count) for key, spec in self._specs.items()}
+            await self._client.services.scale(name, count)
+
+    async def _constrain(self, name: str) -> None:
+        """Exclude one node for one member, in place of the earlier constraints."""
+        constraint = f"node.hostname != {self._rng.choice(self._cluster.workers).name}"
+        for other, spec in self._specs.items():
+            placement = Placement(constraints=(constraint,) if other == name else ())
+            self._specs[other] = replace(spec, task=replace(spec.task, placement=placement))
+        await self.deploy()
+
+    async def _restart(self, name: str) -> None:
+        tasks = [task for task in await self._client.tasks.list(service=name) if task.is_wanted]
+        if tasks:
+            act = self._rng.choice((self._client.tasks.restart, self._client.tasks.remove))
+            await act(self._rng.choice(tasks).id)
+
+    async def _stop(self, name: str) -> None:
+        await self._client.stacks.stop(STACK, [name])
+        await asyncio.sleep(self._rng.uniform(0.0, 3.0))
+        await self._client.stacks.start(STACK)
+
+    async def _drain(self, _: str) -> None:
+        drained = self._rng.choice(self._cluster.workers)
+        for worker in self._cluster.workers:
+            availability = Availability.DRAIN if worker is drained else Availability.ACTIVE
+            await self._client.nodes.update(worker.name, availability=availability)
+
+    async def _crash(self, name: str) -> None:
+        host = self._rng.choice(self._cluster.workers).host
+        for assignment in host.assignments():
+            if assignment.task.service_name == name:
+                host.crash(assignment.task.id)
