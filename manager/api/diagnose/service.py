@@ -22,6 +22,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.endpoints.service import EndpointServer
+from skep.manager.orchestration.services.shared_networks import list_network_owners
 from skep.manager.workloads.resources.core.find import find
 from skep.runtime.env import CallHandler, Env
 
@@ -77,6 +78,9 @@ class DiagnoseHandler:
 
     async def _query_netproxies(self, request: DiagnoseNetworkRequest) -> DiagnoseNetworkResponse:
         task = self._task(request)
+        if task is not None:
+            # netproxy knows a shared network namespace only by the task that created it.
+            task = (task, *list_network_owners(self.store.tables, task))[-1]
         question = NetworkQuery(
             id=self.env.ids.new_id(),
             name=request.name,
