@@ -8,6 +8,7 @@ these rules there, so that it never removes or bypasses a kill switch:
   drops anything else that the task sends through the ingress network.
 - DNS queries are forwarded from inside the namespace; see `dns.core.protocol.Confinement`.
 - Skep's nftables tables only translate, mark and drop, so the task's filters see every packet.
+- Its link to the outside is cut when the machine shuts down; see `list_exposed_at_shutdown`.
 
 Such a task may flush the whole ruleset, or put its routing rules ahead of Skep's. That is not
 drift, and the task usually does it while starting, so it cannot wait for the periodic check.
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import subprocess
 from collections.abc import Awaitable, Callable, Mapping
 
 from skep.domain.base import TaskId
@@ -33,6 +35,8 @@ log = logging.getLogger(__name__)
 
 # TCP clients and DNS resolvers retry for longer than this.
 PERIOD_S = 1.0
+# Well within the time that systemd gives netproxy to stop.
+SYSTEMCTL_TIMEOUT_S = 3.0
 
 Restorer = Callable[[TaskId], Awaitable[None]]
 """Rewrites some of Skep's state in a task's namespace. Raises OSError or Retryable."""
@@ -84,6 +88,16 @@ class ControlledNamespaces:
                     self._errors[task_id] = str(error)
                     log.warning("task=%s namespace=unrestored why=%r", task_id, str(error))
 
+    async def list_exposed_at_shutdown(self) -> list[TaskId]:
+        """Return the controlling tasks that have dependents, if the machine is shutting down.
+
+        systemd and the engine then signal all containers at once, after the agent has exited. An
+        owner may remove its kill switch while its dependents are still sending.
+        """
+        tasks = self._tasks().items()
+        shared = [i for i, task in tasks if task.is_controlled and task.request.has_dependents]
+        return shared if shared and await asyncio.to_thread(_is_shutting_down) else []
+
     async def _check(self, task_id: TaskId, path: str) -> None:
         before = await asyncio.to_thread(run_inside, path, _read_state)
         if before == self._settled.get(task_id):
@@ -94,6 +108,15 @@ class ControlledNamespaces:
         # Otherwise, the task may have undone part of the restore in the meantime.
         if before == await asyncio.to_thread(run_inside, path, _read_state):
             self._settled[task_id] = before
+
+
+def _is_shutting_down() -> bool:
+    command = ("systemctl", "is-system-running")
+    try:
+        result = subprocess.run(command, capture_output=True, timeout=SYSTEMCTL_TIMEOUT_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return result.stdout.strip() == b"stopping"
 
 
 def _read_state() -> object:

@@ -20,7 +20,7 @@ from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
 from skep.netproxy.kernel.links.adapters.tasks import TaskNamespace, Tasks
 from skep.netproxy.kernel.links.core.gateway import Gateway
-from skep.netproxy.kernel.links.core.names import HOST_INGRESS
+from skep.netproxy.kernel.links.core.names import EGRESS, HOST_INGRESS, interface_name
 from skep.netproxy.kernel.links.core.observed import ObservedLinks
 from skep.netproxy.kernel.links.core.overlay_plan import OverlayError, Underlay, desired_overlays
 from skep.netproxy.kernel.links.core.overlays import Port, TaskLink, diff, reason
@@ -143,6 +143,10 @@ class Links:
         self._config.task(task_id)
         self._leaving.add(task_id)
         await self._run(self._detach, self._leaving)
+
+    async def cut_egress(self, task_ids: Collection[str]) -> None:
+        """Delete the tasks' links to the egress network. Raises OSError."""
+        await self._run(self._parts[0].remove, [interface_name(EGRESS, i) for i in task_ids])
 
     async def attached(self) -> tuple[TaskNamespace, ...]:
         """Return all task namespaces, including incomplete ones, sorted by task ID.

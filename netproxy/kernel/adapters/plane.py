@@ -329,6 +329,11 @@ class KernelPlane:
         """Drain the relay and release resources. The kernel keeps forwarding traffic."""
         async with self._lock:
             self._is_applied = False  # disables pending `_complete` calls
+            if exposed := await self.controlled.list_exposed_at_shutdown():
+                log.info(
+                    "tasks=%s egress=cut why='the machine is shutting down'", ",".join(exposed)
+                )
+                await self._parts.links.cut_egress(exposed)
         await self._relay.close(drain_s)
         for task in self._background:
             task.cancel()

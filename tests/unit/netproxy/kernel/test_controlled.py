@@ -207,6 +207,25 @@ def test_new_subnets_and_addresses_leave_the_routes_of_the_task_alone(node: Node
     node.run(scenario)
 
 
+def test_dependents_are_cut_off_only_when_the_machine_shuts_down(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    systemctl = tmp_path / "systemctl"
+    systemctl.touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+
+    async def scenario() -> None:
+        for state, has_dependents in (("stopping", False), ("running", True), ("stopping", True)):
+            systemctl.write_text(f"#!/bin/sh\necho {state}\n")
+            plane = await node.open_plane("nft")
+            await plane.attach(replace(OWNER, has_dependents=has_dependents), node.snapshot)
+            assert "gw0" in shell(node, "ip link")
+            await plane.close(0)
+        assert "gw0" not in shell(node, "ip link")
+
+    node.run(scenario)
+
+
 def test_tunnel_can_use_the_port_of_the_nodes_own_tunnel(node: Node) -> None:
     port = node.config.wireguard_port
 
