@@ -153,7 +153,7 @@ SUITES: Mapping[str, Suite] = {
         paths=("compose",),
         environment={"SKEP_TEST_COMPOSE": "1"},
         needs_root=True,
-        packages=_DOCKERD,
+        packages={**_DOCKERD, "wireguard-go": "wireguard-go", "wg-quick": "wireguard-tools"},
     ),
     "recipes": Suite(
         "clustered databases and brokers lose no write in updates, drains and node failures",

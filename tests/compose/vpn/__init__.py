@@ -1,0 +1,1 @@
+"""The programs and the outside world of the kill switch test."""
