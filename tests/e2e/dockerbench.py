@@ -29,7 +29,7 @@ from skep.worker.engine.docker.adapters.engine import DockerEngine
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths, unmount_tmpfs
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
 from skep.worker.engine.docker.core.create import Owner
-from skep.worker.engine.network import KERNEL, TaskNetwork
+from skep.worker.engine.network import KERNEL, ImageNeeds, TaskNetwork
 from skep.worker.engine.protocol import ExistingTask, Exit, NodeFacts
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
@@ -49,7 +49,9 @@ class Namespaces(TaskNetwork):
         self.attached: set[str] = set()
         self.cgroup = ""
 
-    async def attach(self, assignment: Assignment) -> AttachResponse:
+    async def attach(
+        self, assignment: Assignment, *, has_dependents: bool = False
+    ) -> AttachResponse:
         task_id = assignment.task.id
         if task_id not in self.attached:
             self._ip("netns", "add", f"{self.prefix}-{task_id}")
@@ -64,6 +66,9 @@ class Namespaces(TaskNetwork):
             address="0.0.0.0",
             vips=(("db", "10.9.9.9"),),
         )
+
+    async def join(self, assignment: Assignment, namespace: str, image: ImageNeeds) -> None:
+        assert Path(namespace).name.removeprefix(f"{self.prefix}-") in self.attached
 
     async def detach(self, task_id: TaskId) -> None:
         if task_id in self.attached:

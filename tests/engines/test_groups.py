@@ -175,7 +175,8 @@ def test_namespace_is_released_after_its_dependents_are_killed(
         await eventually(lambda: bool(bench.engine._get(TAIL).step_pid))
         pids.append(bench.engine._get(TAIL).step_pid)
         assert namespaces(pids[1])["net"] == namespaces(pids[0])["net"]
-        detach, survivors = bench.network.detach, []
+        detach = bench.network.detach
+        survivors: list[int] = []
 
         async def note_survivors(task_id: TaskId) -> None:
             survivors.extend(filter(is_alive, pids if task_id == VPN else ()))
