@@ -335,13 +335,14 @@ class EngineHost:
             return
         owners = self._require_owners(task.assignment)
         joined = {owner.assignment.task.service_name for owner in owners}
-        assert joined.issuperset(owners_of(spec)), f"{name} starts outside its owners' namespaces"
+        if not joined.issuperset(owners_of(spec)):
+            self.world.problem(f"{name} starts outside its owners' namespaces")
         for owner in owners:
             if owner.is_stopping:
                 raise Retryable("its owner is stopping")
             health = owner.assignment.spec.task.run.health
-            is_healthy = owner.has_passed_check or health is None or not health.has_test
-            assert is_healthy, f"{name} starts before its owner has become healthy"
+            if health is not None and health.has_test and not owner.has_passed_check:
+                self.world.problem(f"{name} starts before its owner has become healthy")
 
     def _list_dependents(self, task_id: TaskId) -> list[_Process]:
         """Return the live processes that are bound to a task and that an agent has started."""
@@ -415,9 +416,9 @@ class EngineHost:
                 killed_s = grace_s + self.behavior.unkillable_s
                 self.world.after(killed_s, lambda: self._end(task_id, EXIT_KILLED, "killed"))
             return
-        assert is_hurried or not any(live.is_recorded for live in self._list_dependents(task_id)), (
-            f"{task.assignment.task.full_name} is signaled before its dependents have exited"
-        )
+        if not is_hurried and any(live.is_recorded for live in self._list_dependents(task_id)):
+            name = task.assignment.task.full_name
+            self.world.problem(f"{name} is signaled before its dependents have exited")
         task.is_stopping = True
         self.on_signal(task.assignment)
         self.world.trace.note("engine", f"{self.machine} signals {task_id}")
