@@ -86,6 +86,7 @@ SCENARIOS = {
     "previews": "tests.sim.scenarios.previews:previews",
     "overlapping-monitors": "tests.sim.scenarios.overlap:monitor_periods",
     "group-storm": "tests.sim.scenarios.group_storm:group_storm",
+    "group-order": "tests.sim.scenarios.group_order:group_order",
     "calm-groups": "tests.sim.scenarios.group_storm:calm_groups",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",

@@ -269,6 +269,7 @@ STEPS = (
     "notifications",
     "failing-routes",
     "staggered-kills",
+    "group-order",
     "eager-checks",
     "unresponsive-routers",
     "failing-relays",
