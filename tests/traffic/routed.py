@@ -83,11 +83,14 @@ class Site:
 
 
 @contextlib.contextmanager
-def routed_cluster(plane: str, directory: Path, managers: int = 1) -> Iterator[Site]:
-    """Run a cluster with two workers on a data plane of `netcluster.PLANES`."""
+def routed_cluster(
+    plane: str, directory: Path, managers: int = 1, workers: int = 2
+) -> Iterator[Site]:
+    """Run a cluster with routers on a data plane of `netcluster.PLANES`."""
     if reason := unavailable_reason(plane):
         pytest.skip(reason)
-    with net_cluster(plane, directory, "--managers", str(managers), "--workers", "2") as net:
+    counts = ("--managers", str(managers), "--workers", str(workers))
+    with net_cluster(plane, directory, *counts) as net:
         ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
         program = ("--engine", "process", "--program", find_traefik())
         net.cluster.skep("ingress", "enable", *program, *ports, within_s=WAIT_S)
