@@ -91,6 +91,7 @@ SCENARIOS = {
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",
     "canaries": "tests.sim.scenarios.canaries:canaries",
+    "sidecars": "tests.sim.scenarios.sidecars:sidecars",
     "listening": "tests.sim.scenarios.listening:listening",
     "readiness": "tests.sim.scenarios.readiness:readiness",
     "recovery": "tests.sim.scenarios.recovery:recovery",

@@ -16,8 +16,10 @@ from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task
+from skep.explain.instances import is_incomplete
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.workloads.resources.core.readiness import as_alone
 from skep.netproxy.endpoint_watcher.core.selector import (
     DIAL_DEADLINE_S,
     LONGEST_BACKOFF_S,
@@ -84,6 +86,8 @@ class TrafficChecker:
             match row:
                 case Task():
                     self._track_task(row.id, tables, now, version)
+                    for peer in tables.tasks_of_service(row.service_id) if row.instance else ():
+                        self._track_task(peer.id, tables, now, version)
                 case Service():
                     aliases = (alias for use in row.spec.task.networks for alias in use.aliases)
                     self._service_names.update(map(str.lower, (row.name, *aliases)))
@@ -106,6 +110,11 @@ class TrafficChecker:
         if task is not None and node is not None and node.paces_replacements:
             # It is a backend of last resort.
             task = replace(task, lost_at_ns=None)
+        if task is not None and is_incomplete(task):
+            peers = tables.tasks_of_service(task.service_id, include_extra=True)
+            if not any(map(is_serving, peers)):
+                # So is an owner that waits for its dependents.
+                task = as_alone(task)
         if task is not None and is_serving(task) and is_withheld(tables, task):
             left = self._left.setdefault(task_id, Departure(task_id, now, version))
             self._left_places |= dict.fromkeys(_places(task.attachments), left)

@@ -11,13 +11,13 @@ import asyncio
 import contextlib
 import math
 import signal
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
 from skep.domain.base import SECOND_NS, TaskId, replace
-from skep.domain.groups import owner_in, owners_of
+from skep.domain.groups import network_owner_of, owner_in, owners_of
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.listening import Listening
@@ -104,6 +104,7 @@ class _Process:
     """Whether the agent's engine has a record of it."""
     is_listening: bool = False
     """Whether the process accepts connections on its service's ports."""
+    watches_namespace: bool = False
     listeners_changed: asyncio.Event = field(default_factory=asyncio.Event)
     hooks: dict[str, str | None] = field(default_factory=dict)
     """Error of each hook: "" on success, and None while it is running."""
@@ -133,6 +134,8 @@ class EngineHost:
     is_safe: Callable[[Assignment], bool] = lambda _: True
     listen_delay_s: Callable[[Assignment], float] = lambda _: 0.0
     """Returns how long a new process takes to listen, which is `math.inf` if it never does."""
+    serves_port: Callable[[Assignment, int], bool] = lambda *_: True
+    """Returns whether a listening process in a shared network namespace has a port open."""
     execute: Callable[[Assignment], Awaitable[Execution]] | None = None
     ends_runs: bool = True
     """Whether the tasks of jobs and one-off runs exit by themselves."""
@@ -462,8 +465,29 @@ class EngineHost:
         task = self._tasks.get(task_id)
         if task is not None and task.state is ExistingState.RUNNING:
             task.is_listening = is_listening
-            task.listeners_changed.set()
-            task.listeners_changed = asyncio.Event()
+            # Other tasks may share the network namespace.
+            for other in self._tasks.values():
+                if other is task or other.watches_namespace:
+                    other.listeners_changed.set()
+                    other.listeners_changed = asyncio.Event()
+
+    def list_open_ports(self, task_id: TaskId, ports: Iterable[int]) -> tuple[int, ...]:
+        """Return the ports on which any process in a task's network namespace listens."""
+        namespace = self._find_namespace(task_id)
+        servers = [
+            task.assignment
+            for id_, task in self._tasks.items()
+            if task.is_listening and self._find_namespace(id_) == namespace
+        ]
+        return tuple(port for port in ports if any(self.serves_port(s, port) for s in servers))
+
+    def _find_namespace(self, task_id: TaskId) -> TaskId:
+        assignment = self._tasks[task_id].assignment
+        for owner_id in assignment.task.owner_task_ids:
+            owner = self._tasks.get(owner_id)
+            if owner and owner.assignment.task.service_name == network_owner_of(assignment.spec):
+                return self._find_namespace(owner_id)
+        return task_id
 
     def _schedule_listening(self, task_id: TaskId, assignment: Assignment) -> None:
         delay_s = self.listen_delay_s(assignment)
@@ -497,6 +521,8 @@ class EngineHost:
         task = self._tasks.get(task_id)
         if task is None or task.state is not ExistingState.RUNNING:
             return
+        if task.assignment.task.owner_task_ids:
+            self.set_listening(task_id, False)
         task.state, task.is_listening = ExistingState.ENDED, False
         self._kill_hooks(task)
         task.exit = Exit(exit_code=exit_code, finished_at_ns=self._wall_ns(), reason=reason)
@@ -650,18 +676,26 @@ class FakeEngine:
         if task is None:
             raise Rejected(f"task {task_id} is not prepared")
 
+        task.watches_namespace = watch.is_shared
+
+        def inspect(task: _Process) -> PortState:
+            if not watch.is_shared:
+                return PortState(ports=watch.ports, is_listening=task.is_listening)
+            found = self._host.list_open_ports(task_id, watch.ports)
+            return PortState(ports=watch.ports, is_listening=bool(found), open_ports=found)
+
         async def wait_for_change(task: _Process) -> None:
-            while task.is_listening == (watch.known is Listening.YES):
+            while inspect(task).is_listening == (watch.known is Listening.YES):
                 await task.listeners_changed.wait()
                 if watch.known is Listening.YES:
                     await clock.sleep(SWEEP_PERIOD_S + RELOAD_S)
 
-        if watch.timeout_s is not None and not task.is_listening:
+        if watch.timeout_s is not None and not inspect(task).is_listening:
             with contextlib.suppress(TimeoutError):
                 await clock.within(watch.timeout_s, wait_for_change(task))
         elif watch.known is not Listening.UNKNOWN:
             await wait_for_change(task)
-        return PortState(ports=watch.ports, is_listening=task.is_listening)
+        return inspect(task)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         host = self._host
