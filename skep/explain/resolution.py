@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import msgspec
 
 from skep.domain.base import SECOND_NS
+from skep.domain.groups import network_owner_of
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.endpoints import LEADER_PREFIX, Diagnosis, NameResolution, Probe
 from skep.domain.rows.nodes import Node
@@ -199,14 +200,14 @@ def _failing_nodes(inputs: ResolutionInput, probes: Sequence[Probe]) -> Iterable
 def _unresolved_advice(inputs: ResolutionInput) -> Iterable[str]:
     networks = {use.network for use in inputs.uses}
     if not networks:
+        source = _find_network_holder(inputs, inputs.task.service_name)
         yield (
-            f"{inputs.task.service_name} is not attached to a network, and names resolve only "
-            f"within networks; to attach it, run: skep service update {inputs.task.service_name} "
-            "--network-add NETWORK"
+            f"{source} is not attached to a network, and names resolve only within networks; to "
+            f"attach it, run: skep service update {source} --network-add NETWORK"
         )
         return
     query = _service_name(inputs.response.name)
-    matches = [s for s in _services(inputs) if query in _all_names(s.spec)]
+    matches = [s for s in _services(inputs) if _is_named(s, query)]
     if matches:
         for service in matches:
             yield _unreachable_advice(inputs, service, networks, query)
@@ -233,7 +234,12 @@ def _unreachable_advice(
 ) -> str:
     """Explain why an existing service is not resolvable from the task's networks."""
     target_networks = [use.network for use in service.spec.task.networks]
-    source = inputs.task.service_name
+    source = _find_network_holder(inputs, inputs.task.service_name)
+    if (holder := _find_network_holder(inputs, service.name)) != service.name:
+        return (
+            f"service {service.name} uses the network of {holder}, and has no name of its own; "
+            f"connect to {holder}, or add {query} to the aliases of {holder}"
+        )
     if not target_networks:
         first = min(source_networks)
         return (
@@ -256,6 +262,19 @@ def _unreachable_advice(
     return (
         f"{query} is an alias on another network; on {_listed(shared)}, use the name {service.name}"
     )
+
+
+def _find_network_holder(inputs: ResolutionInput, name: str) -> str:
+    """Return the service that has the networks that a service uses."""
+    owners = {service.name: network_owner_of(service.spec) for service in _services(inputs)}
+    while owner := owners.pop(name, ""):
+        name = owner
+    return name
+
+
+def _is_named(service: Service, query: str) -> bool:
+    is_short = network_owner_of(service.spec) and service.name.endswith(f"_{query}")
+    return bool(is_short) or query in _all_names(service.spec)
 
 
 def _service_name(name: str) -> str:

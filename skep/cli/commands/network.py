@@ -24,6 +24,7 @@ from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
 from skep.domain.base import lookup, pairs
+from skep.domain.groups import network_owner_of
 from skep.domain.messages.control import DiagnoseNetworkResponse, NetworkView
 from skep.domain.options.values import encryption
 from skep.domain.rows.objects import Task
@@ -224,9 +225,13 @@ async def _diagnosis_input(
 
 async def _task_networks(cluster: Cluster, task: Task) -> tuple[NetworkUse, ...]:
     """Return the networks of the task's revision, falling back to the current spec if it was
-    pruned.
+    pruned. A dependent has those of its owner.
     """
     for revision in await cluster.services.history(task.service_id):
         if revision.number == task.revision:
+            for owner_id in task.owner_task_ids:
+                owner = await cluster.tasks.get(owner_id)
+                if owner.service_name == network_owner_of(revision.spec):
+                    return await _task_networks(cluster, owner)
             return revision.spec.task.networks
     return (await cluster.services.get(task.service_id)).service.spec.task.networks
