@@ -93,7 +93,7 @@ class StackChecker:
         if on is None:
             self.fail(f"{gate.service} is released without {gate.on}")
             return
-        view = service_view(tables, on)
+        view = service_view(tables, on, alone=True)
         if gate.condition is Condition.COMPLETED and view.phase is not Phase.COMPLETED:
             self.fail(f"{gate.service} is released before {gate.on} is complete")
         if gate.condition is Condition.HEALTHY and not view.running:
