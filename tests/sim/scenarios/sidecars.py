@@ -150,7 +150,8 @@ async def sidecars(world: World) -> None:
         site = _Site(cluster, await start_cluster(cluster))
         await site.client.networks.create(NetworkSpec(name="net"))
         await site.deploy()
-        await asyncio.sleep(1.0)
+        # The first tasks find out which ports are used.
+        await asyncio.sleep(max(LISTEN_S.values()))
         cluster.workers[0].plane_behavior.mean_apply_s = 0.3
         site.is_guarded = site.expects_service = True
         await site.deploy("s_app")
