@@ -56,6 +56,8 @@ PLANES = {
     # The kernel data plane with containers, once for each virtual IP implementation.
     "containers": ("--plane", "kernel", "--vip", "bpf", "--engine", "docker"),
     "containers-nft": ("--plane", "kernel", "--vip", "nft", "--ports", "nft", "--engine", "docker"),
+    # For groups. Without systemd, its cgroup driver cannot run a dependent's preflight container.
+    "containers-cgroupfs": ("--plane", "kernel", "--vip", "bpf", "--engine", "docker"),
 }
 # Whether to run slow tests that rarely fail.
 IS_LONG = bool(os.environ.get("SKEP_NET_LONG"))
@@ -466,8 +468,9 @@ def net_cluster(plane: str, home: Path, *flags: str, prefix: tuple[str, ...] = (
     with contextlib.ExitStack() as stack:
         docker = None
         if has_containers(plane):
-            # The default on most machines.
-            docker = stack.enter_context(dockerd(cgroup_driver="systemd"))
+            # systemd is the default on most machines.
+            driver = "cgroupfs" if plane.endswith("-cgroupfs") else "systemd"
+            docker = stack.enter_context(dockerd(cgroup_driver=driver))
             make_python_image(docker)
             flags = (*flags, "--docker-host", docker.url)
         cluster = stack.enter_context(

@@ -7,6 +7,7 @@ import http.client
 import io
 import os
 import shutil
+import subprocess
 import tarfile
 import threading
 from collections import Counter
@@ -19,13 +20,14 @@ import pytest
 from tests.support.dockerd import glibc_files, libraries
 from tests.support.local_cluster import eventually
 from tests.support.pythonimage import PYTHON
-from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Site, routed_cluster
+from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Browser, Site, routed_cluster
 
 NGINX = shutil.which("nginx", path="/usr/sbin:/usr/bin") or ""
 pytestmark = [pytest.mark.process, pytest.mark.skipif(not NGINX, reason="requires nginx")]
 
 IMAGE = "skep-test/nginx:1"
 PROXY_PORT, REPLICAS = 8080, 3
+SERVER = Path(__file__).with_name("app.py").read_text().replace("$", "$$")
 CONFIG = f"""
 daemon off; master_process off; user root root; pid /nginx.pid; events {{}}
 http {{
@@ -56,7 +58,8 @@ def pack_nginx() -> bytes:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with routed_cluster("containers", tmp_path_factory.mktemp("sidecars"), workers=3) as running:
+    directory = tmp_path_factory.mktemp("sidecars")
+    with routed_cluster("containers-cgroupfs", directory, workers=3) as running:
         assert running.net.docker is not None
         running.net.docker.make_image(IMAGE, pack_nginx(), 'CMD ["nginx"]')
         yield running
@@ -79,12 +82,11 @@ class Shop:
         """Deploy the current versions, and return the command's output."""
         script = f'sleep 1; echo "$$0" > /conf; exec {NGINX} -e stderr -c /conf'
         config = CONFIG.replace("@VERSION@", str(self.versions["proxy"]))
-        server = Path(__file__).with_name("app.py").read_text().replace("$", "$$")
         services: dict[str, dict[str, Any]] = {
             "proxy": {"image": IMAGE, "command": ["sh", "-c", script, config]},
             "app": {
                 "image": PYTHON,
-                "command": ["python3", "-S", "-c", server, "127.0.0.1", str(TARGET)],
+                "command": ["python3", "-S", "-c", SERVER, "127.0.0.1", str(TARGET)],
                 "environment": {"VERSION": self.versions["app"], "START_S": 1, "DELAY_S": 0.1},
                 "healthcheck": {
                     "x-probe": {"tcp": TARGET},
@@ -174,4 +176,39 @@ def test_rolling_updates_lose_no_request(site: Site, owner: str) -> None:
     print(output, Counter(load.outcomes))
     site.cluster.skep("stack", "rm", shop.name, within_s=WAIT_S)
     assert not Counter(outcome for outcome in load.outcomes if outcome.startswith("failed"))
-    assert "warning" not in output
+    assert f"warning: {shop.name}" not in output
+    assert "still busy" not in output
+
+
+def test_an_instance_reports_what_keeps_its_traffic_away(site: Site) -> None:
+    name, port, skep = site.net.name("vpn"), site.net.port(), site.cluster.skep
+    common = {"x-engine": "docker", "image": PYTHON, "stop_signal": "SIGKILL"}
+    policy = {"update_config": {"monitor": "1s", "x-healthy-deadline": "10s"}}
+    published = {"target": TARGET, "published": port, "mode": "host"}
+    owner = common | {"command": ["sleep", "9999"], "ports": [published], "deploy": policy}
+
+    def deploy(listens_on: int) -> subprocess.CompletedProcess[str]:
+        app = common | {
+            "command": ["python3", "-S", "-c", SERVER, "0.0.0.0", str(listens_on)],
+            "environment": {"VERSION": "1", "START_S": 1},
+            "network_mode": "service:vpn",
+            "deploy": policy,
+        }
+        return site.deploy(name, vpn=owner, app=app)
+
+    assert f"warning: {name}_vpn: not listening on port {TARGET}" in deploy(TARGET + 1).stderr
+    result = deploy(TARGET)
+    assert (result.returncode, "not listening" in result.stderr) == (0, False), result.stderr
+    site.net.settle()
+    (address,) = (site.net.addresses[node] for node in site.net.nodes_of(f"{name}_vpn"))
+    assert Browser("", port).get(address).version == "1"
+    lookup = ("network", "doctor", "--from", f"{name}_app.1")
+    assert f"service {name}_vpn on network" in skep(*lookup, "vpn")
+    assert f"uses the network of {name}_vpn" in skep(*lookup, "app")
+
+    skep("service", "update", "--detach", "--env-add", "START_S=9999", f"{name}_app")
+    waiting = f"waiting for its dependent {name}_app"
+    eventually(lambda: waiting in site.cluster.run("why", f"service/{name}_vpn").stdout, WAIT_S)
+    assert waiting in skep("service", "ps", f"{name}_vpn")
+    eventually(lambda: site.sdk.services.get(f"{name}_app").service.update.reason, WAIT_S)
+    print(result.stdout, site.cluster.run("why", f"service/{name}_app").stdout, skep("service", "ls"), skep("service", "ps", f"{name}_app"))
