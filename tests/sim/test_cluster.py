@@ -148,6 +148,13 @@ def test_tasks_without_a_check_are_ready_when_they_listen(
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("sidecars", 0), ids=_name)
+def test_traffic_follows_the_servers_of_a_shared_network(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("readiness", 0), ids=_name)
 def test_readiness_gates_traffic_and_never_stops_a_task(
     jobs: dict[Job, Future[Any]], job: Job
@@ -425,6 +432,7 @@ _SLOW_SCENARIOS = (
     "lossy-paths",
     "mass-failure",
     "repaired-jobs",
+    "sidecars",
     "taking-turns",
     "watched-releases",
 )

@@ -210,5 +210,7 @@ def test_an_instance_reports_what_keeps_its_traffic_away(site: Site) -> None:
     waiting = f"waiting for its dependent {name}_app"
     eventually(lambda: waiting in site.cluster.run("why", f"service/{name}_vpn").stdout, WAIT_S)
     assert waiting in skep("service", "ps", f"{name}_vpn")
-    eventually(lambda: site.sdk.services.get(f"{name}_app").service.update.reason, WAIT_S)
-    print(result.stdout, site.cluster.run("why", f"service/{name}_app").stdout, skep("service", "ls"), skep("service", "ps", f"{name}_app"))
+    eventually(lambda: "Update paused" in skep("service", "ls"), WAIT_S)
+    update = site.sdk.services.get(f"{name}_app").service.update
+    assert update is not None
+    assert f"nothing is listening on port {TARGET}" in str(update.reason)

@@ -18,7 +18,7 @@ from tests.sim.ablations.ablation import Ablation
 
 _TOO_EARLY = ("before its servers", "while its owner serves")
 _OUTAGE = ("lead to no instance",)
-_STALLED = ("the deploy waits", "Timeout", "timed out")
+_STALLED = ("wait for each other",)
 
 
 def _ignore_dependents(patch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def _depend_on_whole_instances(patch: pytest.MonkeyPatch) -> None:
 
 
 SIDECARS = {
-    name: Ablation(remove, "sidecars", range(2), expected)
+    name: Ablation(remove, "sidecars", range(1), expected)
     for name, remove, expected in (
         ("owner waits for dependents", _ignore_dependents, _TOO_EARLY),
         ("new dependent joins when ready", _count_new_dependents_at_once, _OUTAGE),

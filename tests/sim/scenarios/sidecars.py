@@ -133,10 +133,10 @@ class _Site:
         waiting = asyncio.ensure_future(self.client.stacks.wait("s", timeout_s=2 * DEPLOY_S))
         while not waiting.done():
             self._check_routes()
+            if self.world.now() > deadline:
+                self.world.problem("violation: the members of a group wait for each other")
             await asyncio.sleep(POLL_S)
         waiting.result()
-        if self.world.now() > deadline:
-            self.world.problem("violation: the deploy waits for a port that a dependent opens")
         if any(view.not_listening for view in await self.client.services.list()):
             self.world.problem("violation: a warning about ports that a dependent listens on")
 
