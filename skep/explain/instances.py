@@ -33,8 +33,13 @@ def list_awaited(task: Task) -> tuple[str, ...]:
 def advise(task: Task) -> Advice | str:
     """Return how to find out why a task `is_incomplete`."""
     if names := list_awaited(task):
-        return join([f"diagnose {name}: " + command(f"skep why service/{name}") for name in names])
+        return join([advise_on(name) for name in names])
     return (
         "make one of the services that share the network listen on that port on all addresses, or "
         "remove the port; check the logs: " + logs_command(task.service_name)
     )
+
+
+def advise_on(member: str) -> Advice:
+    """Return how to find out what is wrong with another member of a group."""
+    return f"to see why {member} is not ready: " + command(f"skep why service/{member}")

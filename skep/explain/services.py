@@ -24,6 +24,7 @@ from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
 from skep.explain import (
     canary,
     failing_requests,
+    instances,
     listening,
     oneshots,
     outages,
@@ -126,6 +127,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         *_data_findings(inputs),
         *_hold_findings(inputs),
         *_budget_findings(inputs),
+        *_owner_findings(inputs),
         *(of_slots := _slot_findings(inputs)),
         *_update_findings(inputs),
         *_autoscale_problems(inputs),
@@ -161,6 +163,18 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         findings=render_findings((*findings, *warnings), inputs.cli_flags),
         autoscaling=describe_history(service, inputs.now_ns),
     )
+
+
+def _owner_findings(inputs: DiagnosisInput) -> list[Observation]:
+    return [
+        Observation(
+            subject=join_names(problem.slots),
+            message=str(problem.text),
+            advice=instances.advise_on(lookup(problem.cause.details, "owner") or ""),
+        )
+        for problem in inputs.view.problems
+        if problem.cause.code is ProblemCode.OWNER and problem.is_unready
+    ]
 
 
 def _route_findings(inputs: DiagnosisInput) -> list[Observation]:
@@ -273,13 +287,16 @@ def _slot_findings(inputs: DiagnosisInput) -> list[Observation]:
     for task in inputs.tasks_by_age():
         if task.desired_state is not DesiredState.REMOVE:
             histories.setdefault(task.slot, []).append(task)
+    waits = (item for item in inputs.view.problems if item.cause.code is ProblemCode.OWNER)
+    awaiting_owner = {name for problem in waits if problem.is_unready for name in problem.slots}
     findings = group_findings(
         (_slot_name(inputs, history[-1]), _diagnose_slot(inputs, history))
         for _, history in sorted(histories.items())
         if not inputs.service.hold_reason(history[-1].slot)
+        if history[-1].name not in awaiting_owner or history[-1].status.error
     )
     missing = inputs.view.desired - len(histories)
-    if missing > 0:
+    if missing > 0 and not _owner_findings(inputs):
         findings.append(
             Observation(
                 subject="slots",

@@ -69,9 +69,6 @@ def find_policy(view: View, task: Task) -> ListenPolicy | None:
         return policy
     records = (row.listeners for row in (revision, previous) if row and row.listeners)
     known = next((row for row in records if row.ports == policy.ports and row.has_listener), None)
-    if awaited.has_pending and previous is not None and known is None:
-        # The server is probably the dependent that waits for this rollout to end.
-        return ListenPolicy(ports=policy.ports, wait_ns=0, is_shared=True)
     if awaited.has_stopped:
         wait_ns = min(WAIT_NS, spec.update.healthy_deadline_ns // 2)
         return ListenPolicy(ports=policy.ports, wait_ns=wait_ns, is_shared=True)

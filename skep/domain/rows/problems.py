@@ -115,6 +115,8 @@ class ProblemCode(enum.Enum):
     """Running tasks can no longer be confirmed to serve, so the service is not converged."""
     ENGINE_UNAVAILABLE = "engine_unavailable"
     """The tasks' engine is unavailable on their node. Those that are running still serve."""
+    OWNER = "owner"
+    """A dependent cannot start until the service in the detail "owner" has a healthy task."""
 
 
 class Cause(Struct, frozen=True, kw_only=True):

@@ -87,6 +87,8 @@ def test_every_problem_code_is_covered() -> None:
     others = {ProblemCode.HELD, ProblemCode.DATA, ProblemCode.INTERRUPTED}
     # The remedy for an outage belongs to its node, and the tests of outages cover it.
     others |= {ProblemCode.DEGRADED, ProblemCode.ENGINE_UNAVAILABLE}
+    # Only groups have this one; see tests/unit/manager/orchestration/endpoints/test_groups.py.
+    others.add(ProblemCode.OWNER)
     assert TASK_PROBLEMS.keys() | SERVICE_PROBLEMS.keys() | others == set(ProblemCode)
 
 

@@ -18,6 +18,7 @@ from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text
 from skep.explain.conditions import explain_status
+from skep.explain.instances import describe_wait, is_incomplete, list_awaited
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_done,
@@ -155,11 +156,11 @@ def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Slo
     if snapshot.now_ns >= deadline_ns:
         limit_s = status.policy.healthy_deadline_ns / 1e9
         dependents = _list_judged_dependents(snapshot, current, status)
-        waited_for = (t for _, t in dependents if t.is_wanted and not t.status.is_available)
+        waited_for = (t for _, t in dependents if t.is_wanted and not _is_ready_itself(t))
         if current.status.is_available:
             current = next(waited_for, current)
-        detail = explain_status(current.status)
-        is_unready = current.status.is_unready
+        detail = describe_wait(current) or explain_status(current.status)
+        is_unready = current.status.is_unready or is_incomplete(current)
         failure = "did not become ready within " if is_unready else "did not become healthy within "
         reason = f"{_label(current)} {failure}{limit_s:g} s (" + detail + ")"
         return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
@@ -200,6 +201,10 @@ def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Sl
         return SlotUpdate(slot, Phase.FAILED, reason=reason + explain_status(owner.status) + ")")
     phase = Phase.UNPLACED if is_stalled else Phase.IN_FLIGHT
     return SlotUpdate(slot, phase, is_busy=not is_stalled, recheck_at_ns=deadline_ns)
+
+
+def _is_ready_itself(task: Task) -> bool:
+    return task.is_available or (task.status.is_available and bool(list_awaited(task)))
 
 
 def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate | None:

@@ -6,11 +6,14 @@ from collections.abc import Iterable, Sequence
 
 from skep.domain.base import replace
 from skep.domain.rows.listening import Listening
-from skep.domain.rows.objects import Task
-from skep.domain.rows.problems import Problem
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.problems import Cause, Problem, ProblemCode
+from skep.domain.rows.states import DesiredState
 from skep.domain.tasktext import Text
 from skep.explain.conditions import describe_status
 from skep.explain.instances import describe_wait, is_incomplete
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.groups import group_of
 
 
 def unready_tasks(tasks: Iterable[Task]) -> list[Task]:
@@ -24,18 +27,45 @@ def unready_tasks(tasks: Iterable[Task]) -> list[Task]:
     return sorted(unready, key=lambda task: (task.slot, task.created_at_ns))
 
 
-def readiness_problems(tasks: Sequence[Task], slots_limit: int) -> tuple[Problem, ...]:
+def readiness_problems(tasks: Iterable[Task], slots_limit: int) -> tuple[Problem, ...]:
     """Return each distinct reason why tasks are not ready, with its first few slots."""
     names: dict[Text, list[str]] = {}
     for task in unready_tasks(tasks):
         names.setdefault(describe_wait(task) or describe_status(task.status), []).append(task.name)
-    for task in tasks:
-        if task.owner_task_ids and not task.status.is_up and (wait := describe_wait(task)):
-            names.setdefault(wait, []).append(task.name)
     return tuple(
         Problem(slots=tuple(slots[:slots_limit]), text=text, is_unready=True)
         for text, slots in names.items()
     )
+
+
+def owner_problems(
+    view: View, service: Service, tasks: Sequence[Task], slots_limit: int
+) -> tuple[Problem, ...]:
+    """Return the owners that keep slots of a dependent from having a running task."""
+    group = group_of(view, service)
+    if group is None or service.is_removing:
+        return ()
+    served = {task.slot for task in tasks if task.is_done or (task.is_wanted and task.status.is_up)}
+    problems = []
+    for name in group.owners[service.name]:
+        owner = view.named(Service, name)
+        owned = [] if owner is None else list(view.tasks_of_service(owner.id))
+        healthy = {task.slot for task in owned if task.is_wanted and task.status.is_up}
+        slots = {
+            task.slot: f"{service.name}.{task.slot_name}"
+            for task in owned
+            if task.desired_state is not DesiredState.REMOVE
+        }
+        if waiting := sorted(slots.keys() - served - healthy):
+            problems.append(
+                Problem(
+                    cause=Cause(code=ProblemCode.OWNER, details=(("owner", name),)),
+                    slots=tuple(slots[slot] for slot in waiting[:slots_limit]),
+                    text=f"waiting for its owner {name} to become healthy",
+                    is_unready=True,
+                )
+            )
+    return tuple(problems)
 
 
 def as_alone(task: Task) -> Task:

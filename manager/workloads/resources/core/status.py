@@ -61,6 +61,7 @@ from skep.manager.workloads.resources.core.outages import outage_problems
 from skep.manager.workloads.resources.core.readiness import (
     as_alone,
     has_no_listener,
+    owner_problems,
     readiness_problems,
 )
 
@@ -151,6 +152,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,
         *readiness_problems(tasks, SLOTS_LIMIT),
+        *(owner_problems(view, service, tasks, SLOTS_LIMIT) if snapshot.membership else ()),
     )
     problems = (
         *errors,

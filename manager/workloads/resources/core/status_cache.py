@@ -12,6 +12,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Object, Revision, Service, Task, Volume
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.groups import group_of
 from skep.manager.workloads.resources.core.data_problems import has_data_problem
 from skep.manager.workloads.resources.core.status import service_view
 
@@ -54,8 +55,14 @@ class StatusCache:
         kind = type(row)
         if kind is Service:
             self._views.pop(row.id, None)
+            for service in (old, new):
+                if isinstance(service, Service) and self._views:
+                    self._forget_group(view, service)
         elif kind is Task or kind is Revision:
             self._views.pop(row.service_id, None)
+            is_owner = kind is Task and self._views and any(view.dependents_of(row.service_name))
+            if is_owner and (owner := view.get(Service, row.service_id)):
+                self._forget_group(view, owner)
         elif kind is Node:
             if any(isinstance(node, Node) and node.path_faults for node in (old, new)):
                 self._faulty = None
@@ -66,6 +73,13 @@ class StatusCache:
                 self._troubled = None
         else:
             self._views.clear()
+
+    def _forget_group(self, view: View, service: Service) -> None:
+        """Discard the status of a group's members, which report what they wait for."""
+        group = group_of(view, service)
+        for name in () if group is None else group.members:
+            if member := view.named(Service, name):
+                self._views.pop(member.id, None)
 
     def settle(self, view: View, at_once: int | None = None) -> bool:
         return True

@@ -12,6 +12,7 @@ from skep.domain.rows.objects import Attachment, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import HealthCheck, Port, ServiceSpec
 from skep.explain.listening import describe_unused_ports
+from skep.explain.services import DiagnosisInput, explain
 from skep.explain.state import problems
 from skep.explain.transitions import describe_task
 from skep.listing.tasks import state_text
@@ -146,3 +147,14 @@ def test_the_status_of_an_owner_names_the_dependent_that_it_waits_for() -> None:
     assert service_view(site.store.tables, service).is_converged
     site.change("app", status=TaskStatus(state=TaskState.FAILED))
     assert not service_view(site.store.tables, service).is_converged
+
+
+def test_a_dependent_names_the_owner_that_it_waits_for() -> None:
+    site = Site(VPN, APP)
+    site.change("vpn", status=TaskStatus(state=TaskState.FAILED))
+    status = service_view(site.store.tables, site.store.service("app"))
+    (finding,) = explain(DiagnosisInput(view=status, tasks=(), nodes=())).findings
+    assert finding.message == "waiting for its owner vpn to become healthy"
+    assert finding.advice.endswith("skep why service/vpn")
+    site.run("vpn2")
+    assert not service_view(site.store.tables, site.store.service("app")).problems
