@@ -1,4 +1,4 @@
-"""An application and its nginx sidecar lose no requests in a rolling update of either or both."""
+"""An application and its nginx sidecar lose no requests in rolling updates and in a node drain."""
 
 from __future__ import annotations
 
@@ -173,7 +173,15 @@ def test_rolling_updates_lose_no_request(site: Site, owner: str) -> None:
             nodes = {slot: node for slot, (_, node) in owners.items()}
             assert nodes == {slot: node for slot, (_, node) in dependents.items()}
             assert len(nodes) == REPLICAS
-    print(output, Counter(load.outcomes))
+        node_id = nodes[1]
+        assert node_id is not None
+        site.cluster.skep("node", "update", node_id, "--availability", "drain", within_s=WAIT_S)
+        eventually(
+            lambda: all(at != node_id for _, at in shop.list_tasks(shop.owner).values()), WAIT_S
+        )
+        site.cluster.skep("node", "update", node_id, "--availability", "active")
+        load.sample()
+    print(Counter(load.outcomes))
     site.cluster.skep("stack", "rm", shop.name, within_s=WAIT_S)
     assert not Counter(outcome for outcome in load.outcomes if outcome.startswith("failed"))
     assert f"warning: {shop.name}" not in output

@@ -49,7 +49,7 @@ def find_ports(view: View, task: Task) -> AwaitedPorts | None:
         return None
     ports = find_awaited_ports(spec)
     service = view.get(Service, task.service_id) if ports or task.owner_task_ids else None
-    network = service and find_shared_network(view, service, spec)
+    network = None if service is None else find_shared_network(view, service, spec)
     if network is None:
         return None if ports is None else AwaitedPorts(ports)
     has_stopped = any(row.is_stopped or row.is_removing for row in network.members)

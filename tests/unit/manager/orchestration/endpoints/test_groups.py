@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import NetworkId, replace
+from skep.domain.base import SECOND_NS, NetworkId, TaskId, replace
 from skep.domain.rows.listening import Listening, ListenPolicy
 from skep.domain.rows.objects import Attachment, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
@@ -16,10 +16,14 @@ from skep.explain.services import DiagnosisInput, explain
 from skep.explain.state import problems
 from skep.explain.transitions import describe_task
 from skep.listing.tasks import state_text
+from skep.manager.controllers.routes.core.causes import find_release, list_unavailable
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.endpoints.core.projection import project_service
+from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.instances import are_instances_current
 from skep.manager.orchestration.services.listening import find_policy, record_listening
 from skep.manager.workloads.resources.core.status import service_view
+from skep.ui.core.viewmodels import build_task
 from tests.unit.manager.build import node
 from tests.unit.manager.orchestration.services.test_instances import (
     RUNNING,
@@ -158,3 +162,28 @@ def test_a_dependent_names_the_owner_that_it_waits_for() -> None:
     assert finding.advice.endswith("skep why service/vpn")
     site.run("vpn2")
     assert not service_view(site.store.tables, site.store.service("app")).problems
+
+
+def test_a_stale_instance_is_detected_before_a_dependent_counts_as_drained() -> None:
+    site = Site(VPN, APP)
+    site.run("app", "vpn")
+    assert are_instances_current(site.store.tables, (TaskId("vpn"),))
+    stopping = replace(site.get("app"), desired_state=DesiredState.SHUTDOWN)
+    site.store.transact(lambda tx: tx.update(stopping))
+    assert not are_instances_current(site.store.tables, (TaskId("vpn"),))
+
+
+def test_failing_routes_are_attributed_to_the_dependent_that_serves_them() -> None:
+    site = Site(VPN, APP)
+    tables, app = site.store.tables, site.store.service("app")
+    assert list_unavailable(tables, site.store.service("vpn")) == ("app",)
+    changed = replace(APP, task=replace(APP.task, run=replace(APP.task.run, image="app:2")))
+    site.store.transact(lambda tx: revisions.change(tx, app, changed))
+    release = find_release(tables, site.store.service("vpn"), SECOND_NS)
+    assert release is not None
+    assert release.services == ("app",)
+
+
+def test_the_web_ui_shows_what_an_owner_waits_for() -> None:
+    model = build_task(Site(VPN, APP).get("vpn"))
+    assert (model.look, model.error) == ("unready", "waiting for its dependent app")
