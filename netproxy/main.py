@@ -170,7 +170,7 @@ async def serve(options: Options) -> int:
     network.holder.create = partial(_start_holder, env, plane, relay, router, progress, post)
     supervisor.start()
 
-    _connect_checks(network, names, plane.host, partial(post, RetryReached()))
+    _connect_checks(network, plane.host, partial(post, RetryReached()), names.warnings)
     background = (
         env.spawn("audit", network.audit()),
         env.spawn("losses", network.dead_nodes.run()),
@@ -246,13 +246,16 @@ def _start_probes(
 
 
 def _connect_checks(
-    network: NodeNetwork, names: DnsClient, host: Host | None, on_change: Callable[[], None]
+    network: NodeNetwork,
+    host: Host | None,
+    on_change: Callable[[], None],
+    find_dns_warnings: Callable[[], tuple[str, ...]] = tuple,
 ) -> None:
     network.checks.on_drift_changed = network.paths.on_change = on_change
     if host is not None:
 
         async def find_warnings() -> tuple[str, ...]:
-            return (*await host.warnings(), *names.warnings())
+            return (*await host.warnings(), *find_dns_warnings())
 
         host.on_changed = network.checks.request_check
         network.find_warnings = find_warnings
