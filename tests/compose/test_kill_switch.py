@@ -154,13 +154,18 @@ def test_no_packet_leaves_outside_the_tunnel(scene: Scene) -> None:
     node.boot()
     scene.expect_traffic("a power cut")
 
-    # systemd stops Skep, and then Docker, which signals all containers at once.
+    # systemd stops Skep, and finally signals all remaining processes at once.
     systemctl = node.path("/usr/sbin/systemctl")
     systemctl.write_text("#!/bin/sh\necho stopping\n")
     systemctl.chmod(0o755)
     node.stop_skep()
     systemctl.unlink()
-    node.execute("sh", "-c", "docker stop $(docker ps -q)")
+    pids = 'docker inspect -f "{{.State.Pid}}" $ids'
+    node.execute(
+        "sh",
+        "-ec",
+        f"ids=$(docker ps -q -f name=_vpn -f name=_app); kill $({pids}); docker wait $ids",
+    )
     node.power_off()
     node.boot()
     scene.expect_traffic("a reboot")

@@ -91,7 +91,7 @@ class ControlledNamespaces:
     async def list_exposed_at_shutdown(self) -> list[TaskId]:
         """Return the controlling tasks that have dependents, if the machine is shutting down.
 
-        systemd and the engine then signal all containers at once, after the agent has exited. An
+        systemd finally signals all remaining processes at once, after the agent has exited. An
         owner may remove its kill switch while its dependents are still sending.
         """
         tasks = self._tasks().items()
