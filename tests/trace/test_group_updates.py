@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any
 
 import pytest
 
@@ -167,7 +168,7 @@ def test_failed_update_of_a_dependent_is_rolled_back_alone(stage: Stage) -> None
 def test_concurrent_updates_share_their_parallelism(
     stage: Stage, names: tuple[str, str], lead_s: int
 ) -> None:
-    options = {"replicas": 3, "update": replace(STOP_FIRST, monitor_ns=0)}
+    options: dict[str, Any] = {"replicas": 3, "update": replace(STOP_FIRST, monitor_ns=0)}
     stage.deploy(shop(vpn(**options), app(1, "app", **options), app(1, "logs", **options)))
     run(stage, 2)
     lowest = []
@@ -231,7 +232,7 @@ def test_group_moves_for_an_update_that_does_not_fit(stage: Stage) -> None:
 def test_budget_of_one_member_limits_the_update_of_another(
     stage: Stage, protected: str, updated: str
 ) -> None:
-    options = {"replicas": 3, "update": replace(STOP_FIRST, parallelism=3)}
+    options: dict[str, Any] = {"replicas": 3, "update": replace(STOP_FIRST, parallelism=3)}
     specs = vpn(**options), app(**options)
     deploy(stage, *(replace(s, disruption_budget=ONE) if s.name == protected else s for s in specs))
     update(stage, vpn(2) if updated == "vpn" else app(2))

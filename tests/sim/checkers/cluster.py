@@ -181,6 +181,12 @@ class ClusterChecker:
         task = self._newest.get(Task, task_id) if self._newest is not None else None
         return task is None or task.desired_state is DesiredState.REMOVE
 
+    def are_in_different_instances(self, old: Task, new: Task) -> bool:
+        """Return whether two tasks have different owners. Engines know only the joined owners."""
+        tables = Tables() if self._newest is None else self._newest
+        rows = (tables.get(Task, task.id) or task for task in (old, new))
+        return len({row.owner_task_ids for row in rows}) > 1
+
     def _check_change(self, change: Change, tables: Tables) -> None:
         row, old = change.row, change.old
         is_removed = tables.get(type(row), row.id) is None

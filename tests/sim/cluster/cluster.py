@@ -347,7 +347,7 @@ class SimCluster:
                     # The whole slot is being removed while the newer task starts.
                     is_handover |= newer.should_stop
                 is_lost = old.id in peer.host.list_unlisted()
-                is_apart = is_lost or old.owner_task_ids != new.owner_task_ids
+                is_apart = is_lost or self.checker.are_in_different_instances(old, new)
                 is_handover &= is_apart or (old.revision, old.run) != (new.revision, new.run)
                 if running.spec.task.is_exclusive or (peer is worker and not is_handover):
                     self.world.problem(

@@ -39,12 +39,13 @@ STORM_S = 25.0
 REPLICAS_LIMIT = 3
 # The first deploys after a storm may still fail because of its faults.
 REPAIR_ATTEMPTS = 4
-# For each member, the owners of its namespaces.
+# For each member, the owners of its namespaces. The last shape dissolves the group.
 SHAPES: tuple[dict[str, dict[str, str]], ...] = (
     {"vpn": {}, "app": {"network": "vpn"}},
     {"vpn": {}, "app": {"network": "vpn"}, "logs": {"ipc": "vpn"}},
     {"vpn": {}, "app": {"network": "vpn"}, "logs": {"pid": "app"}},
     {"vpn": {}, "watcher": {}, "app": {"network": "vpn", "pid": "watcher"}},
+    {"vpn": {}, "app": {}},
 )
 BAD_RELEASES = (Bad.CRASH, Bad.LATE, Bad.SICK, Bad.IMAGE, Bad.START, Bad.PLACE, Bad.STOP)
 
@@ -88,7 +89,7 @@ class _Operator:
         replicas = rng.randint(1, REPLICAS_LIMIT) if mode.is_counted else 1
         self._specs = {
             name: replace(self._draw_member(name, owners), mode=mode, replicas=replicas)
-            for name, owners in rng.choice(SHAPES).items()
+            for name, owners in rng.choice(SHAPES[:-1]).items()
         }
 
     def _draw_member(self, name: str, owners: dict[str, str]) -> ServiceSpec:
@@ -121,6 +122,7 @@ class _Operator:
         actions = (
             *(self._release, self._release, self._update, self._roll_back, self._scale),
             *(self._constrain, self._restart, self._stop, self._drain, self._crash, self._crash),
+            self._reshape,
         )
         while self._cluster.world.now() < until:
             await asyncio.sleep(self._rng.expovariate(1 / 1.5))
@@ -163,12 +165,16 @@ class _Operator:
 
     def _is_deploying(self) -> bool:
         tables = read_tables(self._cluster)
-        rows = (*tables.all(Stack), *tables.all(Service))
-        return any(row.update is not None and row.update.state.is_active for row in rows)
+        updates = (
+            *(stack.update for stack in tables.all(Stack)),
+            *(service.update for service in tables.all(Service)),
+        )
+        return any(update is not None and update.state.is_active for update in updates)
 
     async def deploy(self) -> None:
         """Deploy the current specs."""
-        await self._client.stacks.deploy(StackSpec(name=STACK, services=(*self._specs.values(),)))
+        stack = StackSpec(name=STACK, services=tuple(self._specs.values()))
+        await self._client.stacks.deploy(stack, prune=True)
 
     def _renew(self, spec: ServiceSpec, bad: Bad | None = None) -> ServiceSpec:
         self._releases += 1
@@ -206,6 +212,17 @@ class _Operator:
         for other, spec in self._specs.items():
             placement = Placement(constraints=(constraint,) if other == name else ())
             self._specs[other] = replace(spec, task=replace(spec.task, placement=placement))
+        await self.deploy()
+
+    async def _reshape(self, _: str) -> None:
+        """Deploy the stack with other members or owners."""
+        root, specs = self._specs["vpn"], {}
+        for name, owners in self._rng.choice(SHAPES).items():
+            drawn = replace(self._draw_member(name, owners), mode=root.mode, replicas=root.replicas)
+            spec = self._specs.get(name, drawn)
+            run = replace(spec.task.run, container=drawn.task.run.container)
+            specs[name] = replace(spec, task=replace(spec.task, run=run))
+        self._specs = specs
         await self.deploy()
 
     async def _restart(self, name: str) -> None:

@@ -147,7 +147,8 @@ def _check_owner(
 ) -> tuple[list[Stop], disruptions.Wait]:
     """Count the stops against an owner's budget. The owner keeps running, so it needs no check."""
     assert snapshot.membership is not None, snapshot.service.name
-    ledger, dropped, wait = disruptions.Ledger(member), [], disruptions.Wait()
+    ledger, wait = disruptions.Ledger(member), disruptions.Wait()
+    dropped: list[Stop] = []
     for decision, task in stops:
         serving = [
             other
