@@ -18,6 +18,8 @@ from skep.domain.spec.service import (
     DisruptionBudget,
     HealthCheck,
     Resources,
+    RestartCondition,
+    RestartPolicy,
     ServiceSpec,
     UpdateOrder,
     UpdatePolicy,
@@ -280,3 +282,14 @@ def test_update_reaches_a_failing_slot_while_the_budget_protects_the_others(stag
         stage.advance(1)
         stage.work(keep_old_owners_down)
     assert versions(stage, "vpn") == [2, 2]
+
+
+def test_update_is_incomplete_while_a_slot_lacks_its_new_owner(stage: Stage) -> None:
+    owner = vpn(replicas=2, restart=RestartPolicy(condition=RestartCondition.NONE))
+    deploy(stage, owner, vpn(1, "app", replicas=2))
+    stage.fail("vpn.2")
+    stage.settle()
+    update(stage, app(2))
+    run(stage)
+    assert versions(stage, "app") == [2, 1]
+    assert status_of(stage, "app").state is UpdateState.UPDATING

@@ -25,7 +25,7 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
 )
 from skep.manager.orchestration.orchestrator.core.membership import Instance, Membership
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
-from skep.manager.orchestration.orchestrator.core.slots import Slot, sort_by_age
+from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, sort_by_age
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
 # How long an owner's exit may be reported after that of its dependents, which stop first.
@@ -128,6 +128,15 @@ def follow_owners(
                 del slots[number]
         remaining.append(Track(track.snapshot, slots, DesiredSlots(slots)))
     return remaining
+
+
+def has_unreached_tasks(snapshot: Snapshot, membership: Membership) -> bool:
+    """Return whether an outdated task runs in a slot whose new owners have yet to join it."""
+    return any(
+        task.revision != snapshot.service.task_revision and task.slot not in membership.instances
+        for task in snapshot.tasks
+        if is_live(task) and snapshot.loss_reason(task) is None
+    )
 
 
 def _awaits_owner_exit(task: Task, now_ns: int, plan: Plan) -> bool:

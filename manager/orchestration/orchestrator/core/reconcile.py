@@ -41,6 +41,7 @@ from collections.abc import Iterable, Mapping
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import UpdateOrder
 from skep.manager.database.store.core.command import COMMAND_CHANGES_LIMIT
 from skep.manager.orchestration.orchestrator.core import following
@@ -98,6 +99,7 @@ from skep.manager.orchestration.services.demand import awaits_wake
 
 # At most this many fit into one transaction. The next pass creates the rest.
 CREATED_LIMIT = COMMAND_CHANGES_LIMIT
+_COMPLETED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
 
 
 def reconcile(snapshot: Snapshot) -> Plan:
@@ -177,6 +179,9 @@ def _reconcile_dependent(snapshot: Snapshot, membership: Membership, plan: Plan)
         return plan
     plan = _reconcile_track(primary, plan)
     plan.is_settled = plan.is_settled and not others
+    is_completed = plan.update is not None and plan.update.state in _COMPLETED
+    if is_completed and following.has_unreached_tasks(snapshot, membership):
+        plan.update = None
     return plan
 
 
