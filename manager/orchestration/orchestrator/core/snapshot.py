@@ -440,6 +440,9 @@ class Snapshot:
         node_id = owners[0].node_id if owners and all(t.node_id for t in owners) else None
         if node_id is None or self.service.hold_reason(task.slot):
             return None
+        # If the scheduler kept choosing the same node, the group would otherwise move in a loop.
+        if all(order(owner.status.state) < order(TaskState.STARTING) for owner in owners):
+            return None
         # The error may be from before the owners were placed.
         return None if self.has_capacity(node_id, task) else "it does not fit on the node"
 
