@@ -240,7 +240,8 @@ def _describe_unplaced_owner(requirements: TaskRequirements) -> Problem | None:
     for owner in requirements.owners:
         if owner.node_id is None and owner.status.error:
             cause = owner.status.cause or Cause(code=ProblemCode.NO_NODE)
-            return Problem(cause=cause, text=f"waiting for {owner.name} to be scheduled")
+            prefix = "" if owner.owner_task_ids else f"waiting for {owner.name}: "
+            return Problem(cause=cause, text=prefix + owner.status.error)
     return None
 
 

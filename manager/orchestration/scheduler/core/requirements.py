@@ -318,9 +318,9 @@ class CapacityChecker:
             return False
         everyone = requirements, *requirements.companions
         if any(member.volumes or member.path_nodes is not None for member in everyone):
-            # Whether a dependent could run on the node does not depend on its current owners.
-            unbound = replace(requirements, task=replace(task, owner_task_ids=()))
-            nodes = self._places.restrict(unbound).nodes
+            places = self._places
+            restrict = places.restrict_as_member if task.owner_task_ids else places.restrict
+            nodes = restrict(requirements).nodes
             if nodes is not None and node_id not in nodes:
                 return False
         load = self._count_node(node)

@@ -109,6 +109,13 @@ class VolumeLocations:
             return self._restrict_to_owners(requirements)
         return self._restrict_alone(requirements)
 
+    def restrict_as_member(self, requirements: TaskRequirements) -> TaskRequirements:
+        """Restrict a dependent as its root would, regardless of where its owners are now.
+
+        If this were any stricter, a group would move again and again.
+        """
+        return self._restrict_alone(replace(requirements, group=None), obeys_locks=False)
+
     def _restrict_group(self, root: TaskRequirements) -> TaskRequirements:
         def restrict_all(members: Sequence[TaskRequirements]) -> TaskRequirements:
             # A lock keeps a member from starting, but not from choosing the node with its data.

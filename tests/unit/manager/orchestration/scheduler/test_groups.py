@@ -8,6 +8,7 @@ from typing import Any, cast
 import pytest
 
 from skep.domain.base import NodeId, ServiceId, StackId, TaskId, VolumeId, pairs, replace
+from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.objects import LostVolume, Object, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
@@ -35,6 +36,7 @@ from skep.manager.orchestration.scheduler.core.requirements import (
     is_pinned,
 )
 from skep.manager.orchestration.scheduler.core.usage import Usage
+from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from tests.unit.manager.build import GIB, node, task
 from tests.unit.manager.orchestration.scheduler.support import labeled
 
@@ -128,7 +130,7 @@ def test_dependent_waits_for_its_owner() -> None:
     cluster = Cluster(member("vpn"), member("app", "vpn"))
     assert cluster.put(pending("app.1", "vpn.1")) == {}
     assert cluster.put(pending("vpn.1")) == {"vpn.1": "no suitable node"}
-    assert cluster.put() == {"app.1": "waiting for vpn.1 to be scheduled"}
+    assert cluster.put() == {"app.1": "waiting for vpn.1: no suitable node"}
     assert cluster.put(node("n1")) == {"vpn.1": "n1", "app.1": "n1"}
 
 
@@ -245,6 +247,28 @@ def test_root_follows_the_data_of_a_dependent() -> None:
     cluster = Cluster(*rows, stored("data", "app", "n2"))
     assert cluster.put(pending("vpn.1")) == {"vpn.1": "n2"}
     assert is_pinned(cluster.tables, RequirementsReader(cluster.tables).read(pending("vpn.1")))
+
+
+def test_locked_volume_delays_a_dependent_without_moving_its_group() -> None:
+    lock = VolumeLock(operation_id="backup", activity="backed up", is_held=True)
+    volume = replace(stored("data", "app", "n2"), lock=lock)
+    cluster = Cluster(node("n1"), node("n2"), member("vpn"), member("app", "vpn", volume="data"))
+    placed = cluster.put(volume, pending("vpn.1"), pending("app.1", "vpn.1"))
+    assert placed["vpn.1"] == "n2"
+    assert "is being backed up" in placed["app.1"]
+    assert has_capacity(cluster.tables, NodeId("n2"), cluster.task("app.1"))
+    assert not has_capacity(cluster.tables, NodeId("n1"), cluster.task("app.1"))
+
+
+def test_drain_names_the_members_that_stay_with_the_data_of_another() -> None:
+    rows = node("n1"), node("n2"), member("vpn"), member("app", "vpn", volume="data")
+    cluster = Cluster(*rows, stored("data", "app", "n1"))
+    cluster.put(pending("vpn.1"), pending("app.1", "vpn.1"))
+    assert list_drain_warnings(cluster.tables, [node("n1")]) == [
+        "app.1 is down until n1 is active again, because data exists only on that node",
+        "vpn.1 cannot run elsewhere either: the group includes app.1",
+    ]
+    assert list_drain_warnings(cluster.tables, [node("n1")], moved={"data"}) == []
 
 
 def test_dependent_never_starts_away_from_its_data() -> None:
