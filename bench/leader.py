@@ -20,12 +20,14 @@ from typing import Any
 import msgspec
 
 from bench import managers
-from skep.domain.base import ClusterId, NodeId
+from skep.domain.base import ClusterId, NodeId, StackId
 from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Cluster, Task
-from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.api.control.core.services import create_service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.service import DOCKER, Placement, RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.manager.api.control.core.services import add_service, create_service
 from skep.manager.database.raft.core.members import sorted_members
 from skep.manager.database.raft.core.model import Settings
 from skep.manager.database.reconciler.loop import key_queue
@@ -101,7 +103,12 @@ async def _measure(manager: managers.Manager, params: dict[str, int]) -> dict[st
         ServiceSpec(name=f"web{number}", task=task, replicas=params["replicas"])
         for number in range(params["services"])
     )
-    await asyncio.gather(*(_create_service(store, env.ids.new_id, spec) for spec in specs))
+    if stack_size := params.get("stack_size"):
+        stacks = (_build_stack(n, params) for n in range(params["services"] // stack_size))
+        writes = (partial(_create_stack, stack, env.ids.new_id) for stack in stacks)
+        await asyncio.gather(*map(store.update, writes))
+    else:
+        await asyncio.gather(*(_create_service(store, env.ids.new_id, spec) for spec in specs))
     await asyncio.wait_for(are_decided.wait(), managers.DEADLINE_S)
     clock_s, cpu_s = time.perf_counter() - began_s, time.process_time() - computed_s
     await _stop(actors)
@@ -145,7 +152,7 @@ def _create_nodes(numbers: range, tx: Any) -> None:
             plane="kernel",
             cpu_nano=CPU_NANO,
             memory_bytes=MEMORY_BYTES,
-            engines=("process",),
+            engines=("process", DOCKER),
         )
         row = Node(
             id=NodeId(f"node-{number:05}"),
@@ -161,6 +168,33 @@ def _create_nodes(numbers: range, tx: Any) -> None:
 async def _create_service(store: Any, new_id: Callable[[], str], spec: ServiceSpec) -> None:
     request = CreateServiceRequest(request_id=spec.name, spec=spec)
     await store.update(lambda tx: create_service(tx, request, new_id))
+
+
+def _build_stack(number: int, params: dict[str, int]) -> StackSpec:
+    """Return a stack of containers. In a group, all join the network of the first one."""
+    name = f"stack{number}"
+    joined = ContainerSpec(network_mode=f"service:{name}_web0" if params["is_grouped"] else "")
+    runs = (
+        RunSpec(image="web:1", container=joined if index else ContainerSpec())
+        for index in range(params["stack_size"])
+    )
+    services = (
+        ServiceSpec(
+            name=f"{name}_web{index}",
+            task=TaskSpec(run=run, engine=DOCKER),
+            replicas=params["replicas"],
+        )
+        for index, run in enumerate(runs)
+    )
+    return StackSpec(name=name, services=tuple(services))
+
+
+def _create_stack(spec: StackSpec, new_id: Callable[[], str], tx: Any) -> None:
+    """Write a stack's rows without the checks of a deploy, which would dominate the time."""
+    stack = Stack(id=StackId(new_id()), name=spec.name, spec=spec)
+    tx.create(stack)
+    for service in spec.services:
+        add_service(tx, service, new_id, stack.id, "spec")
 
 
 def _start_reconcilers(manager: managers.Manager, env: Env) -> list[asyncio.Task[None]]:

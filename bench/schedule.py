@@ -42,6 +42,10 @@ class Case:
     unschedulable.
     """
     nodes: int = NODES
+    stack_size: int = 0
+    """If set, the services are containers, in stacks of this size."""
+    is_grouped: bool = False
+    """Whether the services of each stack share a network namespace."""
 
     @property
     def tasks(self) -> int:
@@ -54,6 +58,12 @@ THIRTY = Case(30, 1_000)
 WAITING = Case(1_000, 5, is_waiting=True)
 CASES = (TEN, THIRTY, WAITING)
 SMALL_CASES = tuple(replace(case, replicas=1, nodes=1) for case in CASES)
+GROUPS = {
+    "1,000 groups of three": Case(3_000, 1, nodes=100, stack_size=3, is_grouped=True),
+    "a group of three with 1,000 replicas": Case(
+        3, 1_000, nodes=100, stack_size=3, is_grouped=True
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -101,6 +111,16 @@ def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
         # Earlier commits are too slow in this case to compare.
         waiting = _run_case(ROOT, nowhere)
         yield Row("1,000 unschedulable services of 5 replicas: CPU time", "s", waiting.cpu_s)
+    for name, case in GROUPS.items():
+        small = replace(case, services=3, replicas=1, nodes=1)
+        yield _compare_with_plain(name, effort.select(case, case, small), rounds)
+
+
+def _compare_with_plain(name: str, case: Case, rounds: int) -> Row:
+    """Compare groups with the same services without shared namespaces, in alternating runs."""
+    plain = replace(case, is_grouped=False)
+    ratios = [_run_case(ROOT, case).cpu_s / _run_case(ROOT, plain).cpu_s for _ in range(rounds)]
+    return at_most(f"{name}: CPU time, relative to plain tasks", "", percentile(ratios, 0.5), 2.0)
 
 
 def _with_peer(row: Row, values: list[float], peers: list[float], commit: str | None) -> Row:
@@ -123,6 +143,8 @@ def _run_case(source: Path, case: Case) -> Result:
         params = {
             **{"services": case.services, "replicas": case.replicas, "nodes": case.nodes},
             "is_waiting": case.is_waiting,
+            "stack_size": case.stack_size,
+            "is_grouped": case.is_grouped,
             "addresses": [f"{own_host()}:{PORT + number}" for number in range(case.managers)],
         }
         # -P keeps bench/ off sys.path, where its modules would shadow other packages.
