@@ -87,6 +87,8 @@ SCENARIOS = {
     "overlapping-monitors": "tests.sim.scenarios.overlap:monitor_periods",
     "group-storm": "tests.sim.scenarios.group_storm:group_storm",
     "group-order": "tests.sim.scenarios.group_order:group_order",
+    "full-node-group": "tests.sim.scenarios.group_placement:full_node",
+    "split-group-data": "tests.sim.scenarios.group_placement:split_data",
     "calm-groups": "tests.sim.scenarios.group_storm:calm_groups",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",
@@ -274,6 +276,7 @@ def main() -> int:
         if args.scenario is None:
             failures += run_ablations()
             failures += importlib.import_module("tests.sim.operations.table").run_table()
+            failures += importlib.import_module("tests.sim.test_replacements").run_group_table()
         return min(failures, 1)
     for name in names:
         try:

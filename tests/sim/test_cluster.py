@@ -316,6 +316,11 @@ def test_groups_stay_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", [("full-node-group", 0), ("split-group-data", 0)], ids=str)
+def test_groups_keep_their_capacity_and_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 _BUDGET_VARIANTS = (
     "isolation",
     "unready survivors",

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
 from tests.sim.cluster.database_stacks import Cell, Outcome
-from tests.sim.cluster.databases import Kind
+from tests.sim.cluster.databases import Kind, Role
 from tests.sim.environment.world import World, simulate
 from tests.sim.scenarios.outside import EVENTS, KINDS, State, cause_event
 from tests.sim.scenarios.races import RACES
@@ -40,6 +41,15 @@ TABLE = {
     "node removal": (DECISION, DECISION, DECISION, DECISION, FENCING, FENCING, ANY),
     "cluster restore": (DECISION, DECISION, DECISION, DECISION, DECISION, DECISION, ANY),
 }
+# These replace only the dependent, which therefore stays with its owner.
+KEEP_THE_OWNER = (
+    "update",
+    "service restart",
+    "rollback",
+    "stack rollback",
+    "automatic rollback",
+    "rename",
+)
 
 DISK, ADMIN = Outcome.AFTER_MOUNT, Outcome.AFTER_RESUME
 RUNNING, *WITHOUT_TASK = ANY_STATE = tuple(State)
@@ -59,11 +69,13 @@ EVENT_ROWS = {(event, state): row for event, states, row in EVENT_TABLE for stat
 
 
 @functools.cache
-def simulate_row(way: str) -> dict[Kind, Cell]:
+def simulate_row(
+    way: str, role: Role = Role.ALONE, kinds: Iterable[Kind] = Kind
+) -> dict[Kind, Cell]:
     cells: dict[Kind, Cell] = {}
 
     async def scenario(world: World) -> None:
-        cells.update(await replace_tasks(world, way))
+        cells.update(await replace_tasks(world, way, role, kinds))
 
     simulate(way, scenario, seed=0)
     return cells
@@ -80,6 +92,31 @@ def test_replacement_keeps_single_writer_and_data(way: str, kind: Kind) -> None:
     cell = simulate_row(way)[kind]
     assert_replaced_safely(cell)
     assert cell.outcome is dict(zip(Kind, TABLE[way], strict=True))[kind]
+
+
+def list_deviations(way: str, role: Role, kinds: Iterable[Kind] = Kind) -> list[str]:
+    """Describe the cells in which a member of a group does not behave as the table says."""
+    deviations = []
+    for kind, cell in simulate_row(way, role, kinds).items():
+        expected = dict(zip(Kind, TABLE[way], strict=True))[kind]
+        if role is Role.DEPENDENT and way in KEEP_THE_OWNER:
+            expected = SAME
+        if cell.violations or cell.outcome is not expected:
+            deviations.append(f"{way}, {role.value}, {kind.value}: {cell}")
+    return deviations
+
+
+def run_group_table() -> int:
+    """Run the whole table for owners and dependents, and return the number of failed cells."""
+    roles = Role.DEPENDENT, Role.OWNER
+    deviations = [text for way in WAYS for role in roles for text in list_deviations(way, role)]
+    print(*deviations, f"storage table with groups: {len(deviations)} failed", sep="\n")
+    return len(deviations)
+
+
+@pytest.mark.parametrize("way", ["crash", "drain", "node removal"])
+def test_group_stays_with_the_data_of_a_dependent(way: str) -> None:
+    assert list_deviations(way, Role.DEPENDENT, (Kind.LOCAL,)) == []
 
 
 @pytest.mark.parametrize("way", RACES)

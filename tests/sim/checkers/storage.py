@@ -21,6 +21,7 @@ from skep.domain.rows.objects import (
     Secret,
     Service,
     Task,
+    TaskRole,
     Volume,
     revision_id,
 )
@@ -97,7 +98,8 @@ class StorageChecker:
             return
         old = change.old
         if not is_gone and not (isinstance(old, Task) and old.node_id is not None):
-            self._placed(task, task.node_id, spec)
+            if task.role is not TaskRole.TRIAL:
+                self._placed(task, task.node_id, spec)
             for mount in _list_local_volumes(spec):
                 if row := tables.named(Volume, _name_for(mount, task)):
                     self._volumes[task.id, row.name] = row.id

@@ -22,7 +22,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from tests.sim.checkers.data import EMPTY_STORAGE, Process
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import WORKERS, SimCluster
-from tests.sim.cluster.databases import Kind, make_database
+from tests.sim.cluster.databases import Kind, Role, add_partner, make_database
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import World
 from tests.sim.scenarios.returning_nodes import all_converged
@@ -65,7 +65,8 @@ class Databases:
 
     client: Cluster
 
-    def __init__(self, world: World, workers: int = WORKERS) -> None:
+    def __init__(self, world: World, workers: int = WORKERS, role: Role = Role.ALONE) -> None:
+        self.role = role
         self.world = world
         self.cluster = SimCluster(world, has_storage=True, workers=workers)
         self.home = self.cluster.workers[0]
@@ -139,7 +140,8 @@ class Databases:
         """Deploy all stacks with a changed spec."""
         self.specs = {kind: change(spec) for kind, spec in self.specs.items()}
         for kind, spec in self.specs.items():
-            stack = StackSpec(name=name_stack(kind), services=(spec,))
+            services = add_partner(spec, f"{name_stack(kind)}_partner", self.role)
+            stack = StackSpec(name=name_stack(kind), services=services)
             await self.client.stacks.deploy(stack, prune=prune, resolve_image=ResolveImage.NEVER)
 
     async def for_each(self, act: Callable[[str], Awaitable[object]]) -> None:
@@ -166,10 +168,12 @@ class Databases:
     async def settle(self, replicas: int = 1) -> None:
         """Wait until all updates have finished and each database has this many processes."""
 
+        members = 1 if self.role is Role.ALONE else 2
+
         def is_settled() -> bool:
             updates = (row.update for row in lifecycle.read_tables(self.cluster).all(Stack))
             return (
-                len(self.cluster.list_running()) == replicas * len(self.specs)
+                len(self.cluster.list_running()) == members * replicas * len(self.specs)
                 and not any(update and update.state.is_active for update in updates)
                 and all_converged(self.cluster)
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.options.option import with_value
 from skep.domain.spec.service import (
     DOCKER,
     HealthCheck,
@@ -31,6 +32,29 @@ class Kind(enum.Enum):
     SHARED = "shared volume"
     NETWORK = "bind mount on NFS"
     NONE = "no storage, `stop-first`"
+
+
+class Role(enum.Enum):
+    """Whether a database shares its network namespace with a stateless partner."""
+
+    ALONE = "alone"
+    DEPENDENT = "dependent"
+    OWNER = "owner"
+
+
+def join(spec: ServiceSpec, owner: str) -> ServiceSpec:
+    """Return a spec that joins the network namespace of another service."""
+    return with_value(spec, "task.run.container.network_mode", f"service:{owner}")
+
+
+def add_partner(spec: ServiceSpec, name: str, role: Role) -> tuple[ServiceSpec, ...]:
+    """Return a database in a role, followed by its partner if it has one."""
+    partner = make_database(name, Kind.NONE, "")
+    policy = replace(partner.update, order=None)
+    partner = replace(partner, replicas=spec.replicas, update=policy, rollback=policy)
+    if role is Role.DEPENDENT:
+        return join(spec, name), partner
+    return (spec, join(partner, spec.name)) if role is Role.OWNER else (spec,)
 
 
 def make_database(name: str, kind: Kind, data: str) -> ServiceSpec:

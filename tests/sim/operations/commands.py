@@ -9,11 +9,11 @@ from functools import partial
 from skep.domain.base import replace
 from skep.domain.messages.oneoffs import OneOffSpec
 from skep.domain.rows.objects import Task
-from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
+from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from tests.sim.checkers.data import Process
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.operations.machines import WITHOUT_DATA
-from tests.sim.operations.scene import STACK, Scene
+from tests.sim.operations.scene import OWNER, STACK, Scene
 
 Effect = Callable[[], bool]
 """Returns whether an accepted command has had its full effect."""
@@ -72,13 +72,15 @@ async def _restart_in_stack(scene: Scene, name: str) -> Effect:
 
 async def _stop(scene: Scene, name: str) -> Effect:
     await scene.client.stacks.stop(STACK, [name])
-    del scene.specs[name]
+    for member in {*scene.list_members(name)} - {OWNER}:
+        del scene.specs[member]
     return _runs_as_specified(scene, name)
 
 
 async def _start(scene: Scene, name: str) -> Effect:
-    await scene.client.stacks.start(STACK, [name])
-    scene.specs[name] = (await scene.client.services.get(name)).service.spec
+    await scene.client.stacks.start(STACK, members := scene.list_members(name))
+    for member in members:
+        scene.specs[member] = (await scene.client.services.get(member)).service.spec
     return _runs_as_specified(scene, name)
 
 
@@ -91,6 +93,8 @@ async def _scale(scene: Scene, name: str, *, by: int) -> Effect:
         name, partial(replace, replicas=spec.replicas, update=spec.update)
     )
     scene.specs[name] = spec
+    for member in scene.list_members(name):
+        scene.specs[member] = replace(scene.specs[member], replicas=spec.replicas)
     return _runs_as_specified(scene, name)
 
 
@@ -105,9 +109,7 @@ async def _update(scene: Scene, name: str) -> Effect:
 
 
 async def _deploy(scene: Scene, name: str) -> Effect:
-    specs = scene.specs | {name: _upgrade(scene.specs[name])}
-    await scene.client.stacks.deploy(StackSpec(name=STACK, services=tuple(specs.values())))
-    scene.specs = specs
+    await scene.deploy(scene.specs | {name: _upgrade(scene.specs[name])})
     return _runs_as_specified(scene, name)
 
 

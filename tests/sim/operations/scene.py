@@ -2,18 +2,22 @@
 
 Node w1 runs a service that is stopped for its backups, a service that is dumped, and all replicas
 of a stateless service. Node w2 runs another service with a volume, and w3 is empty.
+
+With groups, the first of these services joins the network namespace of a stateless owner, and the
+second is the owner of a stateless dependent.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.messages.control import ResolveImage
 from skep.domain.rows.backups import BackupDestination, BackupEndpoint
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task, Volume
@@ -21,6 +25,8 @@ from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.backups import BackupPolicy, BackupSpec
 from skep.domain.spec.service import (
+    DOCKER,
+    ENGINES,
     RestartPolicy,
     RunSpec,
     ServiceSpec,
@@ -33,6 +39,7 @@ from skep.manager.database.store.core.tables import Tables
 from tests.sim.checkers.data import Process
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.cluster.databases import join
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import World
 from tests.sim.operations.machines import Machines, patch_restic
@@ -68,6 +75,8 @@ FILES = Target("shop_files", "w1", "w2")
 DUMPED = Target("shop_dumped", "w1", "w2", is_dumped=True)
 INCOMING = Target("shop_incoming", "w2", "w1")
 TARGETS = (FILES, DUMPED, INCOMING)
+OWNER, DEPENDENT = "shop_owner", "shop_dependent"
+PARTNERS = {FILES.service: OWNER, DUMPED.service: DEPENDENT}
 
 
 @dataclass(frozen=True)
@@ -126,9 +135,16 @@ class Scene:
         self._watched[started.operation.id] = started
         self._judge_soon(self.tables.get(Operation, started.operation.id) or started.operation)
 
-    async def deploy(self) -> None:
-        """Deploy `specs`."""
-        await self.client.stacks.deploy(StackSpec(name=STACK, services=(*self.specs.values(),)))
+    async def deploy(self, specs: Mapping[str, ServiceSpec]) -> None:
+        """Deploy the stack, and expect these specs to run."""
+        stack = StackSpec(name=STACK, services=(*specs.values(),))
+        await self.client.stacks.deploy(stack, resolve_image=ResolveImage.NEVER)
+        self.specs = dict(specs)
+
+    def list_members(self, name: str) -> list[str]:
+        """Return a service and the partner that it may have."""
+        partner = PARTNERS.get(name, "")
+        return [name, partner] if self.tables.named(Service, partner) else [name]
 
     async def settle(self) -> None:
         """Wait until all operations have ended, and exactly the expected processes run.
@@ -204,10 +220,12 @@ class Scene:
 
 @contextlib.asynccontextmanager
 async def open_scene(
-    world: World, *, managers: int = 1, is_calm: bool = True
+    world: World, *, managers: int = 1, is_calm: bool = True, has_groups: bool = False
 ) -> AsyncIterator[Scene]:
     """Start the cluster and its services."""
     scene = Scene(world, managers=managers, is_calm=is_calm)
+    for worker in scene.cluster.workers if has_groups else ():
+        worker.engines = ENGINES
     with errors_are_problems(world), patch_restic():
         client = scene.client = await start_cluster(scene.cluster)
         leader = scene.cluster.leader()
@@ -220,8 +238,9 @@ async def open_scene(
                 await client.nodes.update(name, availability=choice)
             specs = [_build_database(target) for target in TARGETS if target.node == home]
             specs += [replace(_build_service(WEB), replicas=2)] * (home == FILES.node)
-            scene.specs |= {spec.name: spec for spec in specs}
-            await scene.deploy()
+            if has_groups:
+                specs = [member for spec in specs for member in _build_group(spec)]
+            await scene.deploy(scene.specs | {spec.name: spec for spec in specs})
             await scene.settle()
         for name in names:
             await client.nodes.update(name, availability=Availability.ACTIVE)
@@ -232,6 +251,21 @@ def _build_service(name: str, *mounts: Mount) -> ServiceSpec:
     run = RunSpec(command=("serve",), mounts=mounts, stop_grace_ns=SECOND_NS)
     task, policy = TaskSpec(run=run, restart=RestartPolicy(delay_ns=0)), UpdatePolicy(monitor_ns=0)
     return with_release(ServiceSpec(name=name, task=task, update=policy, rollback=policy), "first")
+
+
+def _build_group(spec: ServiceSpec) -> tuple[ServiceSpec, ...]:
+    """Return a service as a container, followed by the partner that it may have."""
+    if spec.name not in PARTNERS:
+        return (_in_container(spec),)
+    spec, partner = _in_container(spec), _in_container(_build_service(PARTNERS[spec.name]))
+    if partner.name == OWNER:
+        return join(spec, OWNER), partner
+    return spec, join(partner, spec.name)
+
+
+def _in_container(spec: ServiceSpec) -> ServiceSpec:
+    run = replace(spec.task.run, image="app:1")
+    return replace(spec, task=replace(spec.task, engine=DOCKER, run=run))
 
 
 def _build_database(target: Target) -> ServiceSpec:

@@ -60,6 +60,13 @@ CANCEL = "cancel"
 OVERLAP_S = 2.5
 # How long a command that waits for nothing may take. It covers the restart of a node.
 EFFECT_S = 8.0
+STOPPING_KINDS = (
+    OperationKind.MOVE,
+    OperationKind.BACKUP,
+    OperationKind.RESTORE,
+    OperationKind.RECOVERY,
+    OperationKind.REBOOT,
+)
 REJECTIONS = (FailedPrecondition, NotFound)
 
 
@@ -93,12 +100,14 @@ class Cell:
     phase: OperationPhase
     target: Target
     action: Action
+    has_groups: bool = False
+    """Whether the services with volumes share namespaces with other services."""
 
     @property
     def name(self) -> str:
-        """For example, "move/copying/reboot/same-node"."""
+        """For example, "move/copying/reboot/same-node" or "move/copying/stop/groups"."""
         action = [self.action] if isinstance(self.action, str) else [a.value for a in self.action]
-        return "/".join((self.kind.value, self.phase.value, *action))
+        return "/".join((self.kind.value, self.phase.value, *action, *["groups"] * self.has_groups))
 
     @property
     def preparation(self) -> Command | None:
@@ -351,17 +360,25 @@ def list_actions(kind: OperationKind) -> list[Action]:
 
 
 def list_cells(kind: OperationKind, phases: Mapping[OperationPhase, Target]) -> list[Cell]:
-    """Return every action in every phase of a kind."""
-    return [Cell(kind, *row, action) for row in phases.items() for action in list_actions(kind)]
+    """Return every action in every phase of a kind, with and without groups."""
+    choices = itertools.product((False, True), phases.items(), list_actions(kind))
+    return [Cell(kind, *row, action, has_groups) for has_groups, row, action in choices]
 
 
 def list_covering_cells(kind: OperationKind, phases: Mapping[OperationPhase, Target]) -> list[Cell]:
-    """Return each command and each pair on one node or volume once, spread over all phases."""
+    """Return each command and each pair on one node or volume once, spread over all phases.
+
+    With groups, an operation that stops services meets one command in its last phase.
+    """
     actions = (
         row for row in list_actions(kind) if isinstance(row, str) or Relation.PEER not in row
     )
     spread = zip(itertools.cycle(phases.items()), actions, strict=False)
-    return [Cell(kind, *phase, action) for phase, action in spread]
+    grouped = Cell(kind, *[*phases.items()][-1], "restart-task", has_groups=True)
+    return [
+        *(Cell(kind, *phase, action) for phase, action in spread),
+        *[grouped] * (kind in STOPPING_KINDS),
+    ]
 
 
 def run_covering_cells(kind: OperationKind) -> str:
@@ -375,7 +392,8 @@ async def simulate_cells(world: World, cells: list[Cell]) -> Outcome:
     Cells share what they have in common: the process forks once the cluster is up, and again once
     the phase is reached. A single cell does not fork, and takes the same course.
     """
-    async with open_scene(world) as scene:
+    cells[:] = _fork(cells, lambda cell: cell.has_groups)
+    async with open_scene(world, has_groups=cells[0].has_groups) as scene:
         await back_up_all(scene)
         cells[:] = _fork(cells, lambda cell: (cell.kind, cell.phase, cell.preparation))
         with _Gate(scene, cells[0].kind, cells[0].phase).installed() as gate:

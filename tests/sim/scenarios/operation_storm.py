@@ -25,7 +25,8 @@ ENDED_WITHIN_S = 2000.0
 
 async def operation_storm(world: World) -> None:
     """Run the storm, heal the cluster, and wait for the operations that are left."""
-    async with open_scene(world, managers=MANAGERS, is_calm=False) as scene:
+    has_groups = world.rng("groups").random() < 0.5
+    async with open_scene(world, managers=MANAGERS, is_calm=False, has_groups=has_groups) as scene:
         await back_up_all(scene)
         nemesis, requests = make_nemesis(scene.cluster), list[asyncio.Task[None]]()
         faults, rng = scene.spawn(nemesis.run(STORM_S)), world.rng("operations")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 import pytest
@@ -29,7 +29,7 @@ from tests.sim.cluster.database_stacks import (
     Outcome,
     name_stack,
 )
-from tests.sim.cluster.databases import Kind
+from tests.sim.cluster.databases import Kind, Role
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.races import RACES
@@ -64,7 +64,7 @@ async def _roll_back(databases: Databases) -> None:
 
 async def _roll_back_stack(databases: Databases) -> None:
     await databases.create(releases=2)
-    for kind in Kind:
+    for kind in databases.specs:
         await databases.client.stacks.rollback(name_stack(kind), force=True)
 
 
@@ -180,7 +180,9 @@ WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {
 """The rows of the table in docs/storage.md."""
 
 
-async def replace_tasks(world: World, way: str) -> dict[Kind, Cell]:
+async def replace_tasks(
+    world: World, way: str, role: Role = Role.ALONE, kinds: Iterable[Kind] = Kind
+) -> dict[Kind, Cell]:
     """Replace each database's task in one of the `WAYS` or `RACES`, and return the results.
 
     Raises:
@@ -188,15 +190,19 @@ async def replace_tasks(world: World, way: str) -> dict[Kind, Cell]:
     """
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         patch.setattr(fencing, "DEFAULT_STOP_AFTER_NS", STOP_AFTER_S * SECOND_NS)
-        databases = Databases(world)
+        databases = Databases(world, role=role)
+        databases.keep_only(*kinds)
         await (WAYS | RACES)[way](databases)
         await databases.settle()
         databases.observe()
         return databases.cells
 
 
-async def replace_safely(world: World, way: str = "") -> None:
+async def replace_safely(
+    world: World, way: str = "", role: Role = Role.ALONE, kinds: Iterable[Kind] = Kind
+) -> None:
     """Run one of the `WAYS` or `RACES`, by default a random one, and fail on any violation."""
-    cells = await replace_tasks(world, way or world.rng("way").choice([*WAYS, *RACES]))
+    way = way or world.rng("way").choice([*WAYS, *RACES])
+    cells = await replace_tasks(world, way, role, kinds)
     if violations := [text for cell in cells.values() for text in cell.violations]:
         raise Violation("\n".join(violations))
