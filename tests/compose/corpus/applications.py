@@ -63,6 +63,11 @@ class Service:
         return ["/bin/sh", "-c", *words] if kind == "CMD-SHELL" else words
 
     @property
+    def hooks(self) -> list[list[str]]:
+        """The command lines of its `post_start` hooks."""
+        return [hook["command"] for hook in self.config.get("post_start", ())]
+
+    @property
     def mounts(self) -> list[dict[str, Any]]:
         """Its volumes and bind mounts."""
         return [mount for mount in self.config.get("volumes", ()) if mount["type"] != "tmpfs"]

@@ -136,7 +136,7 @@ def _build_layer(stacks: Sequence[Stack]) -> bytes:
 def _list_executables(service: Service) -> Iterator[str]:
     entrypoint = service.config.get("entrypoint")
     main = service.config["command"] if entrypoint == [] else entrypoint or ()
-    for name in (*main[:1], *service.health_check[:1]):
+    for name in (*main[:1], *service.health_check[:1], *(hook[0] for hook in service.hooks)):
         directory = service.config.get("working_dir", "/") if "/" in name else "/bin"
         yield posixpath.normpath(posixpath.join(directory, name)).lstrip("/")
 
@@ -149,6 +149,8 @@ def _list_scripts(stack: Stack) -> Iterator[tuple[str, str]]:
             for host, port in list_urls(service.health_check):
                 lines.append(f'[ "$(fetch {host}:{port})" = "$(cat /dev/shm/id)" ] || exit 1')
             yield f"{_script_path(service.health_check[1:])}.health", "\n".join(lines)
+        for hook in service.hooks:
+            yield f"{_script_path(hook[1:])}.once", ""
         if service.is_one_shot:
             words = service.arguments or [_tag(service.config["image"])]
             yield f"{_script_path(words)}.once", "\n".join(_run_once(stack, service))
