@@ -15,6 +15,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import Port, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError
 from skep.manager.api.control.core import lifecycle
+from skep.manager.api.dockerapi.core.container_objects import container_object
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
@@ -208,6 +209,16 @@ def test_group_stops_starts_restarts_and_is_removed(stage: Stage) -> None:
     stage.remove_stack()
     run(stage)
     assert not stage.store.tables.count(Service)
+
+
+def test_docker_api_shows_the_owner_s_container(stage: Stage) -> None:
+    release(stage, stack(vpn(), app(pid="service:shop_vpn")))
+    owner, dependent = (
+        container_object(stage.store.tables, stage.task(f"shop_{name}.1"))
+        for name in ("vpn", "app")
+    )
+    modes = {dependent["HostConfig"][key] for key in ("NetworkMode", "PidMode")}
+    assert modes == {f"container:{owner['Id']}"}
 
 
 def test_run_of_a_dependent_joins_a_running_owner(stage: Stage) -> None:

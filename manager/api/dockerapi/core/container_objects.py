@@ -9,9 +9,11 @@ from __future__ import annotations
 from typing import Any
 
 from skep.domain.base import SECOND_NS
+from skep.domain.groups import owner_in
 from skep.domain.options.engine import container_to_engine
 from skep.domain.options.items import MOUNTS
 from skep.domain.rows.objects import Network, Service, Task, default_hostname
+from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.imagename import with_digest
 from skep.domain.spec.service import PROCESS, HealthCheck, Port, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import LOCAL, Mount, MountKind
@@ -97,7 +99,7 @@ def container_summary(view: View, task: Task, now_ns: int) -> dict[str, Any]:
         "Labels": _labels(view, task, run),
         "State": container_status(task),
         "Status": describe_state(view, task, now_ns),
-        "HostConfig": {"NetworkMode": run.container.network_mode or "bridge"},
+        "HostConfig": {"NetworkMode": _namespace_modes(view, task, run.container)["NetworkMode"]},
         "NetworkSettings": {"Networks": _endpoints(view, task)},
         "Mounts": _mount_points(task, run),
     }
@@ -137,6 +139,7 @@ def container_object(view: View, task: Task) -> dict[str, Any]:
             **_HOST_DEFAULTS,
             **host_settings,
             **_host_config(spec.task),
+            **_namespace_modes(view, task, run.container),
             "PortBindings": _bindings(published, ""),
         },
         "NetworkSettings": {
@@ -188,10 +191,22 @@ def _health_check(check: HealthCheck) -> dict[str, Any]:
     }
 
 
+def _namespace_modes(view: View, task: Task, container: ContainerSpec) -> dict[str, str]:
+    """Return the modes that are set, with each owner's container in place of its service."""
+    owners = filter(None, (view.get(Task, task_id) for task_id in task.owner_task_ids))
+    ids = {owner.service_name: container_id(owner) for owner in owners}
+    network = container.network_mode or "bridge"
+    modes = {"NetworkMode": network, "PidMode": container.pid, "IpcMode": container.ipc}
+    return {
+        key: f"container:{ids.get(name, name)}" if (name := owner_in(mode)) else mode
+        for key, mode in modes.items()
+        if mode
+    }
+
+
 def _host_config(task: TaskSpec) -> dict[str, Any]:
     container = task.run.container
     return {
-        "NetworkMode": container.network_mode or "bridge",
         "LogConfig": {
             "Type": container.log_driver or "json-file",
             "Config": dict(container.log_options),
