@@ -6,6 +6,7 @@ have once its update has finished. Until then, a dependent without an owner only
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 
 from skep.domain.checks.groups import GroupProblem, find_problems
@@ -19,38 +20,32 @@ from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.services.scaling import scale
 
 
-def may_share(view: View, service: Service) -> bool:
-    """Return whether a service has an owner or a dependent, now or in its stack's spec."""
-    if service.one_off is not None:
-        return False
-    if owners_of(service.spec) or any(True for _ in view.dependents_of(service.name)):
-        return True
-    stack = view.get(Stack, service.stack_id or "")
-    return stack is not None and any(
-        service.name in owners_of(spec) for spec in _list_waiting(stack).values()
-    )
+def _is_member(view: View, service: Service) -> bool:
+    has_dependents = any(True for _ in view.dependents_of(service.name))
+    return has_dependents or bool(owners_of(service.spec))
+
+
+def _has_groups(stack: Stack | None) -> bool:
+    return stack is not None and any(map(owners_of, stack.spec.services))
 
 
 def list_changed_stacks(tx: Transaction) -> list[Stack]:
     """Return the stacks in which a transaction may change a group, now or in its later steps."""
     ids: dict[str, None] = {}
+    has_groups = functools.cache(lambda stack_id: _has_groups(tx.get(Stack, stack_id)))
     for before, after in tx.rows():
         if isinstance(after, Stack):
-            old = before.spec.services if isinstance(before, Stack) else ()
             leaving = (*after.leaving, *(() if after.update is None else after.update.removed))
-            rows = (tx.get(Service, ref) or tx.named(Service, ref) for ref in leaving)
-            if any(map(owners_of, (*old, *after.spec.services))) or any(
-                row and may_share(tx, row) for row in rows
-            ):
+            rows = filter(None, (tx.get(Service, ref) or tx.named(Service, ref) for ref in leaving))
+            if has_groups(after.id) or any(_is_member(tx, row) for row in rows):
                 ids[after.id] = None
         elif isinstance(after, Service) and after.stack_id and after.stack_id not in ids:
-            previous = before if isinstance(before, Service) else None
-            if previous and (previous.spec, previous.is_removing) == (
-                after.spec,
-                after.is_removing,
-            ):
+            old = before if isinstance(before, Service) else None
+            if old and (old.spec, old.is_removing) == (after.spec, after.is_removing):
                 continue
-            if may_share(tx, after) or (previous and owners_of(previous.spec)):
+            if has_groups(after.stack_id) or any(
+                _is_member(tx, row) for row in (after, old or after)
+            ):
                 ids[after.stack_id] = None
     stacks = (tx.get(Stack, stack_id) for stack_id in ids)
     return [stack for stack in stacks if stack is not None and not stack.is_removing]
@@ -99,9 +94,9 @@ def find_new_problem(
 def find_restore_problem(view: View, spec: ServiceSpec) -> str:
     """Return why a service's group does not allow one of its earlier specs, or "" if it does."""
     service = view.named(Service, spec.name)
-    if service is None or not (owners_of(spec) or may_share(view, service)):
+    if service is None or (stack := view.get(Stack, service.stack_id or "")) is None:
         return ""
-    if (stack := view.get(Stack, service.stack_id or "")) is None:
+    if not (owners_of(spec) or _is_member(view, service) or _has_groups(stack)):
         return ""
     specs = list_final_specs(view, stack)
     problem = find_new_problem(stack, specs, specs | {spec.name: spec})

@@ -166,7 +166,9 @@ class Owners:
         """By owner, the services whose unfinished update may still have tasks in its namespaces."""
         dependents: dict[str, list[Service]] = {}
         for row in self.before.all(Service):
-            if (update := row.update) and (update.state.is_active or update.state.is_paused):
+            if row.update is None or not (row.update.state.is_active or row.update.state.is_paused):
+                continue
+            if any(owners_of(revision.spec) for revision in self.before.revisions_of(row.id)):
                 for spec in _list_live_specs(self.before, row):
                     for name in owners_of(spec):
                         dependents.setdefault(name, []).append(row)
