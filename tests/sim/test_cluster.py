@@ -273,6 +273,7 @@ STEPS = (
     "stable-addresses",
     "stacks",
     "overlapping-monitors",
+    "group-changes",
     "notifications",
     "failing-routes",
     "staggered-kills",

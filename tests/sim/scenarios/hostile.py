@@ -55,7 +55,7 @@ async def hostile(world: World) -> None:
         client = await start_cluster(cluster)
         await _deploy_stacks(client)
         await wait_for_services(cluster)
-        await _write_user(cluster)
+        await write_user(cluster)
         read_tables = partial(_read_newest_tables, cluster)
         before = _describe_bank(read_tables())
         addresses, until = cluster.control_addresses, world.now() + ATTACK_S
@@ -108,7 +108,7 @@ async def _deploy_stacks(client: Cluster) -> None:
         await client.stacks.deploy(StackSpec(name=name, services=(build_service(f"{name}_db"),)))
 
 
-async def _write_user(cluster: SimCluster) -> None:
+async def write_user(cluster: SimCluster) -> None:
     """Create the deployer's row directly, since the simulator signs no certificates."""
 
     def write(tx: Transaction) -> None:
@@ -142,7 +142,7 @@ async def _interfere(cluster: SimCluster, client: Cluster, rng: Random, until: f
             if action == "remove user":
                 await client.users.remove(USER.id)
                 await wait_for_gates(are_closed=False, within_s=lasts_s)
-                await _write_user(cluster)
+                await write_user(cluster)
             elif action == "limit user":
                 await client.users.set_quota(USER.id, Quota(tasks=1), ports_removed="80,8080")
                 await wait_for_gates(are_closed=False, within_s=lasts_s)

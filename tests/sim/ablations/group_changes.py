@@ -1,0 +1,45 @@
+"""Ablations of the rules for changing services that share namespaces."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from skep.manager.workloads.authorization.core import groups as authorization
+from skep.manager.workloads.authorization.core.ownership import Owners
+from skep.manager.workloads.resources.core import groups
+from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.group_order import GroupOrder
+from tests.sim.ablations.ablation import Ablation
+from tests.sim.scenarios.group_changes import ACCEPTED, KEPT, MIXED, UNPAIRED
+
+
+def _ablate(target: object, name: str, replacement: Callable[..., object], error: str) -> Ablation:
+    def remove(patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(target, name, replacement)
+
+    return Ablation(remove, "group-changes", range(1), (error,))
+
+
+GROUP_CHANGES = {
+    "an owner waits for the dependencies of its dependents": _ablate(
+        GroupOrder, "list_companions", lambda *_: [], MIXED
+    ),
+    "a dependent does not wait for its owner's update": _ablate(
+        GroupOrder, "is_left_to_nodes", lambda *_: False, "the update finishes"
+    ),
+    "a pruned dependent makes way for new members": _ablate(
+        stack_updates, "list_displaced", lambda *_: [], KEPT
+    ),
+    "members scale together": _ablate(groups, "scale_partners", lambda *_: [], UNPAIRED),
+    "every write leaves groups valid": _ablate(
+        groups, "check_groups", lambda *_: None, f"the owner's removal {ACCEPTED}"
+    ),
+    "members have each other's restrictions": _ablate(
+        Owners, "list_partners", lambda *_: [], f"a deployer's edit {ACCEPTED}"
+    ),
+    "a deployer cannot remove a part of a restricted group": _ablate(
+        authorization, "check_removals", lambda *_: None, f"a deployer's removal {ACCEPTED}"
+    ),
+}
