@@ -81,7 +81,7 @@ class StackLifecycle(ResourceClient):
 
         The stack keeps its history, configs, secrets and volumes, so the next deploy continues from
         there. Taking all services down also ends a release in progress, and removes the networks
-        that nothing else uses.
+        that nothing else uses. The services that join a removed service's namespaces go down too.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.

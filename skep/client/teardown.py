@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from skep.domain.groups import find_groups
 from skep.domain.messages.control import StackView
 from skep.domain.messages.files import VolumeView
 from skep.domain.options.templates import may_expand_to
@@ -51,6 +52,13 @@ def list_names(view: StackView, services: Sequence[str] = ()) -> set[str]:
         return known
     names = {full if (full := f"{view.stack.name}_{name}") in known else name for name in services}
     return names | {job.name for spec in specs if spec.name in names for job in step_jobs(spec)}
+
+
+def with_dependents(view: StackView, names: Collection[str]) -> set[str]:
+    """Return the names, and the services that go down with them because of shared namespaces."""
+    groups = find_groups(item.service.spec for item in view.services)
+    members = ((name, group.find_owners(name)) for group in groups for name in group.members)
+    return {*names, *(name for name, owners in members if any(o in names for o in owners))}
 
 
 def select_volumes(

@@ -44,7 +44,7 @@ def test_deployer_manages_a_group(cluster: Cluster) -> None:
     skep("start", "owner")
     skep("restart")
     assert "second" in skep("exec", "app.1", *FETCH)
-    assert "pairs_app" in skep("down", "owner")
+    assert "remove pairs_app, pairs_owner" in skep("down", "--yes", "owner")
     project.skep("stack", "rm", "pairs")
 
 

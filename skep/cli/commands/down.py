@@ -35,6 +35,7 @@ async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -
     view = await _read_stack(cluster, project.name)
     selected = _select_services(project, view, options)
     names = set() if selected == () else teardown.list_names(view, selected or ())
+    names = teardown.with_dependents(view, names)
     live = [item.service for item in view.services if item.service.name in names]
     volumes = await _select_volumes(cluster, project, view, selected, options)
     is_all = len(live) == len(view.services) and not options.services
@@ -95,7 +96,8 @@ def _select_services(
     steps = {job.name for spec in view.stack.spec.services for job in step_jobs(spec)}
     enabled = [key for key in enabled if keys[key] not in steps]
     selected = teardown.list_names(view, enabled) if enabled else set()
-    for name in sorted({item.service.name for item in view.services} - selected - steps):
+    removed = teardown.with_dependents(view, selected)
+    for name in sorted({item.service.name for item in view.services} - removed - steps):
         key = name.removeprefix(prefix)
         if key in project.services:
             output.note(f"kept {key}, whose profile is not active; to remove it: skep down {key}")
