@@ -231,7 +231,7 @@ def test_docker_clients_preserve_a_shared_namespace() -> None:
 
 
 def test_deployer_can_use_a_group_of_ordinary_services() -> None:
-    joins = {"pid": "service:shop_vpn", "ipc": "service:shop_vpn"}
+    joins: dict[str, Any] = {"pid": "service:shop_vpn", "ipc": "service:shop_vpn"}
     stage = start(vpn(), app(**joins), user=ANNA)
     update(stage, app(2, **joins), ANNA)
     permissions.check_access(stage.store.tables, ANNA, stage.service("shop_app"), "enter it")

@@ -107,7 +107,7 @@ class DependencyChecker:
             return reason
         for name in filter(self.is_waiting, self._groups.list_companions(change.name)):
             row = self._view.named(Service, name)
-            if reason := self._own_wait_reason(self._changes[name], row and row.spec):
+            if reason := self._own_wait_reason(self._changes[name], row.spec if row else None):
                 return f"{reason}, together with {name}"
         return ""
 

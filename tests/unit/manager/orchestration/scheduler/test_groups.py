@@ -198,11 +198,11 @@ def test_capacity_is_kept_for_a_dependent_that_a_deploy_has_yet_to_create() -> N
     assert cluster.put(app, deploying(vpn, app), pending("app.1", "vpn.1")) == {"app.1": "n2"}
 
 
-@pytest.mark.parametrize(("owners", "expected"), [((), "n2"), (("vpn",), "n1")])
+@pytest.mark.parametrize(("owner", "expected"), [("", "n2"), ("vpn", "n1")])
 def test_root_is_placed_by_the_spec_with_which_a_waiting_service_joins_it(
-    owners: tuple[str, ...], expected: str
+    owner: str, expected: str
 ) -> None:
-    old = member("app", *owners, constraints=("node.hostname==n1",))
+    old = member("app", owner, constraints=("node.hostname==n1",))
     vpn, new = member("vpn"), member("app", "vpn", constraints=("node.hostname==n2",))
     cluster = Cluster(node("n1"), node("n2"), vpn, old, deploying(vpn, new, waiting=("app",)))
     assert cluster.put(pending("vpn.1")) == {"vpn.1": expected}
