@@ -38,10 +38,12 @@ def select_services(stack: StackSpec, names: Iterable[str], *, no_deps: bool = F
         pending += needs.pop(name, [])
     selected = set(pending)
     services = tuple(spec for spec in stack.services if spec.name in selected)
+    named = {rule.service for spec in services for rule in spec.task.placement.affinity}
     networks = {use.network for spec in services for use in spec.task.networks}
     return replace(
         stack,
         services=services,
+        omitted=tuple(sorted({*stack.omitted, *(named & specs.keys() - selected)})),
         networks=tuple(network for network in stack.networks if network.name in networks),
         preserve_replicas=tuple(name for name in stack.preserve_replicas if name in selected),
         dependencies=tuple(item for item in stack.dependencies if item.service in selected),

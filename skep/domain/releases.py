@@ -45,14 +45,15 @@ STOP_AFTER_DISCONNECT_NS = 30 * SECOND_NS
 RELEASE = "SKEP_RELEASE"
 """An environment variable that changes a step's spec for each rollout."""
 _DIGITS = 12
+_STEP_INFIX = "-pre-start-"
 
 
 def release_identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], bool]:
     """Return the spec fields that trigger task replacement when they change.
 
-    Changes to constraints, the restart and stop policies, and aliases do not replace tasks. Changes
-    to preferences, networks and host ports do. So does adding the first published port or route,
-    because it attaches tasks to the ingress network.
+    Changes to constraints, affinity, the restart and stop policies, and aliases do not replace
+    tasks. Changes to preferences, networks and host ports do. So does adding the first published
+    port or route, because it attaches tasks to the ingress network.
     """
     placement = Placement(
         preferences=spec.task.placement.preferences, platforms=spec.task.placement.platforms
@@ -130,6 +131,11 @@ def step_jobs(spec: ServiceSpec) -> tuple[ServiceSpec, ...]:
     spec = without_default_fencing(spec)
     release = _digest(spec) if steps else ""
     return tuple(_job(spec, step, number, release) for number, step in enumerate(steps, 1))
+
+
+def step_parent(name: str) -> str:
+    """Return the service that a job with this name would be a pre-start step of, or ""."""
+    return name.rpartition(_STEP_INFIX)[0]
 
 
 def with_steps(stack: StackSpec) -> StackSpec:
@@ -274,12 +280,13 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
         container=without_reservations(run.container),
     )
     return ServiceSpec(
-        name=f"{spec.name}-pre-start-{number}",
+        name=f"{spec.name}{_STEP_INFIX}{number}",
         task=replace(
             task,
             run=run,
             restart=RestartPolicy(condition=RestartCondition.NONE),
-            placement=replace(task.placement, max_replicas_per_node=None),
+            # The scheduler applies the service's affinity rules to its steps.
+            placement=replace(task.placement, max_replicas_per_node=None, affinity=()),
             networks=tuple(replace(use, aliases=(), address="") for use in task.networks),
             force_update=0,
             stop_after_disconnect_ns=task.stop_after_disconnect_ns or STOP_AFTER_DISCONNECT_NS,

@@ -11,6 +11,7 @@ import msgspec
 
 from skep.domain.base import replace
 from skep.domain.confidential import find_placeholder
+from skep.domain.options.affinity import format_rules
 from skep.domain.options.hooks import STEPS
 from skep.domain.options.items import CONFIGS, NETWORKS
 from skep.domain.options.option import Option, format_key_values, to_stack_file, value_at
@@ -221,6 +222,7 @@ _FORMATTERS: Mapping[str, Callable[[Any], Iterable[Field]]] = {
     "task.placement.preferences": lambda texts: [
         ("deploy.placement.preferences", ", ".join(f"spread={text}" for text in texts))
     ],
+    "task.placement.affinity": lambda rules: [("deploy.placement.x-affinity", format_rules(rules))],
     "ports": _ports,
 }
 

@@ -504,6 +504,10 @@ def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, 
         + command("skep node ls"),
         "encryption": _encryption_advice(nodes.values()),
         "constraints": _constraint_advice(task.placement.constraints, nodes.values()),
+        "affinity": (
+            "add a node, make the other service schedulable where this one can run, or set "
+            "'required: false' in the rule"
+        ),
         "max replicas": f"max replicas per node is {max_replicas}: raise the limit, or add a node",
         "platform": (
             f"the service supports only these platforms: {', '.join(platforms)}"

@@ -25,6 +25,7 @@ _HOMES = {
     **dict.fromkeys(keys.SCHEDULE.extensions, "an entry of triggers.schedule"),
     **dict.fromkeys(keys.HEALTHCHECK.extensions, "healthcheck"),
     **dict.fromkeys(keys.SECTIONS["deploy.update_config"].extensions, "deploy.update_config"),
+    **dict.fromkeys(keys.SECTIONS["deploy.placement"].extensions, "deploy.placement"),
     **dict.fromkeys(keys.VOLUME.extensions, "a volume or a mount"),
     **dict.fromkeys(("x-balance", "x-proxy-protocol"), "a port in the long syntax"),
 }

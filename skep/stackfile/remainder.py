@@ -6,7 +6,7 @@ default, rather than something that the user wrote, is left out.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from typing import TYPE_CHECKING
 
 from skep.domain.base import replace
@@ -90,6 +90,8 @@ def _keep_valid(stack: StackSpec, cursors: Mapping[str, Cursor], invalid: Object
     part = replace(
         stack,
         services=tuple(services.values()),
+        # Affinity rules may name the services that are left out.
+        omitted=tuple(sorted({*stack.omitted, *_list_named(services.values())} - services.keys())),
         networks=tuple(item for item in stack.networks if ("network", item.name) not in invalid),
         dependencies=tuple(
             item for item in stack.dependencies if {item.service, item.on} <= services.keys()
@@ -102,6 +104,10 @@ def _keep_valid(stack: StackSpec, cursors: Mapping[str, Cursor], invalid: Object
     except Rejected:
         return StackSpec(name=stack.name)
     return part
+
+
+def _list_named(specs: Iterable[ServiceSpec]) -> set[str]:
+    return {rule.service for spec in specs for rule in spec.task.placement.affinity}
 
 
 def _is_unknown(spec: ServiceSpec, cursor: Cursor) -> bool:

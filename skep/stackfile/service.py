@@ -27,6 +27,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
 from skep.stackfile import autoscale, backups, budgets, container, jobs, keys, nodes, run
+from skep.stackfile.affinity import with_full_names
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.duplicates import drop_duplicates
@@ -130,6 +131,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     if settings["mode"] is not ServiceMode.REPLICATED:
         settings.pop("fencing", None)  # Only replicated services are fenced by default.
     spec = with_members(_build_spec(cursor, name, settings), fields, context.stack_name)
+    spec = with_full_names(spec, context.stack_name)
     if not (spec.has_members or fields.by_key.keys() & _LONG_RUNNING_KEYS):
         # Compose restarts nothing by default, so this could be a one-shot service.
         one_shot = with_value(spec, "task.restart.may_complete", True)

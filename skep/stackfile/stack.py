@@ -29,6 +29,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import ConfigSpec, MountKind, SecretSpec
 from skep.stackfile import jobs, keys, nodes
+from skep.stackfile.affinity import check_rules
 from skep.stackfile.budgets import check_groups
 from skep.stackfile.build import ImageBuild
 from skep.stackfile.errors import ErrorCollector, Mark, StackFileError, error_at
@@ -319,8 +320,10 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     services, context = _complete_mounts(link_images(services, cursors), cursors, context)
     services = _pair_members(services, cursors, order)
     _check_services(services, cursors)
+    specs = [service.spec for service in services]
+    check_rules(specs, cursors, (spec for spec, _ in order), disabled, stack_name)
     jobs.check_dependents(order, {item.spec.name for item in services if item.spec.schedule})
-    warn_missing_healthchecks(order, [service.spec for service in services])
+    warn_missing_healthchecks(order, specs)
     stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, tuple[str, ...]())
     watch_ns = fields.read("x-release-watch", _read_watch, None)

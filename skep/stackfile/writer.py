@@ -37,6 +37,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.stackfile import nodes
+from skep.stackfile.affinity import with_short_names
 from skep.stackfile.files import TEMPLATE_DRIVER, Origin
 from skep.stackfile.jobs import write_job
 from skep.stackfile.networks import DEFAULT, ENCRYPTED
@@ -131,7 +132,7 @@ def _workloads(spec: StackSpec, names: Names) -> Values:
     prefix, awaited = f"{spec.name}_", awaited_jobs(spec.dependencies)
     engines = {service.task.engine for service in spec.services}
     sections: Values = {"services": {}, "jobs": {}}
-    for service in spec.services:
+    for service in (with_short_names(service, spec.name) for service in spec.services):
         short_name = service.name.removeprefix(prefix)
         values = _service(service, short_name, names)
         for key in NAMESPACE_KEYS:

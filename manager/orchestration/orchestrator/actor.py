@@ -19,6 +19,7 @@ from skep.domain.messages.control import WatchAction
 from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.storage import has_writable_storage
 from skep.domain.tasktext import Text
@@ -29,6 +30,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.orchestrator.core import downgrades
+from skep.manager.orchestration.orchestrator.core.affinity import AffinityWatch
 from skep.manager.orchestration.orchestrator.core.holds import end_released_holds
 from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
@@ -111,7 +113,7 @@ class Orchestrator(ServiceReconciler):
     authorizes automatic rollbacks.
     """
 
-    kinds = ServiceReconciler.kinds | {BackupSettings}
+    kinds = ServiceReconciler.kinds | {BackupSettings, Stack}
 
     def __init__(  # noqa: PLR0913 - only one caller
         self,
@@ -128,6 +130,7 @@ class Orchestrator(ServiceReconciler):
         self._rollback_guard = rollback_guard
         self._silent_ns = silent_ns
         self._awaits_nodes = awaits_nodes
+        self._affinity = AffinityWatch()
         self._ahead: set[str] = set()
         # Starting thousands of tasks must not trigger thousands of passes over their services.
         self._settled: set[ServiceId] = set()
@@ -144,6 +147,8 @@ class Orchestrator(ServiceReconciler):
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the services that a change affects, including the other members of a group."""
         row, keys = change.row, self._list_affected(change)
+        if type(row) is not Task or row.service_id in self._affinity.peers:
+            keys = (*keys, *self._affinity.list_affected(self.store.tables, change))
         if type(row) is Task and row.service_id in self._watchers.by_service:
             return (*keys, *self._watchers.list_for_task(change, self._settled))
         if type(row) is Service:
@@ -177,6 +182,7 @@ class Orchestrator(ServiceReconciler):
         if type(row) is not Node or not _affects_placement(change):
             return keys
         services = self.store.tables.all(Service)
+        keys = (*keys, *self._affinity.peers)
         return (*keys, *(row.id for row in services if not row.spec.mode.is_counted))
 
     def _list_successors(self, service_id: ServiceId) -> list[ServiceId]:
@@ -198,6 +204,7 @@ class Orchestrator(ServiceReconciler):
             new_id = self.env.ids.new_id
             await self.update_if_due(lambda tx: record_storage(tx, service_id, new_id))
             snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
+        self._affinity.watch(service_id, None if snapshot is None else snapshot.affinity)
         plan = self._plan(snapshot)
         if snapshot is not None and not plan.is_empty:
             self._planned[service_id] = snapshot, plan

@@ -13,7 +13,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import is_templated_shared_volume, slot_volumes
 from skep.manager.database.reconciler.index import LiveIndex
@@ -21,6 +21,7 @@ from skep.manager.database.reconciler.loop import CHANGES_LIMIT, Reconciler, log
 from skep.manager.database.store.core.command import Change, task_weight
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
+from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.scheduler.core.budget import PassBudget
 from skep.manager.orchestration.scheduler.core.filters import RunSlot
 from skep.manager.orchestration.scheduler.core.members import (
@@ -97,9 +98,19 @@ class Scheduler(Reconciler):
         row = change.row
         if type(row) is Task:
             frees_capacity = row.is_terminal or not row.is_wanted
-            return _EVERYTHING if is_placeable(row) or frees_capacity else ()
+            is_due = is_placeable(row) or frees_capacity or self._may_unblock(row)
+            return _EVERYTHING if is_due else ()
+        if type(row) is Stack and may_change_affinity(self.store.tables, change.old, row):
+            return _EVERYTHING
         is_ignored = type(row) is Stack and not (row.host_paths or index_groups(row.spec))
         return () if is_ignored else _EVERYTHING
+
+    def _may_unblock(self, task: Task) -> bool:
+        """Return whether a task has just been placed, and may have followers that wait for it."""
+        if task.status.state is not TaskState.ASSIGNED:
+            return False
+        service = self.store.tables.get(Service, task.service_id)
+        return service is not None and self.store.tables.uses_affinity(service.stack_id)
 
     async def reconcile(self, key: Hashable) -> None:
         """Assign pending tasks to nodes."""
@@ -171,7 +182,7 @@ def place_pending(
                 continue
         if task is not None:
             if task.node_id is not None:
-                usage.assigned(tx, task)
+                usage.assigned(tx, task, has_rules=reader.find_rules(task.service_id) is not None)
                 task = _with_storage(tx, task, reader)
             tx.update(task)
             followed.record_write(task)

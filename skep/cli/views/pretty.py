@@ -10,6 +10,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.members import drain_timeout_ns
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.managers import ListManagersResponse
+from skep.domain.options.affinity import format_rules
 from skep.domain.options.ports import format_exposed_port
 from skep.domain.options.values import duration_text, size_text
 from skep.domain.rows.nodes import Node, NodeRole
@@ -254,6 +255,7 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
             yield 1, name, _amounts(amounts)
     yield 1, "Constraints", ", ".join(placement.constraints) or None
     yield 1, "Spread over", ", ".join(placement.preferences) or None
+    yield 1, "Affinity", format_rules(placement.affinity) or None
     if placement.max_replicas_per_node is not None:
         yield 1, "Max per node", str(placement.max_replicas_per_node)
     container_settings = list(container_fields(spec))

@@ -10,6 +10,7 @@ import re
 
 from skep.domain.base import Pairs, Struct, encode, replace
 from skep.domain.checks import groups
+from skep.domain.checks.affinity import check_affinity
 from skep.domain.checks.autoscale import check_autoscale
 from skep.domain.checks.backups import check_backup
 from skep.domain.checks.budgets import check_budget, find_group_conflicts
@@ -133,6 +134,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
                 f"{field}.written_defaults", f"{path[:80]!r} is not a known default; remove it"
             )
     check_mode(spec, field)
+    check_affinity(spec, field)
     check_budget(spec, field)
     check_backup(spec, field)
     check_autoscale(spec, field)

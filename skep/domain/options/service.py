@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.options import confinement
+from skep.domain.options.affinity import AFFINITY
 from skep.domain.options.autoscale import AUTOSCALE, AUTOSCALE_DEFAULTS
 from skep.domain.options.backups import BACKUP, BACKUP_DEFAULTS
 from skep.domain.options.budgets import BUDGET
@@ -184,6 +185,7 @@ _PLACEMENT = (
         default="unlimited",
     )
     .allow_deployers(),
+    Option("affinity", AFFINITY, "x-affinity").allow_deployers(),
 )
 
 

@@ -260,6 +260,28 @@ class Platform(Struct, frozen=True, kw_only=True):
     arch: str = ""
 
 
+class AffinityNode(enum.Enum):
+    """Whether an affinity rule asks for the nodes of another service, or for other nodes."""
+
+    SAME = "same"
+    DIFFERENT = "different"
+
+
+class AffinityRule(Struct, frozen=True, kw_only=True):
+    """A rule that places a service's tasks relative to those of a service in the same stack."""
+
+    service: str
+    """The full name of the other service."""
+    node: AffinityNode
+    is_required: bool = True
+    """If false, the rule only ranks the nodes for new tasks."""
+
+    @property
+    def is_same(self) -> bool:
+        """Whether the rule is for the same node."""
+        return self.node is AffinityNode.SAME
+
+
 class Placement(Struct, frozen=True, kw_only=True):
     """Placement constraints and preferences for a service's tasks."""
 
@@ -273,6 +295,8 @@ class Placement(Struct, frozen=True, kw_only=True):
     """Unlimited if absent."""
     platforms: tuple[Platform, ...] = ()
     """If set, a node must match one of these."""
+    affinity: tuple[AffinityRule, ...] = ()
+    """The rules of the service's latest spec apply to its tasks of every revision."""
 
 
 class UpdatePolicy(Struct, frozen=True, kw_only=True):

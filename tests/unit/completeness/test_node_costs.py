@@ -142,7 +142,11 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     },
     "Resources": {B.CGROUP: "cpu_nano memory_bytes pids"},
     "RestartPolicy": {B.PACED: "condition delay_ns max_attempts window_ns may_complete"},
-    "Placement": {B.SPEC: "constraints preferences max_replicas_per_node", B.PARTS: "platforms"},
+    "Placement": {
+        B.SPEC: "constraints preferences max_replicas_per_node",
+        B.PARTS: "platforms affinity",
+    },
+    "AffinityRule": {B.SPEC: "service node is_required"},
     "Platform": {B.SPEC: "os arch"},
     "NetworkUse": {B.SPEC: "network aliases driver_options address"},
     "NetworkSpec": {

@@ -20,6 +20,7 @@ from skep.domain.messages.planning import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Object, Secret, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference
@@ -282,7 +283,7 @@ def _simulate_placement(
     roots = {service.name: find_root(tx, service) for service in services}
     changing = {row.id for service in services for row in (service, *list_related(tx, service))}
     loads = loads_by_node({node.id: node for node in tx.all(Node)})
-    requirements = RequirementsReader(tx)
+    requirements = RequirementsReader(_assume_stopped(tx, services))
     other_tasks = (task for task in tx.all(Task) if task.service_id not in changing)
     count_loads(loads, other_tasks, requirements.without_storage, tx.now_ns)
     placed = {root.name: root for root in roots.values()}
@@ -297,6 +298,17 @@ def _simulate_placement(
             result["unplaced"] = int(result["unplaced"]) + 1
             result["problem"] = "" if placement.problem is None else str(placement.problem.text)
     return {name: results[root.name] for name, root in roots.items()}
+
+
+def _assume_stopped(tx: Transaction, services: Sequence[Service]) -> Transaction:
+    """Return the state in which affinity rules no longer see the tasks of these services."""
+    trial = Transaction(tx, tx.now_ns)
+    for service in (row for row in services if tx.uses_affinity(row.stack_id)):
+        members = (service, *list_related(tx, service)) if service.spec.mode.is_counted else ()
+        for task in (task for row in members for task in tx.tasks_of_service(row.id)):
+            if not task.is_terminal:
+                trial.update(replace(task, status=replace(task.status, state=TaskState.SHUTDOWN)))
+    return trial
 
 
 def _desired_tasks(tx: Transaction, service: Service) -> Iterator[Task]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, ValuesView
 from typing import Any, Protocol, TypeVar, cast
 
+from skep.domain.affinity import has_affinity
 from skep.domain.base import NodeId, ServiceId
 from skep.domain.groups import owners_of
 from skep.domain.rows.authority import Authority, Certificate, Revocation
@@ -97,6 +98,13 @@ def name_key(row: Object) -> NameKey | None:
     return kind, named.namespace, named.name
 
 
+def find_affinity_stack(row: Object | None) -> str | None:
+    """Return the stack's ID if a service, or a stack's spec, declares affinity rules."""
+    if type(row) is Service:
+        return row.stack_id if row.spec.task.placement.affinity else None
+    return row.id if type(row) is Stack and has_affinity(row.spec.services) else None
+
+
 class View(Protocol):
     """Read access to the committed state, or to a transaction over it."""
 
@@ -131,6 +139,9 @@ class View(Protocol):
     def tasks_bound_to(self, task_id: str) -> Iterable[Task]:
         """Return the tasks that have a task as an owner, including finished and extra tasks."""
 
+    def uses_affinity(self, stack_id: str | None) -> bool:
+        """Return whether a stack or any of its services may declare affinity rules."""
+
 
 class Tables:
     """The committed state."""
@@ -144,6 +155,7 @@ class Tables:
         self._revisions: dict[ServiceId, dict[str, Revision]] = {}
         self._dependents: dict[str, dict[str, Service]] = {}
         self._bound: dict[str, dict[str, Task]] = {}
+        self._with_affinity: dict[str, dict[str, Object]] = {}
         self.responses_bytes = 0
         """The total size of the responses retained for client retries."""
 
@@ -183,6 +195,9 @@ class Tables:
     def tasks_bound_to(self, task_id: str) -> ValuesView[Task]:
         return self._bound.get(task_id, {}).values()
 
+    def uses_affinity(self, stack_id: str | None) -> bool:
+        return stack_id in self._with_affinity
+
     def put(self, row: Object) -> None:
         """Write a whole object. Use only to apply commands and snapshots."""
         table = self._objects[type(row)]
@@ -209,6 +224,8 @@ class Tables:
         key = name_key(row)
         if key is not None:
             self._names[key] = row.id
+            if stack_id := find_affinity_stack(row):
+                self._with_affinity.setdefault(stack_id, {})[row.id] = row
             if type(row) is Service:
                 for owner in owners_of(row.spec):
                     self._dependents.setdefault(owner, {})[row.id] = row
@@ -230,6 +247,8 @@ class Tables:
         if key is not None:
             if self._names.get(key) == row.id:
                 del self._names[key]
+            if stack_id := find_affinity_stack(row):
+                _drop(self._with_affinity, stack_id, row.id)
             if type(row) is Service:
                 for owner in owners_of(row.spec):
                     _drop(self._dependents, owner, row.id)
@@ -263,6 +282,8 @@ class Tables:
         services = self._objects[Service].values()
         joined = {(owner, row.id) for row in services for owner in owners_of(row.spec)}
         assert {(owner, id_) for owner, rows in self._dependents.items() for id_ in rows} == joined
+        declaring = (*self._objects[Service].values(), *self._objects[Stack].values())
+        assert self._with_affinity.keys() == set(filter(None, map(find_affinity_stack, declaring)))
         for (kind, namespace, name), id_ in self._names.items():
             row = self._objects[kind][id_]
             assert (row.namespace, row.name) == (namespace, name)

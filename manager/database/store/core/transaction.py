@@ -18,7 +18,13 @@ from skep.domain.rows.states import desired_order, order
 from skep.domain.spec.service import NAMESPACE
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.command import WireChange, encode_row
-from skep.manager.database.store.core.tables import KINDS, NameKey, View, name_key
+from skep.manager.database.store.core.tables import (
+    KINDS,
+    NameKey,
+    View,
+    find_affinity_stack,
+    name_key,
+)
 
 R = TypeVar("R", bound=Object)
 
@@ -52,6 +58,7 @@ class Transaction:
         # and each checks whether a name is available.
         self._by_kind: dict[type[Object], dict[str, Any]] = {}
         self._names: dict[NameKey, str] = {}
+        self._with_affinity: tuple[str, ...] = ()
         self._bound: dict[str, dict[str, None]] = {}
         self._dependents: dict[str, dict[str, None]] = {}
 
@@ -101,6 +108,9 @@ class Transaction:
         rows = [task for task in self._base.tasks_bound_to(task_id) if task.id not in written]
         return rows + [task for id_ in self._bound.get(task_id, ()) if (task := written.get(id_))]
 
+    def uses_affinity(self, stack_id: str | None) -> bool:
+        return stack_id in self._with_affinity or self._base.uses_affinity(stack_id)
+
     def create(self, row: Object) -> None:
         """Add a new object."""
         assert self.get(type(row), row.id) is None, f"{KINDS[type(row)]}={row.id} exists"
@@ -132,6 +142,7 @@ class Transaction:
     def merge(self, inner: Transaction) -> None:
         """Add the writes of a transaction that was based on this one."""
         assert inner._outer is self
+        self._with_affinity += inner._with_affinity
         for owner_id, task_ids in inner._bound.items():
             self._bound.setdefault(owner_id, {}).update(task_ids)
         for name, service_ids in inner._dependents.items():
@@ -193,6 +204,8 @@ class Transaction:
             self._names[key] = id_
             for owner in owners_of(row.spec) if type(row) is Service else ():
                 self._dependents.setdefault(owner, {})[id_] = None
+            if (stack_id := find_affinity_stack(row)) and stack_id not in self._with_affinity:
+                self._with_affinity += (stack_id,)
         elif type(row) is Task:
             for owner_id in row.owner_task_ids:
                 self._bound.setdefault(owner_id, {})[id_] = None

@@ -17,6 +17,7 @@ from skep.explain.copies import advise_unknown, describe_unknown
 from skep.explain.outages import describe_outage
 from skep.explain.retained import advise_deletion
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.scheduler.core.filters import (
@@ -62,21 +63,36 @@ def find_group(view: View, volume: Volume, node_id: NodeId) -> Pairs:
     """Return the name and engine of a volume and of all volumes that share a slot with it.
 
     This includes volumes that the slots used earlier, because a rollback may need them, and the
-    volumes of the services that share namespaces with them.
+    volumes of the services that share namespaces with them or must run on the same node.
     """
     root_of = functools.cache(functools.partial(name_root, view))
+    partner_of = functools.cache(functools.partial(_find_partner, view, RequirementsReader(view)))
+
+    def key_of(location: VolumeLocation) -> tuple[str, int]:
+        partner = partner_of(location.service_name)
+        return (partner, -1) if partner else (root_of(location.service_name), location.slot)
+
     by_slot: dict[tuple[str, int], list[Volume]] = {}
     for row in view.all(Volume):
         locations = locations_on(row, node_id)
         for location in locations if locations and not why_unmovable(view, row, node_id) else ():
-            by_slot.setdefault((root_of(location.service_name), location.slot), []).append(row)
+            by_slot.setdefault(key_of(location), []).append(row)
     group, pending = {}, [volume]
     for row in pending:
         if row.name not in group:
             group[row.name] = min(_find_engines(view, row, node_id))
             for location in locations_on(row, node_id):
-                pending += by_slot.pop((root_of(location.service_name), location.slot), ())
+                pending += by_slot.pop(key_of(location), ())
     return tuple(sorted(group.items()))
+
+
+def _find_partner(view: View, reader: RequirementsReader, name: str) -> str:
+    """Return the first of the services that affinity keeps on a node with this one, or ""."""
+    service = view.named(Service, name)
+    if service is None or (rules := reader.find_rules(service.id)) is None:
+        return ""
+    partners = rules.layout.graph.list_partners(rules.layout.vertices[service.id])
+    return min(partners) if len(partners) > 1 else ""
 
 
 def _find_engines(view: View, volume: Volume, node_id: NodeId) -> set[str]:
@@ -224,7 +240,13 @@ def _find_placement_problem(view: View, move: VolumeMove, target: Node) -> str:
         for row in view.all(Volume)
     ]
     places = VolumeLocations(volumes, loads)
+    moved = Transaction(view, 0)
+    for row in (row for row in volumes if row.name in move.names):
+        moved.update(row)
+    reader = RequirementsReader(moved)
     for requirements in map(places.restrict, _list_requirements(view, move)):
+        if (rules := reader.find_rules(requirements.task.service_id)) is not None:
+            requirements = replace(requirements, affinity=rules.relax())
         reason = ""
         if requirements.nodes is not None and target.id not in requirements.nodes:
             reason = _describe_pins(view, move, requirements)

@@ -48,6 +48,8 @@ def _find_in_spec(snapshot: Snapshot) -> Text:
     tasks = [task for task in snapshot.tasks if task.is_wanted]
     if spec.has_members or is_numbered(spec):
         return "it has members or numbered replicas"
+    if snapshot.affinity is not None:
+        return "an affinity rule applies to it"
     if any(map(snapshot.find_check_revision, tasks)):
         return "it has a safe-to-stop check"
     # Even with `x-movable`, the data would stay behind.

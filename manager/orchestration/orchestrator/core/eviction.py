@@ -111,7 +111,7 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
     old = slot.current
     # An unready task is not stopped for a constraint that no other node may satisfy.
     is_worth_keeping = may_serve(old) or (is_live(old) and not snapshot.is_draining(old))
-    if not is_worth_keeping or snapshot.is_held_on_drained_node(old):
+    if not is_worth_keeping or snapshot.is_held_on_drained_node(old) or snapshot.must_make_way(old):
         replace_immediately(snapshot, slot, reason, plan)
         return 0
     if _move_successors(snapshot, slot, old):

@@ -32,6 +32,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.orchestrator.core.affinity import AffinityMoves
 from skep.manager.orchestration.orchestrator.core.downgrades import protected_task_revision
 from skep.manager.orchestration.orchestrator.core.membership import (
     Instance,
@@ -129,6 +130,8 @@ class Snapshot:
     """Returns snapshots of the other services that share the budget."""
     find_check_revision: Callable[[Task], Revision | None] = lambda _: None
     """Returns the revision with the safe-to-stop check that applies to a task."""
+    read_affinity: Callable[[], AffinityMoves | None] = lambda: None
+    """Returns the effect of the affinity rules that concern the service, if there are any."""
     silent_ns: SilentNs = never_silent
     provisional: Sequence[Task] = ()
     """The tasks that are about to replace others. They are not included in `tasks`."""
@@ -147,6 +150,8 @@ class Snapshot:
         """
         if self.now_ns < earlier.now_ns or not self._has_same_group(earlier):
             return False
+        if self.affinity or earlier.affinity:
+            return False
         is_same = self.service is earlier.service and self.nodes == earlier.nodes
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
         is_same = is_same and self.provisional == earlier.provisional
@@ -162,6 +167,15 @@ class Snapshot:
             return new is old
         is_joining = bool(new.owner_names) and not self.tasks
         return is_joining and new.others == old.others and new.instances == old.instances
+
+    @functools.cached_property
+    def affinity(self) -> AffinityMoves | None:
+        """The result of `read_affinity`."""
+        return self.read_affinity()
+
+    def must_make_way(self, task: Task) -> bool:
+        """Return whether an evicted task must stop before its successor can get a node."""
+        return self.affinity is not None and self.affinity.must_stop_first(task)
 
     @property
     def spec(self) -> ServiceSpec:
@@ -453,7 +467,8 @@ class Snapshot:
         is_crowded = (node.id, task.slot) in self._crowded
         crowded = "too many replicas on the node" if is_crowded else None
         outage = "engine unavailable" if node.outages and self._must_escape(task) else None
-        return self.unfit_reason(node, task.revision) or crowded or outage or _find_unlisted(task)
+        reason = self.unfit_reason(node, task.revision) or crowded or outage or _find_unlisted(task)
+        return reason if reason or self.affinity is None else self.affinity.find_eviction(task)
 
     def find_engine_outage(self, task: Task) -> NodeOutage | None:
         """Return the confirmed outage of a task's engine on its node, if there is one."""
@@ -529,7 +544,7 @@ class Snapshot:
 
     @functools.cached_property
     def _eligible_nodes(self) -> frozenset[NodeId]:
-        """The nodes that are up and may run tasks of the service's revision."""
+        """The nodes that are up and may run any task of the service's revision."""
         revision = self.service.task_revision
         return frozenset(
             node.id
@@ -538,13 +553,21 @@ class Snapshot:
             and not node.outages
             and node.availability is not Availability.DRAIN
             and self._meets_constraints(node, revision)
+            and self.affinity is None
         )
 
     def is_selected(self, node: Node) -> bool:
         """Return whether a node would run the service's tasks if it were active."""
         revision = self.service.task_revision
         is_compatible = node.runs_tasks and self.incompatibility(node, revision) is None
+        is_compatible = is_compatible and self._find_exclusion(node) is None
         return is_compatible and self._meets_constraints(node, revision)
+
+    def _find_exclusion(self, node: Node) -> str | None:
+        """Return the affinity rule that keeps a global service off a node, if there is one."""
+        if self.spec.mode.is_counted or self.affinity is None:
+            return None
+        return self.affinity.find_exclusion(node.id)
 
     def is_on_unresponsive_node(self, task: Task) -> bool:
         """Return whether a task's node is silent, but has not reached its timeout yet."""
@@ -574,6 +597,8 @@ class Snapshot:
             return "node drained"
         if not self._meets_constraints(node, revision):
             return "node no longer meets the constraints"
+        if reason := self._find_exclusion(node):
+            return reason
         return None if is_placed else self.incompatibility(node, revision)
 
     @functools.cached_property
@@ -733,6 +758,10 @@ def read_snapshot(
             members[member.id] = read_snapshot(view, member, now_ns, new_id, silent_ns)
         return members[member.id]
 
+    def read_affinity() -> AffinityMoves | None:
+        rules = requirements.find_rules(service.id)
+        return None if rules is None else AffinityMoves(rules.layout, service.id)
+
     writers = functools.cache(lambda: previous_writers(view, service))
     return Snapshot(
         service=service,
@@ -762,6 +791,7 @@ def read_snapshot(
             for peer in find_peers(view, service)
         ],
         find_check_revision=lambda task: find_check_revision(view, service, task),
+        read_affinity=read_affinity,
         silent_ns=silent_ns,
         provisional=list_provisional(view, service.id),
         membership=read_membership(view, service, tasks),

@@ -1,4 +1,4 @@
-"""Limits the work of one scheduler pass on tasks with many constraints, host ports or volumes.
+"""Limits the work of one scheduler pass on tasks with many constraints, ports, volumes or rules.
 
 The leader does nothing else during a pass. Once the budget is spent, such tasks are postponed to
 the next pass. Tasks without any of these are free and are never postponed.
@@ -70,6 +70,8 @@ class PassBudget:
         if base is None:
             return None
         steps = _count_steps(base)
+        rules = self._reader.find_rules(task.service_id)
+        steps += rules is not None
         if not steps:
             self._free.add((task.service_id, task.revision))
             return self._reader.read(task)
@@ -91,6 +93,9 @@ class PassBudget:
             self._revisions.add(revision)
             account.revision_steps += steps * self._node_count + _count_group_steps(requirements)
         self._last_task = task
+        if rules is not None:
+            # Every node is ranked for every such task.
+            self._charge(task, rules.count_steps(task) * self._node_count)
         self._charge(task, steps + _MOUNT_STEPS * len(base.spec.run.mounts))
         return requirements
 

@@ -19,7 +19,8 @@ The order and wording follow Docker Swarm, because users and scripts rely on the
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+import typing
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -52,6 +53,9 @@ from skep.manager.orchestration.scheduler.core.devices import (
     has_devices,
 )
 
+AFFINITY = "affinity"
+"""The name of the filters that stand for affinity rules."""
+
 HostPort = tuple[int, Protocol] | tuple[int, Protocol, ServiceId]
 """The published number and protocol of a host-mode port.
 
@@ -80,6 +84,22 @@ class StorageGroup(Struct, frozen=True):
 
     services: tuple[ServiceSpec, ...]
     volumes: tuple[str, ...]
+
+
+class AffinityRules(typing.Protocol):
+    """The affinity rules of a task's stack. See `affinity.binding` for the implementation."""
+
+    def check(self, load: NodeLoad, requirements: TaskRequirements) -> Filter | None:
+        """Return the filter of a rule that keeps a task off a node, or None."""
+
+    def narrow(self, requirements: TaskRequirements, loads: Collection[NodeLoad]) -> AffinityRules:
+        """Return the rules, restricted to the best of these nodes."""
+
+    def list_targets(self, task: Task) -> Collection[ServiceId]:
+        """Return the services that a task follows, directly or not, and that do not follow it."""
+
+    def record(self, task: Task, node_id: NodeId) -> None:
+        """Make later placements in the same pass aware of this one."""
 
 
 class TaskRequirements(Struct, frozen=True):
@@ -139,6 +159,8 @@ class TaskRequirements(Struct, frozen=True):
     """Whether this is a member that a user has stopped. It restricts the nodes, but needs no
     capacity.
     """
+    affinity: AffinityRules | None = None
+    """Set if the task chooses a node, and an affinity rule is declared by or names its service."""
 
     @property
     def preferences(self) -> tuple[str, ...]:
@@ -433,6 +455,16 @@ def _nodes(count: int) -> str:
     return "1 node" if count == 1 else f"{count} nodes"
 
 
+def affinity_filter(subject: str) -> Filter:
+    """Return the filter that stands for a violated affinity rule."""
+    return Filter(
+        AFFINITY,
+        lambda load, requirements: False,
+        lambda count: f"{subject} not satisfied on {_nodes(count)}",
+        member=subject,
+    )
+
+
 def accepts_tasks(node: Node) -> bool:
     """Return whether a node accepts new tasks."""
     return node.is_responsive and node.availability is Availability.ACTIVE
@@ -647,16 +679,20 @@ def first_failed_filter(
 ) -> Filter | None:
     """Return the first filter that rejects a node, or None if the node passes them all.
 
-    For the root of a group, the other members must pass too.
+    For the root of a group, the other members must pass too. Affinity rules come last, so a node
+    that they reject is suitable in every other respect.
     """
     if requirements.companions:
-        return _first_failed_in_group(load, requirements, filters)
+        failed = _first_failed_in_group(load, requirements, filters)
+        rules = None if failed else requirements.affinity
+        return failed if rules is None else rules.check(load, requirements)
     for node_filter in filters:
         if not node_filter.passes(load, requirements):
             if requirements.task.owner_task_ids:
                 return _first_failed_in_room(load, requirements, filters)
             return node_filter
-    return None
+    rules = requirements.affinity
+    return None if rules is None else rules.check(load, requirements)
 
 
 def _first_failed(

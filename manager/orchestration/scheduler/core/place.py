@@ -20,6 +20,8 @@ from skep.manager.orchestration.scheduler.core.devices import (
     describe_shortage,
 )
 from skep.manager.orchestration.scheduler.core.filters import (
+    AFFINITY,
+    AffinityRules,
     Filter,
     NodeLoad,
     Rejections,
@@ -123,9 +125,33 @@ def place(
     the caller maintains one.
     """
     placer = _Placer(loads, places, index or LoadIndex(loads.values()))
-    for task in _sort_pending(pending):
-        if (requirements := requirements_of(task)) is not None:
-            yield placer.place(requirements)
+    queue, blocked = _sort_pending(pending)[::-1], list[TaskRequirements]()
+    while queue:
+        if (requirements := requirements_of(task := queue.pop())) is None:
+            continue
+        if requirements.affinity is not None and _defer(task, requirements.affinity, queue):
+            continue
+        placement = placer.place(requirements)
+        problem = placement.problem if queue and requirements.affinity else None
+        if problem is not None and AFFINITY in dict(problem.cause.details):
+            blocked.append(requirements)
+        else:
+            yield placement
+    # Among services that follow each other, a later placement can open a node for these tasks.
+    yield from map(placer.place, blocked)
+
+
+def _defer(task: Task, rules: AffinityRules, queue: list[Task]) -> bool:
+    """Reorder a queue for a task with rules, and return whether the task was put back.
+
+    Targets go before their followers, and a service's tasks go together. A follower that saw only
+    the first task of its target would crowd on that node. The next task is at the end.
+    """
+    targets = rules.list_targets(task)
+    is_deferred = bool(targets) and any(other.service_id in targets for other in queue)
+    queue += [task] if is_deferred else []
+    queue.sort(key=lambda other: (other.service_id in targets, other.service_id == task.service_id))
+    return is_deferred
 
 
 def _sort_pending(pending: Sequence[Task]) -> list[Task]:
@@ -176,6 +202,8 @@ class _Placer:
         if is_slot_independent and key in self._unplaceable:
             return Placement(task, None, self._unplaceable[key])
         requirements = self._places.restrict(requirements)
+        if requirements.affinity is not None:
+            requirements = self._narrow(requirements, requirements.affinity, key)
         if requirements.nodes is None:
             best = self._find_branch(requirements, variant).best(requirements)
         else:
@@ -194,6 +222,8 @@ class _Placer:
         task = requirements.task
         devices = () if requirements.devices is None else best.devices_for(requirements)
         best.assign(requirements, devices)
+        if requirements.affinity is not None:
+            requirements.affinity.record(task, best.node.id)
         self._index.refresh_task(best, requirements)
         for branch in self._branches.get(task.service_id, {}).values():
             branch.count(requirements, best)
@@ -215,6 +245,16 @@ class _Placer:
             return None
         return self._assign(requirements, load)
 
+    def _narrow(
+        self, requirements: TaskRequirements, rules: AffinityRules, key: Hashable
+    ) -> TaskRequirements:
+        # Each placement can open nodes for other tasks, so no earlier result holds.
+        self._branches.pop(requirements.task.service_id, None)
+        self._unplaceable.pop(key, None)
+        ids = self._loads if requirements.nodes is None else sorted(requirements.nodes)
+        loads = [self._loads[node_id] for node_id in ids]
+        return replace(requirements, affinity=rules.narrow(requirements, loads))
+
     def _find_branch(self, requirements: TaskRequirements, variant: Hashable) -> Branch:
         task, index = requirements.task, self._index
         branches = self._branches.setdefault(task.service_id, {})
@@ -230,7 +270,9 @@ class _Placer:
 
 
 def _is_slot_independent(requirements: TaskRequirements) -> bool:
-    """Return False if the task has volumes, owners or a per-node replica limit."""
+    """Return False if the task has volumes, owners, affinity or a per-node replica limit."""
+    if requirements.affinity is not None:
+        return False
     has_limit = requirements.spec.placement.max_replicas_per_node is not None
     return not (requirements.volumes or has_limit or requirements.task.owner_task_ids)
 
@@ -288,6 +330,8 @@ def place_as_replacement(
             devices = load.devices_for(requirements) if is_fit else ()
         if is_fit:
             load.assign(requirements, devices)
+            if requirements.affinity is not None:
+                requirements.affinity.record(task, load.node.id)
             volumes = places.take(requirements, load.node.id) if requirements.volumes else {}
             return Placement(task, load.node.id, volumes=volumes, devices=devices)
     return placement

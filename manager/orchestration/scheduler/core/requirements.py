@@ -15,6 +15,8 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, Protocol, ServiceSpec
 from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.scheduler.core.affinity.binding import StackRules
+from skep.manager.orchestration.scheduler.core.affinity.layout import Layout
 from skep.manager.orchestration.scheduler.core.filters import (
     HostPort,
     NodeLoad,
@@ -51,12 +53,36 @@ class RequirementsReader:
         self._storage: dict[tuple[ServiceId, int], ServiceStorage | None] = {}
         self._reader = StorageReader(view)
         self._held: dict[ServiceId, Service] = {}
+        self._rules: dict[ServiceId, StackRules | None] = {}
+        self._layouts: dict[str, Layout] = {}
         self._granted: dict[ServiceId, dict[int, int]] = {}
         self._planned: dict[ServiceId, Service] = {}
         self._paused: dict[ServiceId, dict[int | NodeId, int]] = {}
 
     def read(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements, or None if its revision was deleted."""
+        requirements, rules = self.read_without_affinity(task), self.find_rules(task.service_id)
+        if rules is None or requirements is None or task.owner_task_ids:
+            return requirements
+        return replace(requirements, affinity=rules)
+
+    def find_rules(self, service_id: ServiceId) -> StackRules | None:
+        """Return the affinity rules of a service's stack, or None unless one concerns it."""
+        if service_id not in self._rules:
+            service, rules = self._view.get(Service, service_id), None
+            if service is not None and service.one_off is not None:
+                service = self._view.get(Service, service.one_off.origin.service_id)
+            if service and service.stack_id and self._view.uses_affinity(service.stack_id):
+                if service.stack_id not in self._layouts:
+                    layout = Layout(self._view, service.stack_id, RequirementsReader)
+                    self._layouts[service.stack_id] = layout
+                layout = self._layouts[service.stack_id]
+                rules = StackRules(layout) if service_id in layout.vertices else None
+            self._rules[service_id] = rules
+        return self._rules[service_id]
+
+    def read_without_affinity(self, task: Task) -> TaskRequirements | None:
+        """Return a task's requirements, except for the rules that relate it to other services."""
         requirements = self._read_alone(task)
         if requirements is None:
             return None
@@ -299,6 +325,11 @@ def has_capacity(
     return CapacityChecker(view, RequirementsReader(view), instead_of).has_capacity(node_id, task)
 
 
+def _is_outdated(view: View, task: Task) -> bool:
+    service = view.get(Service, task.service_id)
+    return service is not None and service.task_revision != task.revision
+
+
 class CapacityChecker:
     """Evaluates `has_capacity` for many tasks against a fixed view, caching node loads."""
 
@@ -316,6 +347,9 @@ class CapacityChecker:
         requirements, node = self._reader.read(task), self._view.get(Node, node_id)
         if requirements is None or node is None or not node.runs_tasks:
             return False
+        if requirements.affinity is not None and _is_outdated(self._view, task):
+            # An update must fail if its own rules block it, and not wait as for a full cluster.
+            requirements = replace(requirements, affinity=None)
         everyone = requirements, *requirements.companions
         if any(member.volumes or member.path_nodes is not None for member in everyone):
             places = self._places

@@ -57,6 +57,11 @@ def rank(load: NodeLoad, service_id: ServiceId, revision: int, slot: RunSlot | N
     )
 
 
+def is_unreliable(load: NodeLoad) -> bool:
+    """Return whether a node may be lost or isolated, whatever the service."""
+    return node_penalty(load, ServiceId(""), 0) > 0
+
+
 def node_penalty(load: NodeLoad, service_id: ServiceId, revision: int) -> int:
     """Return the ranking penalty of a node that may be failing, or that fails a revision."""
     failures = load.failures.get((service_id, revision), 0) if load.failures else 0

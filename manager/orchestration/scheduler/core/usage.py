@@ -17,6 +17,7 @@ from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.scheduler.core.filters import (
     NodeLoad,
     TaskRequirements,
@@ -117,11 +118,13 @@ class Usage:
             self.loads[node_id].is_suspicious = node_id in suspicious
         self._suspicious = suspicious
 
-    def assigned(self, view: View, task: Task) -> None:
+    def assigned(self, view: View, task: Task, *, has_rules: bool = False) -> None:
         """Record that a pending task was assigned to a node.
 
-        The node's load already includes the task.
+        The node's load already includes the task. With affinity rules (`has_rules`), the node may
+        now suit the task's followers.
         """
+        self.may_have_capacity |= has_rules
         assert task.node_id is not None
         _update_list(self._waiting, task.service_id, task.id, -1)
         for owner_id in task.owner_task_ids:
@@ -148,11 +151,13 @@ class Usage:
             self._change_node(row, is_removed=new is None)
         elif type(row) is Service:
             self._change_service(old, row)  # type: ignore[arg-type]
+            self.may_have_capacity |= may_change_affinity(view, old, row)
         elif type(row) is Revision:
             self._changed_services.add(row.service_id)
         elif type(row) is Stack:
             self.may_have_capacity |= isinstance(old, Stack) and old.host_paths != row.host_paths
             self._change_stack(old, new)  # type: ignore[arg-type]
+            self.may_have_capacity |= may_change_affinity(view, old, row)
         else:
             self.may_have_capacity = True
 
@@ -346,6 +351,7 @@ def equivalence_key(requirements: TaskRequirements) -> Hashable:
         or requirements.task.pinned_node_id is not None
         or requirements.task.owner_task_ids
         or requirements.members
+        or requirements.affinity is not None
     ):
         return None
     if requirements.spec.placement.max_replicas_per_node is not None:

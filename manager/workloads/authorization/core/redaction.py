@@ -255,6 +255,9 @@ class RedactedView:
     def tasks_bound_to(self, task_id: str) -> Iterable[Task]:
         return [self._redact(row) for row in self._view.tasks_bound_to(task_id)]
 
+    def uses_affinity(self, stack_id: str | None) -> bool:
+        return self._view.uses_affinity(stack_id)
+
     def _redact(self, row: R) -> R:
         if id(row) not in self._rows:
             self._rows[id(row)] = row, self._redact_row(row)

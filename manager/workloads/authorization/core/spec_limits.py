@@ -41,6 +41,7 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.placement.constraints": 32,
     "task.placement.preferences": 8,
     "task.placement.platforms": 32,
+    "task.placement.affinity": _VALIDATED,
     "backup.volumes": _VALIDATED,
     "autoscale.queue.command": _NOT_READ,
     "canary.steps": _VALIDATED,

@@ -33,6 +33,7 @@ from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.resources.core import groups, quotas, restarts
+from skep.manager.workloads.resources.core.affinity import check_affinity
 
 
 def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
@@ -65,6 +66,8 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
     oneoffs.check_writes(tx, user)
     with rejections.attempt(tx):
         groups.check_groups(tx)
+    with rejections.attempt(tx):
+        check_affinity(tx)
     with rejections.attempt(tx):
         admission.check_writes(tx, user)
         external.check_writes(tx, user)

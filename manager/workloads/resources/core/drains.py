@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from skep.domain.base import replace
 from skep.domain.ingress import survives_drain
@@ -13,6 +13,7 @@ from skep.explain.drains import jobs_text
 from skep.explain.storage import drain_notes, sleeper_drain_note
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.filters import loads_by_node
 from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.scheduler.core.place import count_loads, place
@@ -46,6 +47,8 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
     drained = {node.id: replace(node, availability=Availability.DRAIN) for node in nodes}
     loads = loads_by_node({node.id: node for node in view.all(Node)} | drained)
     count_loads(loads, view.all(Task) if evicted else (), reader.without_storage, 0)
+    if any(reader.find_rules(task.service_id) for task in evicted.values()):
+        reader = RequirementsReader(_assume_drained(view, drained.values(), moved))
     slots: dict[tuple[str, str], list[str]] = {}
     for result in place([*evicted.values()], loads, reader.read, VolumeLocations(volumes, loads)):
         if result.explanation:
@@ -55,6 +58,17 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
         f"{join_names(names)} cannot run elsewhere: {reason}"
         for (_, reason), names in sorted(slots.items())
     ]
+
+
+def _assume_drained(view: View, drained: Iterable[Node], moved: Container[str]) -> View:
+    """Return the state in which affinity rules no longer count on these nodes."""
+    trial = Transaction(view, 0)
+    for node in drained:
+        trial.update(node)
+    for volume in view.all(Volume):
+        if volume.name in moved:
+            trial.update(replace(volume, locations=()))
+    return trial
 
 
 def _list_group_notes(

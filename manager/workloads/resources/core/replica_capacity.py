@@ -94,6 +94,8 @@ class CapacitySearch:
                 self._rejections.add(failed)
                 return
             load.add(requirements)
+            if requirements.affinity is not None:
+                requirements.affinity.record(requirements.task, load.node.id)
             self._slot += 1
             self._tasks += 1
             if self._tasks >= self._count_tasks(self.replicas + 1):

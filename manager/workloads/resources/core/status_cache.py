@@ -11,7 +11,9 @@ from typing import Any
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Object, Revision, Service, Task, Volume
+from skep.domain.rows.stacks import Stack
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.services.groups import group_of
 from skep.manager.workloads.resources.core.data_problems import has_data_problem
 from skep.manager.workloads.resources.core.status import service_view
@@ -20,7 +22,7 @@ from skep.manager.workloads.resources.core.status import service_view
 class StatusCache:
     """A cache of the service views that clients request (see `database.reconciler.index`)."""
 
-    kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network, Volume)
+    kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network, Volume, Stack)
 
     def __init__(self) -> None:
         self._views: dict[str, ServiceView] = {}
@@ -43,7 +45,8 @@ class StatusCache:
     def status_of(self, view: View, service: Service) -> ServiceView:
         """Return a service's status, from the cache if possible."""
         # A global service also depends on every other service's resource usage on each node.
-        if not service.spec.mode.is_counted:
+        # With affinity rules, a service depends on the tasks of other services.
+        if not service.spec.mode.is_counted or view.uses_affinity(service.stack_id):
             return service_view(view, service)
         status = self._views.get(service.id)
         if status is None:
@@ -53,7 +56,9 @@ class StatusCache:
     def change(self, view: View, old: Object | None, new: Object | None) -> None:
         row: Any = new or old
         kind = type(row)
-        if kind is Service:
+        if kind is Stack or kind is Service:
+            if may_change_affinity(view, old, row):
+                self._views.clear()
             self._views.pop(row.id, None)
             for service in (old, new):
                 if isinstance(service, Service) and self._views:

@@ -313,7 +313,8 @@ def _build_spec(parent: ServiceSpec, name: str, run: RunSpec, stack: str) -> Ser
         parent.task,
         run=run,
         restart=RestartPolicy(condition=RestartCondition.NONE),
-        placement=replace(parent.task.placement, max_replicas_per_node=None),
+        # The scheduler applies the service's affinity rules to its runs.
+        placement=replace(parent.task.placement, max_replicas_per_node=None, affinity=()),
         networks=tuple(
             NetworkUse(network=use.network, driver_options=use.driver_options)
             for use in parent.task.networks

@@ -1,0 +1,303 @@
+"""Chooses among the nodes that the required affinity rules allow.
+
+Services are placed one at a time and in any order, so each choice leaves the others a solution. A
+task goes, in this order of priority, to a node:
+
+1. that its followers need, because their storage or constraints allow no other,
+2. that is not being vacated for a rival,
+3. that is not suspected of being lost or isolated,
+4. on which its followers run without it,
+5. that a rival can do without,
+6. that has capacity for its followers,
+7. on which its revision is not failing,
+8. that meets the most preferred rules.
+
+The usual spreading breaks ties. The first two are also reasons to move a running task.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+
+from skep.domain.affinity import Link, list_reachable
+from skep.domain.base import NodeId, TaskId
+from skep.domain.rows.objects import Task
+from skep.domain.spec.service import Resources
+from skep.manager.orchestration.scheduler.core.affinity import rules
+from skep.manager.orchestration.scheduler.core.affinity.layout import NO_SLOT, Layout, Nodes
+from skep.manager.orchestration.scheduler.core.filters import (
+    AFFINITY,
+    NodeLoad,
+    TaskRequirements,
+    accepts_tasks,
+    first_failed_filter,
+)
+from skep.manager.orchestration.scheduler.core.spread import is_unreliable, node_penalty
+
+# The number of a follower's tasks for which a node's capacity is tested.
+COPIES_LIMIT = 16
+# The number of a service's unschedulable tasks for which a node to vacate is searched.
+STARVED_LIMIT = 4
+
+
+class Ranking:
+    """Ranks the nodes for one task, disregarding the other tasks of its slot. Lower is better."""
+
+    def __init__(self, layout: Layout, task: Task) -> None:
+        self._layout, self._graph = layout, layout.graph
+        self._name, self._slot = layout.vertices[task.service_id], layout.slot_of(task)
+        self._footprint = layout.footprint(self._name)
+        self._hosts = self._footprint.list_hosts(self._slot)
+
+    def rank(self, load: NodeLoad, requirements: TaskRequirements) -> tuple[int, ...]:
+        """Return the sort key of a node that the task fits on."""
+        node_id, task = load.node.id, requirements.task
+        return (
+            *self.measure_need(node_id),
+            is_unreliable(load),
+            not self.has_lone_follower(node_id),
+            sum(weight for nodes, weight in self._scarce if node_id in nodes),
+            self._count_left_out(load, requirements),
+            node_penalty(load, task.service_id, task.revision),
+            sum(self._measure_miss(link, node_id) for link in self._preferences),
+        )
+
+    def measure_need(self, node_id: NodeId) -> tuple[int, int]:
+        """Return the part of a node's rank that other services cannot run without."""
+        return -sum(node_id in nodes for nodes in self._demands), node_id in self.vacated
+
+    # ------------------------------------------------------------------------------- followers
+
+    @functools.cached_property
+    def _preceded(self) -> list[str]:
+        """The service, and the targets that have no node and will therefore join it."""
+
+        def list_absent(name: str) -> Iterator[str]:
+            targets = self._graph.targets_of(name)
+            return (target for target in targets if not self._layout.footprint(target).staying)
+
+        return list_reachable((self._name,), list_absent)
+
+    @functools.cached_property
+    def _demands(self) -> list[Nodes]:
+        """For each follower's slot that none of its target's nodes suits, the nodes that do."""
+        layout, demands = self._layout, list[Nodes]()
+        for target in self._preceded:
+            hosts = self._hosts if target == self._name else set()
+            limits = {target: layout.list_eligible(target)}
+            for name in (pending := [target]):
+                for follower in self._graph.followers_of(name):
+                    if follower in limits or follower == self._name or layout.is_global(follower):
+                        continue
+                    pending.append(follower)
+                    limit = limits[follower] = self._limit_follower(follower, name, limits[name])
+                    options = (nodes & limit for nodes in layout.count_options(follower))
+                    demands += (nodes for nodes in options if nodes.isdisjoint(hosts))
+        return demands
+
+    def _limit_follower(self, follower: str, target: str, nodes: Nodes) -> Nodes:
+        """Return the nodes on which a follower could meet one target, given its other rules."""
+        layout = self._layout
+        nodes &= layout.list_eligible(follower)
+        for link in self._graph.rival_links(follower):
+            tasks = layout.footprint(link.other(follower)).staying.values()
+            if link.source != link.target and link.other(follower) != self._name:
+                nodes -= {task.node_id for task in tasks if not layout.is_movable(task)}
+        for other in self._graph.targets_of(follower):
+            if other not in (target, self._name):
+                nodes &= layout.list_eligible(other)
+                nodes = nodes & layout.footprint(other).list_hosts() or nodes
+        return nodes
+
+    def has_lone_follower(self, node_id: NodeId) -> bool:
+        """Return whether a follower stays on a node that has no other slot of the service."""
+        followers = map(self._layout.footprint, self._graph.followers_of(self._name))
+        return node_id not in self._hosts and any(f.is_host(node_id) for f in followers)
+
+    @functools.cached_property
+    def _arrivals(self) -> list[tuple[str, list[TaskRequirements]]]:
+        """The services that are likely to join the task, each with its share of their tasks."""
+        layout, arrivals = self._layout, []
+        node_count = min(map(layout.count_slots, self._preceded))
+        for name in list_reachable(self._preceded, self._graph.followers_of):
+            slots, eligible = layout.count_slots(name), layout.list_eligible(name)
+            if len(self._hosts & eligible) >= min(slots, node_count):
+                continue
+            count = 1 if layout.is_global(name) else min(-(-slots // node_count), COPIES_LIMIT)
+            if name in self._preceded[1:] or not _has_reservations(layout.describe(name, 1)):
+                count = 1
+            first = 2 if name == self._name else 1
+            arrivals.append((name, [layout.describe(name, n) for n in range(first, count + 1)]))
+        return arrivals
+
+    def _count_left_out(self, load: NodeLoad, requirements: TaskRequirements) -> int:
+        """Return the number of the arriving tasks for which a node would make no new capacity."""
+        layout, node_id = self._layout, load.node.id
+        left_out, counted = 0, [requirements]
+        for name, tasks in self._arrivals:
+            is_possible = node_id in layout.list_eligible(name) and node_id not in self._hosts
+            if not is_possible or rules.find_conflict(layout, name, NO_SLOT, node_id):
+                left_out += len(tasks)
+            elif not layout.footprint(name).is_host(node_id):
+                for task in tasks:
+                    with rules.counting(load, counted):
+                        is_fit = first_failed_filter(load, task) is None
+                    counted += [task] if is_fit else []
+                    left_out += not is_fit
+        return left_out
+
+    # ---------------------------------------------------------------------------------- rivals
+
+    @functools.cached_property
+    def _rivals(self) -> list[str]:
+        others = (link.other(self._name) for link in self._graph.rival_links(self._name))
+        return [name for name in dict.fromkeys(others) if name != self._name]
+
+    @functools.cached_property
+    def vacated(self) -> frozenset[NodeId | None]:
+        """The nodes that are being cleared for the unschedulable tasks of rivals."""
+        names = list_opponents(self._layout, self._name)
+        return frozenset(find_node_to_vacate(self._layout, name) for name in names)
+
+    @functools.cached_property
+    def _scarce(self) -> list[tuple[Nodes, int]]:
+        """The last nodes that are left for rivals with unplaced slots, each set with a weight."""
+        layout, scarce = self._layout, []
+        for name in self._rivals:
+            if layout.is_global(name) or not layout.count_unplaced(name):
+                continue
+            for nodes, slots in layout.count_options(name).items():
+                usable = [id_ for id_ in nodes if self._is_within_reach(name, id_)]
+                free = frozenset(id_ for id_ in usable if self._is_left_for(name, id_))
+                if len(free) <= _count_needed_nodes(layout, name, slots):
+                    scarce.append((free, len(self._rivals) + 1))
+                elif len(free) <= min(slots, len(usable) // 2):
+                    # The rival could do with fewer nodes, but deserves its share.
+                    scarce.append((free, 1))
+        return scarce
+
+    def _is_within_reach(self, name: str, node_id: NodeId) -> bool:
+        is_up = accepts_tasks(self._layout.nodes[node_id])
+        return is_up and rules.plan_targets(self._layout, name, NO_SLOT, node_id)[0] is None
+
+    def _is_left_for(self, name: str, node_id: NodeId) -> bool:
+        others = (link.other(name) for link in self._graph.rival_links(name))
+        return node_id not in self._hosts and not any(
+            self._layout.footprint(other).is_host(node_id)
+            for other in others
+            if other not in (name, self._name)
+        )
+
+    # ----------------------------------------------------------------------------- preferences
+
+    @functools.cached_property
+    def _preferences(self) -> list[Link]:
+        return [link for link in self._graph.links_of(self._name) if not link.rule.is_required]
+
+    def _measure_miss(self, link: Link, node_id: NodeId) -> int:
+        """Return 0 if a node meets a preferred rule, 2 if it does not, and 1 if it may."""
+        layout, other = self._layout, link.other(self._name)
+        if other == self._name:
+            return 2 * (node_id in self._hosts)
+        footprint = layout.footprint(other)
+        if footprint.is_host(node_id):
+            # A second task of a target does not help the other service.
+            is_met = link.is_same and (link.source == self._name or node_id not in self._hosts)
+            return 0 if is_met else 2
+        may_arrive = not footprint.staying and node_id in layout.list_eligible(other)
+        if link.is_same:
+            return 1 if may_arrive and not (link.source == other and self._hosts) else 2
+        return int(may_arrive and node_id not in self._hosts)
+
+
+def _has_reservations(requirements: TaskRequirements) -> bool:
+    members = requirements, *requirements.companions
+    return any(member.spec.reservations != Resources() for member in members)
+
+
+def _count_needed_nodes(layout: Layout, name: str, slots: int) -> int:
+    """Return the smallest number of nodes on which this many slots of a service can run."""
+    if any(link.source == link.target for link in layout.graph.rival_links(name)):
+        return slots
+    return -(-slots // (layout.services[name].spec.task.placement.max_replicas_per_node or slots))
+
+
+def list_opponents(layout: Layout, name: str) -> list[str]:
+    """Return a service's rivals and their followers, none of which can run on its nodes."""
+    rivals = (link.other(name) for link in layout.graph.rival_links(name))
+    return list_reachable((rival for rival in rivals if rival != name), layout.graph.followers_of)
+
+
+def find_node_to_vacate(layout: Layout, name: str) -> NodeId | None:
+    """Return the node that rivals should leave for an unschedulable task of a service, if any.
+
+    It is the one that is easiest to clear, so the choice holds while they are leaving.
+    """
+    if name not in layout.vacated:
+        layout.vacated[name] = _choose_node_to_vacate(layout, name)
+    return layout.vacated[name]
+
+
+def _choose_node_to_vacate(layout: Layout, name: str) -> NodeId | None:
+    waiting = layout.footprint(name).unschedulable
+    starved = (t for t in waiting if t.status.cause and AFFINITY in dict(t.status.cause.details))
+    for task in sorted(starved, key=lambda task: (task.run_slot, task.id))[:STARVED_LIMIT]:
+        if task.owner_task_ids or (requirements := layout.read(task)) is None:
+            continue
+        candidates = [
+            (_measure_effort(layout, name, node_id, blockers), layout.nodes[node_id].name, node_id)
+            for node_id in layout.restrict(requirements)
+            if (blockers := list_obstacles(layout, requirements, node_id)) is not None
+        ]
+        if candidates:
+            return min(candidates)[-1]
+    return None
+
+
+def _measure_effort(
+    layout: Layout, name: str, node_id: NodeId, blockers: list[Task]
+) -> tuple[bool, bool, int]:
+    """Return how hard it is to clear a node for a service. Lower is easier."""
+    is_stuck = not all(_has_way_out(layout, blocker) for blocker in blockers)
+    has_targets = all(rules.is_hosted(layout, t, node_id) for t in layout.graph.targets_of(name))
+    return is_stuck, not has_targets, len(blockers)
+
+
+def _has_way_out(layout: Layout, task: Task) -> bool:
+    """Return whether a task has another node that no rival occupies."""
+    name = layout.vertices[task.service_id]
+    return any(
+        accepts_tasks(layout.nodes[node_id])
+        and rules.find_conflict(layout, name, task.run_slot, node_id) is None
+        for node_id in layout.list_eligible(name) - {task.node_id}
+    )
+
+
+def list_obstacles(
+    layout: Layout, requirements: TaskRequirements, node_id: NodeId
+) -> list[Task] | None:
+    """Return the desired tasks that must move for a task to fit on a node, or None if it cannot."""
+    task = requirements.task
+    name, slot = layout.vertices[task.service_id], layout.slot_of(task)
+    if rules.find_unreachable(layout, name, node_id) is not None:
+        return None
+    blockers: dict[TaskId, Task] = {}
+    # The task's targets can join it only once their rivals have left too.
+    for member in list_reachable((name,), layout.graph.targets_of):
+        for link in layout.graph.rival_links(member):
+            tasks = list(rules.list_blockers(layout, link, member, slot, node_id))
+            if link.source == link.target:
+                if tasks and member == name:
+                    return None
+            elif rules.is_claimed(layout, link.other(member), node_id):
+                return None
+            else:
+                blockers.update((blocker.id, blocker) for blocker in tasks)
+    desired = [blocker for blocker in blockers.values() if blocker.is_wanted]
+    if not all(map(layout.is_movable, desired)):
+        return None
+    own = layout.footprint(name).present.get(node_id, {}).values()
+    replaced = (*blockers.values(), *(t for t in own if NO_SLOT != slot == layout.slot_of(t)))
+    is_fit = first_failed_filter(layout.count_load(node_id, replaced), requirements) is None
+    return desired if is_fit else None
