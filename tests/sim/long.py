@@ -105,6 +105,8 @@ SCENARIOS = {
     "moves": "tests.sim.scenarios.moves:moves",
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "reboots": "tests.sim.scenarios.reboots:reboots",
+    "affinity": "tests.sim.scenarios.affinity:affinity",
+    "affinity-storm": "tests.sim.scenarios.affinity:affinity_storm",
     "rebalance": "tests.sim.scenarios.rebalance:rebalance",
     "traffic-storm": "tests.sim.scenarios.traffic_storm:traffic_storm",
     "unavailable-engine": "tests.sim.scenarios.processes:unavailable_engine",

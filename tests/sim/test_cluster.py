@@ -393,6 +393,11 @@ def test_rebalancing_keeps_all_replicas_running(jobs: dict[Job, Future[Any]], jo
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("affinity-storm", 0), ids=_name)
+def test_no_task_is_placed_against_its_affinity(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("traffic-storm", 7), ids=_name)
 def test_canaries_scaling_and_rebalancing_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
@@ -429,6 +434,7 @@ def test_removed_nodes_are_rejected_and_others_renew(
 # Each ablation repeats its scenario. Those of the slowest scenarios do not fit into the time limit
 # of CI, and run only in the sim-long suite.
 _SLOW_SCENARIOS = (
+    "affinity",
     "asymmetric-partitions",
     "calm",
     "handovers",

@@ -49,6 +49,7 @@ from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
     addresses,
+    affinity,
     agent_time,
     analysis,
     autoscaling,
@@ -627,6 +628,7 @@ ABLATIONS = {
     **group_placement.GROUP_PLACEMENT,
     **group_changes.GROUP_CHANGES,
     **reboots.REBOOTS,
+    **affinity.AFFINITY,
     **rebalance.REBALANCE,
     **restores.RESTORES,
     **lost_copies.LOST_COPIES,

@@ -19,6 +19,7 @@ from skep.domain.rows.states import LEGAL_TRANSITIONS, DesiredState, TaskState, 
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
+from tests.sim.checkers.affinity import AffinityChecker
 from tests.sim.checkers.data import DataChecker
 from tests.sim.checkers.groups import GroupChecker
 from tests.sim.checkers.operations import OperationChecker
@@ -71,6 +72,7 @@ class ClusterChecker:
         self.reports = ReportChecker(self._fail)
         self.operations = OperationChecker(self._fail)
         self.groups = GroupChecker(self._fail)
+        self.affinity = AffinityChecker(self._fail)
         self.expects_honesty = True
         """If false, workers may lie about their own tasks, and releases are not checked, because
         users may override their order and policies and move ports within a stack.
@@ -149,6 +151,7 @@ class ClusterChecker:
             self.stacks.applied(changes, tables)
             self.releases.applied(changes, tables)
             self.stack_rollbacks.applied(changes, tables)
+        self.affinity.applied(changes, tables)
         self.traffic.applied(changes, tables, self._world.now(), index)
         self.storage.applied(changes, tables)
         self.data.applied(changes, tables)
