@@ -201,12 +201,14 @@ def test_stop_signal_from_outside_kills_the_dependents_first(
         pytest.skip("Podman's events do not name the signal")
 
     async def body(bench: Bench) -> None:
-        owner = await run(bench, member("vpn", grace_s=1000))
+        owner = await run(bench, member("vpn", grace_s=5))
         await run(bench, member("app", STUBBORN, VPN, container=NETWORK))
         await bench.engine.watch.attempted.wait()
         docker.call("POST", "/containers/vpn.3.vpn/kill?signal=TERM")
         assert (await bench.wait_for_exit(APP)).has_lost_owner
         assert is_alive(owner)
+        # It ignores the signal, but may have removed its rules.
+        assert (await bench.wait_for_exit(VPN)).exit_code == 137
 
     on_bench(tmp_path, docker, body)
 

@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, NetworkId, TaskId, replace
+from skep.domain.base import SECOND_NS, NetworkId, ServiceId, TaskId, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.principal import Principal
 from skep.domain.rows.objects import Attachment, TaskStatus
+from skep.domain.rows.oneoffs import Origin
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.container import ContainerSpec
@@ -320,3 +321,14 @@ def test_dependent_overlaps_with_its_task_in_another_instance_unless_it_is_fence
     node.change(replace(first, task=task))
     node.done(Call.PREPARE, "second")
     assert node.called(Call.START) == starts
+
+
+def test_attached_run_is_prepared_only_once_it_can_join() -> None:
+    origin = Origin(service_id=ServiceId("s1"), service_name="app", is_attached=True)
+    node = Node().connect(VPN, replace(APP, task=replace(APP.task, origin=origin)))
+    node.done(Call.PREPARE, "vpn")
+    assert node.called(Call.PREPARE) == ["vpn"]
+    node.started("vpn")
+    node.now += 1
+    node.due(Call.PREPARE, "app")
+    assert node.last(Call.PREPARE, "app").task.owner_task_ids == ("vpn",)
