@@ -96,7 +96,10 @@ class ControlledNamespaces:
         """
         tasks = self._tasks().items()
         shared = [i for i, task in tasks if task.is_controlled and task.request.has_dependents]
-        return shared if shared and await asyncio.to_thread(_is_shutting_down) else []
+        if not shared:
+            return []
+        is_shutting_down = await asyncio.to_thread(_is_shutting_down)
+        return shared if is_shutting_down else []
 
     async def _check(self, task_id: TaskId, path: str) -> None:
         before = await asyncio.to_thread(run_inside, path, _read_state)
