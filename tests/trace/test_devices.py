@@ -261,6 +261,7 @@ def test_start_first_pauses_without_a_spare() -> None:
     assert run_for(stage, 8) == 2
     assert status_of(stage).state is UpdateState.PAUSED
     assert "GPU-a is reserved by web.1" in str(status_of(stage).message)
+    assert "start-first needs a spare device" in str(status_of(stage).message)
     assert "--update-order stop-first" in why(stage, 1)
     stage.update(
         using(gpus(1), image="v2", replicas=2, update=replace(policy, order=UpdateOrder.STOP_FIRST))

@@ -160,6 +160,8 @@ def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Slo
         if current.status.is_available:
             current = next(waited_for, current)
         detail = describe_wait(current) or explain_status(current.status)
+        if _needs_spare_device(snapshot, current, status):
+            detail += "; start-first needs a spare device: add one, or update with stop-first"
         is_unready = current.status.is_unready or is_incomplete(current)
         failure = "did not become ready within " if is_unready else "did not become healthy within "
         reason = f"{_label(current)} {failure}{limit_s:g} s (" + detail + ")"
@@ -205,6 +207,13 @@ def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Sl
 
 def _is_ready_itself(task: Task) -> bool:
     return task.is_available or (task.status.is_available and bool(list_awaited(task)))
+
+
+def _needs_spare_device(snapshot: Snapshot, new: Task, status: UpdateStatus) -> bool:
+    filters = dict(new.status.cause.details) if new.status.cause else {}
+    if status.policy.order is not UpdateOrder.START_FIRST or "free devices" not in filters:
+        return False
+    return any(old.devices and old.is_wanted for old in snapshot.tasks_in_slot(new.slot))
 
 
 def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate | None:
