@@ -124,6 +124,18 @@ def test_tasks_end_exactly_when_their_processes_do(jobs: dict[Job, Future[Any]],
     jobs[job].result()
 
 
+@pytest.mark.parametrize(
+    "job",
+    [
+        *((name, 0) for name in ("scarce-cards", "stuck-holders", "forgotten-holders")),
+        *(("orphaned-holder", 0), ("device-storm", 0)),
+    ],
+    ids=str,
+)
+def test_a_reserved_device_has_one_user(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("autoscaling", 0), ids=_name)
 def test_replica_counts_follow_the_load(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

@@ -46,7 +46,9 @@ def nvidia(cards: int, root: str = "/dev", partitions: int = 0) -> Document:
 
 def amd(cards: int, root: str = "/dev") -> Document:
     """Return what `amd-ctk cdi generate` writes. Every card lists /dev/kfd."""
-    files = {str(n): (f"dri/card{n}", f"dri/renderD{128 + n}") for n in range(cards)}
+    files: dict[str, tuple[str, ...]] = {
+        str(n): (f"dri/card{n}", f"dri/renderD{128 + n}") for n in range(cards)
+    }
     files["all"] = tuple(node for nodes in files.values() for node in nodes)
     return specification("amd.com/gpu", {n: edits(root, *files[n], "kfd") for n in files})
 

@@ -318,7 +318,7 @@ class UpdateChecker:
         """Return whether a slot's latest task cannot be placed.
 
         That is the case if its previous node is unschedulable, full or unable to start it, or if
-        another slot holds the ports there.
+        another slot holds the ports there, or if no node has its devices.
         """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
         if tasks[-1].owner_task_ids and not tasks[-1].status.is_up:
@@ -331,6 +331,8 @@ class UpdateChecker:
         placed = [task.node_id for task in tasks if task.node_id is not None]
         if not placed or tasks[-1].node_id is not None:
             return not placed
+        if (cause := tasks[-1].status.cause) and "free devices" in dict(cause.details):
+            return True
         return self._takes_no_tasks(placed[-1]) or (
             has_host_port(service.spec)
             and any(

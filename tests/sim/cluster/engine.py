@@ -202,6 +202,7 @@ class EngineHost:
             RunningTask(
                 task_id=task.assignment.task.id,
                 storage=tuple(directory.name for directory in self._list_written(task)),
+                devices=task.assignment.task.devices,
             )
             for task in self._list_containers()
             if task.is_recorded

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from random import Random
 
-from skep.domain.base import ClusterId, NodeId, Pairs, ServiceId
+from skep.domain.base import ClusterId, NodeId, Pairs, ServiceId, replace
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.attach import AttachRequest, SetRouterPortsResponse
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
@@ -20,6 +20,7 @@ from skep.domain.messages.netproxy_errors import (
 )
 from skep.domain.messages.paths import PathStatus
 from skep.domain.messages.session import Assignment, NodeDirective
+from skep.domain.rows.devices import DeviceInventory
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     MTU_ATTRIBUTE,
@@ -140,6 +141,8 @@ class Worker:
         self.fingerprint = self.boot_id = ""
         self.mesh: MeshLocation | None = None
         self.attributes: Pairs = ()
+        self._inventory = DeviceInventory()
+        self._inventory_changed = asyncio.Event()
         self.managers = tuple(managers)
         self.engines: tuple[str, ...] = (PROCESS,)
         self.directed: Callable[[NodeDirective], None] = lambda _: None
@@ -210,6 +213,7 @@ class Worker:
                     *self.attributes,
                 ),
                 mesh=self.mesh,
+                inventory=self._inventory,
             ),
             managers=self.managers,
             role=self.role,
@@ -270,12 +274,27 @@ class Worker:
         self.equip(env, agent, config.description)
         agent.start()
         env.spawn("removals", removals.run())
+        if self._inventory.lists_paths:
+            env.spawn("devices", self._watch_devices(agent, config.description))
         error = await died
         if isinstance(error, NodeRemoved):
             # The process exits, and stays down until the operator rejoins the node.
             await agent.stop()
             await asyncio.Event().wait()
         raise error
+
+    def set_inventory(self, inventory: DeviceInventory) -> None:
+        """Change the machine's devices. The first call must precede the agent's start."""
+        self._inventory = inventory
+        self._inventory_changed.set()
+
+    async def _watch_devices(self, agent: Agent, description: NodeDescription) -> None:
+        while True:
+            self._inventory_changed = asyncio.Event()
+            if description.inventory != self._inventory:
+                description = replace(description, inventory=self._inventory)
+                agent.update_description(description)
+            await self._inventory_changed.wait()
 
     def _find_project_files(self, volume: str) -> SimProjectFiles | None:
         directory = self.volumes.local.get(volume)
