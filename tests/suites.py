@@ -139,7 +139,7 @@ SUITES: Mapping[str, Suite] = {
         needs_root=True,
     ),
     "engines": Suite(
-        "image distribution and shared namespaces with Docker 20.10, Docker 28 and Podman",
+        "images, shared namespaces and devices with Docker 20.10, Docker 28 and Podman",
         # Each engine has its own mount namespace, and must see the mounts of its node.
         command=("unshare", "--mount", "--propagation", "shared", *PYTEST, "-v"),
         paths=("engines",),
