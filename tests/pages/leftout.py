@@ -25,6 +25,7 @@ MACHINES = "requires machines, not a local cluster: the join and manager tests u
 LEFT_OUT = {
     ("README.md", "file 1"): EXAMPLE,
     ("index.md", "file 1"): EXAMPLE,
+    ("placement.md", "services:*"): EXAMPLE,
     ("README.md", "make *"): SOURCE,
     ("README.md", "apt install *"): JOINS,
     ("testing.md", "*"): SOURCE,

@@ -224,7 +224,7 @@ ONE_MACHINE = {
             """,
             "skep volume import *": "skep exec store_db.1 -- psql -U postgres -c 'DROP TABLE sold'",
             "file 2": "skep exec -i store_db.1 -- psql -U postgres -c 'SELECT * FROM sold'",
-            "skep node update *": f"curl -sf {WORKER}",
+            "skep node inspect *": f"curl -sf {WORKER}",
             "skep registry *": """
                 until skep why service/learn_model | grep -q 'device not found'; do sleep 1; done
                 skep stack rm learn
