@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -70,7 +69,7 @@ EVENT_ROWS = {(event, state): row for event, states, row in EVENT_TABLE for stat
 
 @functools.cache
 def simulate_row(
-    way: str, role: Role = Role.ALONE, kinds: Iterable[Kind] = Kind
+    way: str, role: Role = Role.ALONE, kinds: tuple[Kind, ...] = tuple(Kind)
 ) -> dict[Kind, Cell]:
     cells: dict[Kind, Cell] = {}
 
@@ -94,7 +93,7 @@ def test_replacement_keeps_single_writer_and_data(way: str, kind: Kind) -> None:
     assert cell.outcome is dict(zip(Kind, TABLE[way], strict=True))[kind]
 
 
-def list_deviations(way: str, role: Role, kinds: Iterable[Kind] = Kind) -> list[str]:
+def list_deviations(way: str, role: Role, kinds: tuple[Kind, ...] = tuple(Kind)) -> list[str]:
     """Describe the cells in which a member of a group does not behave as the table says."""
     deviations = []
     for kind, cell in simulate_row(way, role, kinds).items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from skep.client.errors import FailedPrecondition
-from skep.domain.base import replace
+from skep.domain.base import TaskId, replace
 from skep.domain.messages.control import ResolveImage
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import (
@@ -47,7 +47,7 @@ async def full_node(world: World) -> None:
     for worker in cluster.workers:
         worker.engines = ENGINES
 
-    def list_running() -> dict[str, str]:
+    def list_running() -> dict[str, TaskId]:
         return {row.task.service_name: row.task.id for row in cluster.list_running()}
 
     def is_serving() -> bool:

@@ -153,6 +153,8 @@ class TaskRequirements(Struct, frozen=True):
     """The same members in the task's slot, with their storage. The node must suit them all."""
     owners: tuple[Task, ...] = ()
     """For a bound task, those of its owners' tasks that still exist."""
+    owner_hold: str = ""
+    """For a bound task, why an operation keeps its root without a node."""
     is_dependent: bool = False
     """Whether the service is a member of a group other than its root."""
     is_idle: bool = False

@@ -50,7 +50,9 @@ def find_planned_group(view: View, service: Service) -> PlannedGroup | None:
         return PlannedGroup(current, tuple(rows.values()))
     groups = find_groups(row.spec for row in rows.values())
     group = next((group for group in groups if service.name in group.owners), None)
-    return group and PlannedGroup(group, tuple(rows[name] for name in group.members))
+    if group is None:
+        return None
+    return PlannedGroup(group, tuple(rows[name] for name in group.members))
 
 
 def find_root(view: View, service: Service) -> Service:

@@ -88,7 +88,13 @@ class RequirementsReader:
             return None
         if task.owner_task_ids:
             rows = (self._view.get(Task, owner_id) for owner_id in task.owner_task_ids)
-            return replace(requirements, owners=tuple(filter(None, rows)))
+            owners = tuple(filter(None, rows))
+            if owners and owners[0].node_id is None:
+                root = self._view.get(Service, find_root_task(self._view, task).service_id)
+                requirements = replace(
+                    requirements, owner_hold=root.hold_reason(task.slot) if root else ""
+                )
+            return replace(requirements, owners=owners)
         if not requirements.members:
             return requirements
         tasks = (self._build_companion(member, task) for member in requirements.members)

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from skep.domain.base import NodeId, ServiceId, StackId, TaskId, VolumeId, pairs, replace
-from skep.domain.rows.holds import VolumeLock
+from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.objects import LostVolume, Object, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
@@ -132,6 +132,14 @@ def test_dependent_waits_for_its_owner() -> None:
     assert cluster.put(pending("vpn.1")) == {"vpn.1": "no suitable node"}
     assert cluster.put() == {"app.1": "waiting for vpn.1: no suitable node"}
     assert cluster.put(node("n1")) == {"vpn.1": "n1", "app.1": "n1"}
+
+
+def test_dependent_names_the_operation_that_holds_its_owner() -> None:
+    vpn, hold = member("vpn"), ServiceHold(operation_id="move", reason="volume data is being moved")
+    cluster = Cluster(node("n1"), replace(vpn, holds=(hold,)), member("app", "vpn"))
+    placed = cluster.put(pending("vpn.1"), pending("app.1", "vpn.1"))
+    assert placed == {"app.1": "waiting for its owner: volume data is being moved"}
+    assert cluster.put(vpn) | cluster.put() == {"vpn.1": "n1", "app.1": "n1"}
 
 
 def test_reservations_are_summed_and_the_blocking_member_is_named() -> None:
