@@ -405,7 +405,7 @@ def test_rebalancing_keeps_all_replicas_running(jobs: dict[Job, Future[Any]], jo
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _jobs_for("affinity-storm", 0), ids=_name)
+@pytest.mark.parametrize("job", [("affinity", 1), ("affinity-storm", 0)], ids=str)
 def test_no_task_is_placed_against_its_affinity(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 

@@ -10,11 +10,13 @@ import pytest
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import CreateServiceRequest, DeployStackRequest
+from skep.domain.messages.oneoffs import StartOneOffRequest
 from skep.domain.releases import with_steps
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.order import Condition
@@ -40,6 +42,7 @@ from skep.manager.operations.rebalance.core.planner import Planner
 from skep.manager.workloads.authorization.core.writes import check_writes
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
+from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.support.affinity import different, list_one_sided, list_rules, list_violations, same
 from tests.trace import test_moves
 from tests.trace.support.stage import Stage
@@ -436,6 +439,15 @@ def test_an_update_that_its_rule_blocks_fails_instead_of_waiting() -> None:
     assert shop.live("web") == before
 
 
+def test_a_canary_stays_with_the_followers_and_away_from_the_rivals(shop: Shop) -> None:
+    canary = CanaryPolicy(strategy=UpdateStrategy.CANARY)
+    others = app("web", same("db")), app("batch", different("db"), replicas=2)
+    for version in (1, 2):
+        shop.release(*others, app("db", different("db"), v=version, canary=canary))
+    assert shop.on("db") == shop.on("web") * 2
+    assert {task.revision for task in shop.live("db")} == {1, 2}
+
+
 def test_a_plan_counts_on_the_rules_of_the_new_specs(shop: Shop) -> None:
     shop.release(app("web", replicas=3), app("db", replicas=3))
     specs = app("web", different("db"), replicas=3, per_node=1, v=2), app("db", v=2)
@@ -469,6 +481,14 @@ def test_jobs_and_steps_observe_the_rules(shop: Shop) -> None:
     web = app("web", same("db"), different("web"), pre_start=(Hook(command=("migrate",)),))
     shop.release(job, web, app("db", at="==n3"))
     assert shop.on("dump") == shop.on("web-pre-start-1") == ["n3"]
+
+
+def test_a_one_off_run_observes_the_rules_of_its_service(shop: Shop) -> None:
+    shop.release(app("web", same("db"), different("web")), app("db", at="==n3"))
+    message = StartOneOffRequest(request_id="r", ref="web")
+    shop.store.commit(lambda tx: start_one_off(tx, message, shop.env.ids.new_id))
+    shop.settle()
+    assert [task.node_id for task in shop.store.tables.all(Task) if task.origin] == ["n3"]
 
 
 def test_the_rule_of_a_member_applies_to_its_group(shop: Shop) -> None:

@@ -72,7 +72,7 @@ AFFINITY = {
     ),
     "a follower runs only with its target": _replace(rules, "plan_targets", (None, {}), MISPLACED),
     "a placement sees the earlier ones of its pass": _replace(
-        StackRules, "record", None, MISPLACED, UNSATISFIED
+        StackRules, "record", None, MISPLACED
     ),
     "a task does not repel its own successor": Ablation(
         _count_the_own_slot, "affinity", range(2), (UNSATISFIED,)

@@ -105,6 +105,9 @@ async def _separate(shop: _Shop, nodes: list[str]) -> None:
     for release in ("3", "4"):
         web = with_release(_service("web", different("web"), replicas=2), release)
         await shop.deploy(_stack(web, _service("db", replicas=0)))
+    # One pass sees three tasks that exclude each other, and only two nodes.
+    await shop.client.stacks.deploy(_stack(web, _service("db", different("db"), replicas=3)))
+    await asyncio.sleep(2.0)
     # The second service can run only where the first one does.
     await shop.deploy(_stack(_service("web", replicas=2), _service("db", replicas=0)))
     db = _service("db", at=f"=={nodes[0]}")
