@@ -104,7 +104,7 @@ def test_queries_leave_from_the_namespace_or_not_at_all(machines: Lab) -> None:
             assert look_up("unknown") == Rcode.NXDOMAIN
 
             machines.command(task, "nft", KILL_SWITCH)
-            await names.stop_process()
+            await names.close(leave=False)
             await names.apply([NET], [shared])
             assert (look_up("blocked.example"), look_up("web")) == (Rcode.SERVFAIL, Rcode.NOERROR)
             machines.command(task, "nft", "flush ruleset")
