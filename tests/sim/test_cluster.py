@@ -323,7 +323,7 @@ def test_jobs_run_on_time(jobs: dict[Job, Future[Any]], job: Job) -> None:
 
 
 @pytest.mark.parametrize(
-    "job", [("group-storm", 10), *(("group script", name) for name in groups.SCRIPTED)], ids=str
+    "job", [("group-storm", 308), *(("group script", name) for name in groups.SCRIPTED)], ids=str
 )
 def test_groups_stay_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

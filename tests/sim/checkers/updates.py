@@ -275,6 +275,9 @@ class UpdateChecker:
             and task.revision == new.task_revision
             and task.slot not in status.failed_slots
         ]
+        if new.id in self._members:
+            # An update does not wait for incomplete or additional instances.
+            serving = sorted(serving, key=lambda task: task.healthy_at_ns or 0)[:1]
         early = [task.name for task in serving if _is_watched(new, status, task, new.updated_at_ns)]
         if early or not serving:
             self.fail(f"{context}: proven too early, by {early or 'nothing'}")
@@ -324,6 +327,8 @@ class UpdateChecker:
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
         if tasks[-1].owner_task_ids and not tasks[-1].status.is_up:
             return True  # It may be waiting for its owners.
+        if service.id in self._members and tasks[-1].node_id is None:
+            return True  # Another member may not fit.
         if tasks[-1].pinned_node_id is not None:
             has_capacity = tasks[-1].node_id is not None or not tasks[-1].status.error
             current = (task for task in tasks if task.revision == service.task_revision)
