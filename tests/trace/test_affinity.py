@@ -83,7 +83,7 @@ class Shop(Stage):
         )
         self.wait()
 
-    def wait(self, rounds: int = 8) -> None:
+    def wait(self, rounds: int = 4) -> None:
         """Let time pass until everything has settled."""
         for _ in range(rounds):
             self.run()

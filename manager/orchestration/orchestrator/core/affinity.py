@@ -136,9 +136,7 @@ class AffinityMoves:
         layout = self.layout
         if not (task.node_id and task.is_wanted and task.status.is_up and task.status.is_healthy):
             return False
-        ranking = Ranking(layout, task)
-        current = ranking.measure_need(task.node_id)
-        better = {id_ for id_ in layout.nodes if ranking.measure_need(id_) < current}
+        better = Ranking(layout, task).list_more_needed(task.node_id)
         if not better or not layout.is_movable(task) or not (requirements := layout.read(task)):
             return False
         for node_id in sorted(better.intersection(layout.restrict(requirements))):

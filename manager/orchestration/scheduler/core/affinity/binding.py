@@ -20,7 +20,8 @@ from skep.manager.orchestration.scheduler.core.filters import (
     first_failed_filter,
 )
 
-_STEPS_PER_RULE = 10
+_STEPS_PER_RULE = 30
+_OUTRANKED = affinity_filter(f"{KEY} of its followers")
 
 
 @dataclass(frozen=True, eq=False)
@@ -36,8 +37,8 @@ class StackRules:
     def check(self, load: NodeLoad, requirements: TaskRequirements) -> Filter | None:
         """Return the filter of a rule that keeps a task off a node, or None."""
         task, node_id, layout = requirements.task, load.node.id, self.layout
-        if self.chosen is not None and node_id in self.chosen:
-            return None
+        if self.chosen:
+            return None if node_id in self.chosen else _OUTRANKED
         if self.awaits_targets:
             name = layout.vertices[task.service_id]
             link = rules.find_conflict(layout, name, layout.slot_of(task), node_id)
@@ -46,7 +47,7 @@ class StackRules:
             link = rules.find_violation(layout, load, requirements)
         if link is not None:
             return affinity_filter(f"{KEY} rule '{link.describe()}'")
-        return None if self.chosen is None else affinity_filter(f"{KEY} of its followers")
+        return None if self.chosen is None else _OUTRANKED
 
     def narrow(self, requirements: TaskRequirements, loads: Collection[NodeLoad]) -> StackRules:
         """Return the rules, restricted to the best of these nodes."""

@@ -48,7 +48,10 @@ class Ranking:
         self._layout, self._graph = layout, layout.graph
         self._name, self._slot = layout.vertices[task.service_id], layout.slot_of(task)
         self._footprint = layout.footprint(self._name)
-        self._hosts = self._footprint.list_hosts(self._slot)
+
+    @functools.cached_property
+    def _hosts(self) -> set[NodeId]:
+        return self._footprint.list_hosts(self._slot)
 
     def rank(self, load: NodeLoad, requirements: TaskRequirements) -> tuple[int, ...]:
         """Return the sort key of a node that the task fits on."""
@@ -67,6 +70,14 @@ class Ranking:
         """Return the part of a node's rank that other services cannot run without."""
         return -sum(node_id in nodes for nodes in self._demands), node_id in self.vacated
 
+    def list_more_needed(self, node_id: NodeId) -> set[NodeId]:
+        """Return the nodes for which `measure_need` is better than for this one."""
+        is_vacated = node_id in self.vacated
+        if not is_vacated and all(node_id in nodes for nodes in self._demands if nodes):
+            return set()
+        current = self.measure_need(node_id)
+        return {id_ for id_ in self._layout.nodes if self.measure_need(id_) < current}
+
     # ------------------------------------------------------------------------------- followers
 
     @functools.cached_property
@@ -84,7 +95,6 @@ class Ranking:
         """For each follower's slot that none of its target's nodes suits, the nodes that do."""
         layout, demands = self._layout, list[Nodes]()
         for target in self._preceded:
-            hosts = self._hosts if target == self._name else set()
             limits = {target: layout.list_eligible(target)}
             for name in (pending := [target]):
                 for follower in self._graph.followers_of(name):
@@ -92,6 +102,7 @@ class Ranking:
                         continue
                     pending.append(follower)
                     limit = limits[follower] = self._limit_follower(follower, name, limits[name])
+                    hosts = self._hosts if target == self._name else set()
                     options = (nodes & limit for nodes in layout.count_options(follower))
                     demands += (nodes for nodes in options if nodes.isdisjoint(hosts))
         return demands
