@@ -423,6 +423,19 @@ def test_rules_can_be_swapped_and_rolled_back(order: Sequence[str]) -> None:
     assert [task.revision for task in shop.live("web") + shop.live("db")] == [1, 1]
 
 
+def test_new_mutual_rules_settle_during_an_update() -> None:
+    shop = Shop(4)
+    near = app("a", same("b"), replicas=2, update=STOP_FIRST), app("b", update=STOP_FIRST)
+    shop.release(*near, app("c", replicas=3, update=STOP_FIRST))
+    shop.release(
+        app("a", replicas=3, update=STOP_FIRST),
+        app("b", same("c"), update=STOP_FIRST),
+        app("c", different("a"), same("b"), replicas=2, v=2, update=STOP_FIRST),
+    )
+    assert shop.on("c") == shop.on("b") * 2
+    assert not {*shop.on("a")} & {*shop.on("c")}
+
+
 def test_an_update_that_its_rule_blocks_fails_instead_of_waiting() -> None:
     shop = Shop(1)
     shop.release(app("web"), app("db"))

@@ -48,12 +48,16 @@ class AffinityMoves:
         self._reasons: dict[TaskId, str | None] = {}
 
     def find_eviction(self, task: Task) -> str | None:
-        """Return why a task must leave its node, or None. Jobs finish where they are."""
-        if task.node_id is None or task.run or self.layout.slot_of(task) == NO_SLOT:
+        """Return why a task must leave its node, or None. Jobs finish where they are.
+
+        A task moves only once it is up. Until then it would be replaced at once, and services that
+        react to each other's placements could do that without end.
+        """
+        if task.run or not task.status.is_up or self.layout.slot_of(task) == NO_SLOT:
             return None
         if task.id not in self._reasons:
             reason = None
-            if task.node_id in self.layout.nodes:
+            if task.node_id is not None and task.node_id in self.layout.nodes:
                 link = self._find_violation(task, task.node_id)
                 if link is not None:
                     reason = _explain(link)

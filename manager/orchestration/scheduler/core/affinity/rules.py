@@ -165,8 +165,13 @@ def has_left(layout: Layout, name: str, node_id: NodeId) -> bool:
     footprint = layout.footprint(name)
     if node_id in footprint.last_nodes.values() or footprint.list_desired(node_id):
         return False
-    tasks = footprint.staying.values()
-    return any(task.status.is_available and not task.steady_after_ns for task in tasks)
+    # A task that is being replaced counts too, or an update would cancel the followers' moves.
+    tasks = (task for on_node in footprint.present.values() for task in on_node.values())
+    return bool(footprint.staying) and any(
+        task.is_wanted and task.status.is_available and not task.steady_after_ns
+        for task in tasks
+        if layout.slot_of(task) in footprint.staying
+    )
 
 
 def find_missing_for_global(layout: Layout, name: str, node_id: NodeId) -> Link | None:
