@@ -155,8 +155,9 @@ def place_pending(
     reader = RequirementsReader(tx)
     requirements_of, budget = reader.read, PassBudget(reader, places, len(loads))
     unschedulable = _known_unschedulable(pending, usage, reader)
-    if unschedulable:
-        pending = [task for task in pending if task.id not in unschedulable]
+    pending = (
+        [task for task in pending if task.id not in unschedulable] if unschedulable else pending
+    )
     written: list[Placement] = []
     volumes: dict[str, tuple[VolumeLocation, ...]] = {}
     changes = message_updates = 0
@@ -169,9 +170,10 @@ def place_pending(
         if placement.node_id is None and _starts_later(tx, placement.task):
             candidates = _list_replaceable(tx, placement.task, slot_of)
             placement = place_as_replacement(placement, loads, requirements_of, places, candidates)
+            _index_replacement(placement, usage, reader)
         undecided.pop(placement.task.id)
         key = placement.task.service_id, placement.task.revision
-        if placement.explanation and placement.task.id not in unschedulable and key not in rejected:
+        if placement.problem and placement.task.id not in unschedulable and key not in rejected:
             _cache_failure(placement, usage, requirements_of)
             rejected.add(key)
         task = apply_placement(placement, tx.now_ns)
@@ -201,6 +203,11 @@ def place_pending(
     _delay_retries(usage, written, tx.now_ns)
     write_locations(tx, volumes, new_id)
     return _restart_deadlines(tx, written)
+
+
+def _index_replacement(placement: Placement, usage: Usage, reader: RequirementsReader) -> None:
+    if placement.node_id and (requirements := reader.without_storage(placement.task)):
+        usage.index.refresh_task(usage.loads[placement.node_id], requirements)
 
 
 def _delay_retries(usage: Usage, written: list[Placement], now_ns: int) -> None:

@@ -56,15 +56,32 @@ class RequirementsReader:
         self._rules: dict[ServiceId, StackRules | None] = {}
         self._layouts: dict[str, Layout] = {}
         self._granted: dict[ServiceId, dict[int, int]] = {}
+        self._uniform: dict[tuple[ServiceId, int], TaskRequirements] = {}
         self._planned: dict[ServiceId, Service] = {}
         self._paused: dict[ServiceId, dict[int | NodeId, int]] = {}
 
     def read(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements, or None if its revision was deleted."""
+        key = task.service_id, task.revision
+        if key in self._uniform and not task.owner_task_ids:
+            return replace(self._uniform[key], task=task)
         requirements, rules = self.read_without_affinity(task), self.find_rules(task.service_id)
+        if rules is None and requirements is not None and self._is_uniform(requirements):
+            self._uniform[key] = requirements
         if rules is None or requirements is None or task.owner_task_ids:
             return requirements
         return replace(requirements, affinity=rules)
+
+    def _is_uniform(self, requirements: TaskRequirements) -> bool:
+        """Return whether all unbound tasks of a revision have these requirements."""
+        task = requirements.task
+        return not (
+            task.owner_task_ids
+            or requirements.members
+            or requirements.spec.reservations.memory_bytes
+            or task.service_id in self._held
+            or self.may_have_storage(task)
+        )
 
     def find_rules(self, service_id: ServiceId) -> StackRules | None:
         """Return the affinity rules of a service's stack, or None unless one concerns it."""

@@ -121,8 +121,8 @@ class Usage:
     def assigned(self, view: View, task: Task, *, has_rules: bool = False) -> None:
         """Record that a pending task was assigned to a node.
 
-        The node's load already includes the task. With affinity rules (`has_rules`), the node may
-        now suit the task's followers.
+        The node's load and `index` already include the task. With affinity rules (`has_rules`), the
+        node may now suit the task's followers.
         """
         self.may_have_capacity |= has_rules
         assert task.node_id is not None
@@ -132,8 +132,7 @@ class Usage:
             self.due.pop(task.id, None)
         # Cache the requirements. If the assignment is not committed, they are needed to undo it
         # even if the service has been deleted.
-        if (requirements := self._requirements_of(view, task)) is not None:
-            self.index.refresh_task(self.loads[task.node_id], requirements)
+        self._requirements_of(view, task)
 
     def wake_dependents(self, owner: Task) -> None:
         """Queue the tasks that wait for an owner, which has just got a node or an error."""

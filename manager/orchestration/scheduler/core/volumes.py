@@ -105,8 +105,12 @@ class VolumeLocations:
         """
         if requirements.companions:
             return self._restrict_group(requirements)
-        if requirements.task.owner_task_ids:
+        task = requirements.task
+        if task.owner_task_ids:
             return self._restrict_to_owners(requirements)
+        is_pinned = task.pinned_node_id or task.target_node_id
+        if not (is_pinned or requirements.volumes) and requirements.path_nodes is None:
+            return requirements
         return self._restrict_alone(requirements)
 
     def restrict_as_member(self, requirements: TaskRequirements) -> TaskRequirements:
