@@ -297,6 +297,16 @@ def test_a_target_returns_to_the_data_of_its_follower_after_a_drain(shop: Shop) 
     assert shop.on("web") == shop.on("db") == ["n1"]
 
 
+def test_mutual_followers_return_to_the_data_of_a_third(shop: Shop) -> None:
+    shop.release(app("a", same("b")), app("b", same("a")), app("log", same("a"), data=True))
+    shop.kill_node("n1")
+    shop.wait()
+    assert shop.on("a") == shop.on("b") == ["n2"]
+    shop.register("n1")
+    shop.wait()
+    assert shop.on("a") == shop.on("b") == shop.on("log") == ["n1"]
+
+
 def test_a_drain_names_the_rule_that_keeps_a_task_from_moving(shop: Shop) -> None:
     shop.release(app("web", same("db")), app("db", data=True))
     assert list_drain_warnings(shop.store.tables, [shop.node("n1")])[-1] == (

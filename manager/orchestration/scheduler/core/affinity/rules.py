@@ -107,6 +107,10 @@ def _may_precede(layout: Layout, link: Link, slot: RunSlot, node_id: NodeId) -> 
     if footprint.staying and link.source not in list_reachable((target,), graph.targets_of):
         return False
     unplaced = layout.count_unplaced(target)
+    if footprint.staying and _is_needed_by_outsider(layout, link, node_id):
+        # The target's tasks follow from the nodes that this slot leaves without the follower.
+        source = layout.footprint(link.source)
+        unplaced += sum(not source.is_host(host, slot) for host in footprint.list_hosts())
     if not unplaced or node_id not in eligible or find_conflict(layout, target, NO_SLOT, node_id):
         return False
     if layout.footprint(link.source).last_nodes.get(slot) == node_id:
@@ -121,6 +125,18 @@ def _may_precede(layout: Layout, link: Link, slot: RunSlot, node_id: NodeId) -> 
         if host in eligible and not footprint.is_host(host)
     }
     return node_id in promised or len(promised) < unplaced
+
+
+def _is_needed_by_outsider(layout: Layout, link: Link, node_id: NodeId) -> bool:
+    """Return whether a follower of a cycle could use this node, but none that the cycle has."""
+    graph, hosts = layout.graph, layout.footprint(link.target).list_hosts()
+    cycle = list_reachable((link.source,), graph.targets_of)
+    return any(
+        node_id in nodes and nodes.isdisjoint(hosts)
+        for name in list_reachable((link.source,), graph.followers_of)
+        if name not in cycle and not layout.is_global(name)
+        for nodes in layout.count_options(name)
+    )
 
 
 def _find_without_capacity(
