@@ -194,6 +194,41 @@ def test_namespace_is_released_after_its_dependents_are_killed(
     on_bench(tmp_path, docker, body)
 
 
+def test_dependent_cannot_be_restarted_without_the_agent(tmp_path: Path, docker: Dockerd) -> None:
+    if docker.kind.is_podman:
+        pytest.skip("Podman does not use Skep's runtime")
+
+    async def body(bench: Bench) -> None:
+        await run(bench, member("vpn", on_network=True))
+        await run(bench, member("app", STUBBORN, VPN, container=NETWORK))
+        await bench.engine.close()
+        with pytest.raises(ApiError, match="only supports containers started by the Skep agent"):
+            docker.call("POST", "/containers/app.3.app/restart")
+        await bench.restart()
+
+    on_bench(tmp_path, docker, body)
+
+
+def test_restart_that_overtakes_the_record_of_the_exit_is_undone(
+    tmp_path: Path, docker: Dockerd
+) -> None:
+    async def body(bench: Bench) -> None:
+        await run(bench, member("vpn", on_network=True))
+        await run(bench, member("app", STUBBORN, VPN, container=NETWORK))
+        await run(bench, member("tail", container=ContainerSpec(network_mode="none")))
+        await bench.engine.watch.attempted.wait()
+        task = bench.engine._get(TAIL)
+        async with task.lock:
+            await asyncio.to_thread(docker.call, "POST", "/containers/tail.3.tail/restart?t=0")
+            # Events arrive in order, so the engine has then handled the start.
+            await asyncio.to_thread(docker.call, "POST", "/containers/app.3.app/kill")
+            await eventually(lambda: bench.engine._get(APP).has_died)
+        await bench.wait_for_exit(TAIL)
+        await eventually(lambda: not docker.inspect("tail.3.tail")["State"]["Running"])
+
+    on_bench(tmp_path, docker, body)
+
+
 def test_stop_signal_from_outside_kills_the_dependents_first(
     tmp_path: Path, docker: Dockerd
 ) -> None:

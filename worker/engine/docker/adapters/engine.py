@@ -560,6 +560,8 @@ class DockerEngine:
             self._tasks.record_start(task, started)
             await self._work.in_thread(self._files.write, task.record)
             if record.network_owner_id is not None:
+                # The runtime now refuses a restart, whose processes nothing would watch.
+                await self._work.in_thread(self._files.unlink, record.container_id)
                 await self.groups.update_watchdog()
             if record.steps:
                 self._work.spawn(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))

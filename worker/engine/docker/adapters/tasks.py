@@ -212,7 +212,7 @@ class TaskTracker:
             case "die":
                 task.has_died, task.die_exit_code = True, int(attributes.get("exitCode") or 0)
                 task.notify()
-            case "start" if task.record.exit is not None:
+            case "start" if task.has_died or task.record.exit is not None:
                 self._work.spawn(f"docker-again-{task.record.task_id}", self._kill_restarted(task))
             case "start":
                 task.is_unlisted = False  # The last listing may predate the container.
@@ -221,7 +221,9 @@ class TaskTracker:
                 task.notify()
 
     async def _kill_restarted(self, task: TrackedTask) -> None:
-        """Kill a container that was restarted externally after its task was replaced."""
+        """Kill a container that was restarted externally after its task had exited."""
+        # The first exit may not have been recorded yet, and the kill must not change its status.
+        await task.ended.wait()
         container_id = task.record.container_id
         with contextlib.suppress(Retryable, Rejected, ApiError):
             details = await self.inspect(container_id)
