@@ -15,6 +15,7 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import ServiceSpec
 
 SERVICE_PREFIX = "service:"
+SHAREABLE = "shareable"
 NAMESPACE_KEYS = ("network_mode", "pid", "ipc")
 """The fields of `ContainerSpec`, and the keys of a stack file, that can name an owner."""
 
@@ -42,6 +43,12 @@ def _parse_owners(*modes: str) -> tuple[str, ...]:
 def owners_of(spec: ServiceSpec) -> tuple[str, ...]:
     """Return the services whose namespaces a service joins."""
     return namespace_owners(spec.task.run.container)
+
+
+def can_share_ipc(spec: ServiceSpec) -> bool:
+    """Return whether other containers can join a service's IPC namespace."""
+    mode = spec.task.run.container.ipc
+    return mode == SHAREABLE or bool(owner_in(mode))
 
 
 def network_owner_of(spec: ServiceSpec) -> str:

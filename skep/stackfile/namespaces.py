@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from skep.domain.groups import NAMESPACE_KEYS, SERVICE_PREFIX, find_groups
+from skep.domain.base import replace
+from skep.domain.groups import NAMESPACE_KEYS, SERVICE_PREFIX, SHAREABLE, find_groups, owner_in
 from skep.domain.spec.modes import with_replicas
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.stackfile import keys, nodes
 from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.variables import PROFILES_VARIABLE
@@ -94,6 +95,22 @@ def _describe_unknown(
         )
     hint = keys.did_you_mean(target, services) or "; namespaces can be shared only within a stack"
     return f"service '{target}' is not defined{hint}"
+
+
+def share_ipc(specs: Sequence[ServiceSpec]) -> Iterator[ServiceSpec]:
+    """Yield the specs, with `ipc: shareable` as the default for the owners of an IPC namespace.
+
+    It is not the default for all services, because Docker mounts a shareable /dev/shm in its data
+    directory, where containers such as log collectors can read it.
+    """
+    owners = {owner_in(spec.task.run.container.ipc) for spec in specs}
+    for spec in specs:
+        run = spec.task.run
+        if spec.name in owners and spec.task.engine == DOCKER and not run.container.ipc:
+            run = replace(run, container=replace(run.container, ipc=SHAREABLE))
+            yield replace(spec, task=replace(spec.task, run=run))
+        else:
+            yield spec
 
 
 def inherit_counts(

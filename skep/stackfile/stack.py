@@ -37,7 +37,7 @@ from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
 from skep.stackfile.links import WHOLE_FILE, IncludeResolver
 from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_all
-from skep.stackfile.namespaces import inherit_counts, read_namespaces
+from skep.stackfile.namespaces import inherit_counts, read_namespaces, share_ipc
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
 from skep.stackfile.peers import connect_peers
@@ -373,9 +373,9 @@ def _complete_mounts(
 def _pair_members(
     services: list[ParsedService], cursors: Mapping[str, Cursor], order: Order
 ) -> list[ParsedService]:
-    """Complete the replica counts of services that share namespaces, and validate their groups."""
+    """Complete the specs of services that share namespaces, and validate their groups."""
     explicit = {item.spec.name for item in services if item.has_explicit_replicas}
-    by_name, explicit = inherit_counts([item.spec for item in services], explicit)
+    by_name, explicit = inherit_counts([*share_ipc([item.spec for item in services])], explicit)
     specs, dependencies = list(by_name.values()), (item.spec for item in order)
     for problem in (*find_problems(specs, dependencies), *find_count_problems(specs)):
         cursor = cursors[problem.service]

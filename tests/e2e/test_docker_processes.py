@@ -198,7 +198,8 @@ def test_dependent_shares_its_owners_namespaces_and_is_killed_without_the_agent(
     """The other tests of groups are in tests/engines."""
 
     async def body(bench: Bench) -> None:
-        owner = replace(assignment("t1", *STUBBORN, on_network=True), stack="shop")
+        shareable = ContainerSpec(ipc="shareable")
+        owner = assignment("t1", *STUBBORN, on_network=True, container=shareable)
         modes = ContainerSpec(network_mode="service:web", ipc="service:web")
         dependent = assignment("t2", *STUBBORN, container=modes)
         dependent = replace(dependent, task=replace(dependent.task, owner_task_ids=(T1,)))

@@ -17,6 +17,7 @@ OWNER = {
     "command": ["sh", "-c", "echo tunnel >/dev/shm/name; echo vpn is up; exec sleep 1000"],
     "healthcheck": {"test": ["CMD", "test", "-e", "/dev/shm/name"], "interval": "1s"},
     "stop_signal": "SIGKILL",
+    "ipc": "shareable",
 }
 # The server does not listen on loopback.
 SERVE = "cp /dev/shm/name /tmp/index.html; echo app is up; httpd -f -h /tmp -p $$(hostname -i):8080"

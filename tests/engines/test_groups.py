@@ -40,6 +40,7 @@ pytestmark = pytest.mark.process
 VPN, APP, TAIL = TaskId("vpn"), TaskId("app"), TaskId("tail")
 STUBBORN = "echo up; exec sleep 1000"
 NETWORK = ContainerSpec(network_mode="service:vpn")
+SHAREABLE = ContainerSpec(ipc="shareable")
 
 
 @pytest.fixture(
@@ -90,8 +91,8 @@ def test_dependents_share_namespaces_and_files(
     tmp_path: Path, docker: Dockerd, on_network: bool
 ) -> None:
     async def body(bench: Bench) -> None:
-        # The owner does not know that it will have dependents.
-        owner = await run(bench, member("vpn", on_network=on_network))
+        own = replace(SHAREABLE, network_mode="" if on_network else "none")
+        owner = await run(bench, member("vpn", on_network=on_network, container=own))
         modes = replace(NETWORK, pid="service:vpn", ipc="service:vpn", init=True)
         app = await run(bench, member("app", "httpd -f -p 8080", VPN, container=modes))
         chained = ContainerSpec(network_mode="service:app")
@@ -274,7 +275,7 @@ def test_dependent_is_killed_without_the_agent_and_the_engine(
     tmp_path: Path, docker: Dockerd
 ) -> None:
     async def body(bench: Bench) -> None:
-        owner = await run(bench, member("vpn", on_network=True))
+        owner = await run(bench, member("vpn", on_network=True, container=SHAREABLE))
         app = await run(bench, member("app", STUBBORN, VPN, container=NETWORK))
         docker.kill(signal.SIGTERM)
         docker.start()

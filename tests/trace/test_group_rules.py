@@ -127,6 +127,7 @@ INVALID: dict[str, tuple[Callable[[Stage], object], str]] = {
     "missing owner": (lambda s: update(s, app(owner="shop_gone")), "of its stack"),
     "cycle": (lambda s: update(s, vpn(pid="service:shop_app")), "each other's namespaces"),
     "host network": (lambda s: update(s, vpn(network_mode="host")), "the host's namespace"),
+    "private IPC": (lambda s: update(s, app(ipc="service:shop_vpn")), "set 'ipc: shareable'"),
     "count": (lambda s: create(s, member("x", 1, "shop_vpn", replicas=2)), "run in pairs"),
     "counts": (lambda s: deploy(s, shop(vpn(replicas=2), app(replicas=3))), "run in pairs"),
     "removal": (
@@ -232,7 +233,7 @@ def test_docker_clients_preserve_a_shared_namespace() -> None:
 
 def test_deployer_can_use_a_group_of_ordinary_services() -> None:
     joins: dict[str, Any] = {"pid": "service:shop_vpn", "ipc": "service:shop_vpn"}
-    stage = start(vpn(), app(**joins), user=ANNA)
+    stage = start(vpn(ipc="shareable"), app(**joins), user=ANNA)
     update(stage, app(2, **joins), ANNA)
     permissions.check_access(stage.store.tables, ANNA, stage.service("shop_app"), "enter it")
     call(stage, services.remove_service, remove_request("shop_app"), ANNA)

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 
 from skep.domain.base import TaskId
-from skep.domain.groups import owner_in, owners_of
+from skep.domain.groups import can_share_ipc, owner_in, owners_of
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.states import DesiredState
 from skep.worker.core.events import EventTime, TaskEffect
@@ -109,11 +109,15 @@ class Groups:
 
     def _find_blocker(self, task_id: TaskId) -> str:
         machine = self._tasks[task_id]
+        ipc_owner = owner_in(machine.assignment.spec.task.run.container.ipc)
         for owner_id in machine.assignment.task.owner_task_ids:
             if (owner := self._tasks.get(owner_id)) is None:
                 return f"waiting for its owner, task {owner_id[:12]}, to be assigned to the node"
+            task = owner.assignment.task
+            if task.service_name == ipc_owner and not can_share_ipc(owner.assignment.spec):
+                return f"waiting for {task.name} to be updated: its IPC namespace is private"
             if not owner.can_be_joined:
-                return f"waiting for {owner.assignment.task.name} to become healthy"
+                return f"waiting for {task.name} to become healthy"
         return self._find_violation(machine)
 
     def _find_violation(self, machine: TaskMachine) -> str:

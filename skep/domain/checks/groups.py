@@ -10,7 +10,14 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from skep.domain.groups import NAMESPACE_KEYS, Group, find_groups, owner_in, owners_of
+from skep.domain.groups import (
+    NAMESPACE_KEYS,
+    Group,
+    can_share_ipc,
+    find_groups,
+    owner_in,
+    owners_of,
+)
 from skep.domain.options.constraints import parse_constraint
 from skep.domain.options.types import word
 from skep.domain.spec.order import Dependency, DependencyGraph
@@ -167,7 +174,7 @@ def _describe_unusable(spec: ServiceSpec, key: str, name: str, owner: ServiceSpe
     mode = getattr(owner.task.run.container, key)
     if mode == "host":
         return f"{name!r} uses the host's namespace; set '{key}: host' for {spec.name!r} instead"
-    if key == "ipc" and mode in ("private", "none"):
+    if key == "ipc" and not can_share_ipc(owner):
         return f"{spec.name!r} cannot join a private namespace; set 'ipc: shareable' for {name!r}"
     return ""
 

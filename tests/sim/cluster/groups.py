@@ -37,7 +37,7 @@ def build_member(name: str, *, network: str = "", pid: str = "", ipc: str = "") 
         command=(name,),
         health=HEALTH,
         stop_grace_ns=SECOND_NS,
-        container=ContainerSpec(**modes),
+        container=ContainerSpec(**{"ipc": "shareable", **modes}),
     )
     task = TaskSpec(run=run, engine=DOCKER, restart=RestartPolicy(delay_ns=0))
     return ServiceSpec(name=name, task=task, update=POLICY)

@@ -42,6 +42,12 @@ def test_namespace_names_its_owner_and_implies_a_dependency(key: str, value: str
     assert parse(json.dumps(written)).services[1].task.run == app.task.run
 
 
+@pytest.mark.parametrize(("key", "mode"), [("ipc", "shareable"), ("pid", "")])
+def test_only_the_owner_of_an_ipc_namespace_is_shareable(key: str, mode: str) -> None:
+    vpn, _, db = parse(pair(app=f"{key}: 'service:vpn'", more="db: {image: x}")).services
+    assert (vpn.task.run.container.ipc, db.task.run.container.ipc) == (mode, "")
+
+
 def test_explicit_dependency_keeps_its_condition() -> None:
     spec = parse(pair(app=f"{JOIN}, depends_on: {{vpn: {{condition: service_healthy}}}}"))
     assert [item.condition for item in spec.dependencies] == [Condition.HEALTHY]

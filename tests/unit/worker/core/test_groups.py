@@ -40,7 +40,7 @@ def member(name: str, *owners: str, run: dict[str, Any] | None = None, **modes: 
     )
 
 
-VPN = member("vpn")
+VPN = member("vpn", ipc="shareable")
 CHECKED_VPN = member("vpn", run={"health": CHECK})
 APP = member("app", "vpn", network_mode="service:vpn")
 TAIL = member("tail", "app", network_mode="service:app")
@@ -332,3 +332,11 @@ def test_attached_run_is_prepared_only_once_it_can_join() -> None:
     node.now += 1
     node.due(Call.PREPARE, "app")
     assert node.last(Call.PREPARE, "app").task.owner_task_ids == ("vpn",)
+
+
+def test_dependent_waits_for_an_owner_that_can_share_its_ipc_namespace() -> None:
+    node = running(member("vpn"))
+    node.change(READER)
+    node.done(Call.PREPARE, "reader")
+    assert node.called(Call.START) == []
+    assert "to be updated: its IPC namespace is private" in node.status("reader").message

@@ -147,9 +147,6 @@ def _list_storage(inputs: ContainerInputs) -> tuple[str, ...]:
 def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, Any]:
     """Build the body of POST /containers/create. Raises Rejected if the spec cannot run here."""
     container = resolve_modes(inputs.run.container, inputs.joined)
-    if inputs.assignment.stack and not container.ipc:
-        # A dependent may be added at any time, and must not require a new container for its owner.
-        container = replace(container, ipc="shareable")
     run = replace(inputs.run, container=container)
     inputs = replaced(inputs, run=run)
     if not (run.command or run.args or inputs.image.entrypoint or inputs.image.command):

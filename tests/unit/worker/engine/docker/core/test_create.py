@@ -86,7 +86,6 @@ PLAIN = {
     "Healthcheck": {"Test": ["NONE"]},
     "HostConfig": {
         "RestartPolicy": {"Name": "no"},
-        "IpcMode": "shareable",
         "OomScoreAdj": 500,
         "LogConfig": {"Type": "json-file", "Config": {"max-size": "10485760", "max-file": "2"}},
         "NetworkMode": "bridge",
@@ -115,7 +114,7 @@ def test_a_container_on_skeps_networks() -> None:
     body = body_of(creation(RunSpec(container=container), JOINED))
     assert body["HostConfig"] == {
         "OomScoreAdj": 500,
-        **{key: PLAIN["HostConfig"][key] for key in ("RestartPolicy", "LogConfig", "IpcMode")},  # type: ignore[index]
+        **{key: PLAIN["HostConfig"][key] for key in ("RestartPolicy", "LogConfig")},  # type: ignore[index]
         "NetworkMode": "none",
         "Runtime": "skep",
         "Dns": ["127.0.0.11"],
