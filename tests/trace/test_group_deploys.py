@@ -159,6 +159,17 @@ def test_renamed_dependent_frees_its_ports_and_is_restored_by_a_rollback(stage: 
     assert serving(stage) == {"vpn": 1, "app": 1}
 
 
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_pruned_dependent_does_not_follow_its_owner_to_an_earlier_version(
+    stage: Stage, is_rollback: bool
+) -> None:
+    release(stage, stack(vpn()))
+    release(stage, stack(vpn(2), app()))
+    deploy(stage, stack(vpn()), prune=True, rollback=is_rollback)
+    stage.settle()
+    assert not any(task.is_wanted for task in stage.tasks("shop_app"))
+
+
 @pytest.mark.parametrize(("owner", "dependent"), [(CRASHING, 2), (2, CRASHING)])
 def test_failed_member_rolls_back_the_group_and_its_count(
     stage: Stage, owner: int, dependent: int

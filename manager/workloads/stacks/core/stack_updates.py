@@ -341,8 +341,11 @@ def _continue_update(
 def _retire_displaced(tx: Transaction, update: StackUpdate) -> None:
     """Remove the pruned dependents of the groups whose new tasks are starting."""
     for change in update.services if update.removed else ():
-        service = None if change.is_waiting else tx.named(Service, change.name)
-        if service is not None and (change.before or 0) < service.task_revision:
+        if change.is_waiting or (service := tx.named(Service, change.name)) is None:
+            continue
+        # A return to an earlier spec lowers the task revision.
+        before = tx.get(Revision, revision_id(service.id, change.before or 0))
+        if before is None or before.task_revision != service.task_revision:
             for row in list_displaced(tx, service, update.removed):
                 retire(tx, row)
 
