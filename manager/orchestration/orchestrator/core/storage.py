@@ -44,9 +44,10 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
     # The oldest task in a slot holds the data.
     tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_at_ns, task.id))
     desired = [task for task in tasks if task.is_wanted and task.node_id is not None]
+    # After a scale-down, wait until the remaining slot has been determined. Other data may give
+    # precedence to a slot that is not running.
+    has_one_slot = len({t.slot for t in tasks if t.desired_state is not DesiredState.REMOVE}) == 1
     tasks = [task for task in tasks if _may_own_data(service, task)]
-    # After a scale-down, wait until the remaining slot has been determined.
-    has_one_slot = len({task.slot for task in desired}) == 1
     unrecorded = [
         task
         for task in desired
