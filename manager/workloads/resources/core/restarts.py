@@ -13,6 +13,7 @@ from skep.domain.rows.stacks import Stack
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.orchestration.volumes.divergence import why_must_keep
 
@@ -21,8 +22,9 @@ def check_restarts(tx: Transaction) -> None:
     """Raise CallError if the writes of a transaction would stop a task that must keep running."""
     for old, new in tx.rows():
         for task in _list_stopped(tx, old, new):
-            if reason := why_must_keep(tx, task):
-                raise failed_precondition(reason)
+            for member in (task, *list_bound(tx, task)):
+                if reason := why_must_keep(tx, member):
+                    raise failed_precondition(reason)
 
 
 def _list_stopped(view: View, old: Object | None, new: Object | None) -> Iterable[Task]:
