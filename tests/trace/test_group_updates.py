@@ -284,12 +284,13 @@ def test_update_reaches_a_failing_slot_while_the_budget_protects_the_others(stag
     assert versions(stage, "vpn") == [2, 2]
 
 
-def test_update_is_incomplete_while_a_slot_lacks_its_new_owner(stage: Stage) -> None:
+def test_update_fails_if_a_slot_will_not_get_its_new_owner(stage: Stage) -> None:
     owner = vpn(replicas=2, restart=RestartPolicy(condition=RestartCondition.NONE))
     deploy(stage, owner, vpn(1, "app", replicas=2))
     stage.fail("vpn.2")
     stage.settle()
     update(stage, app(2))
     run(stage)
-    assert versions(stage, "app") == [2, 1]
-    assert status_of(stage, "app").state is UpdateState.UPDATING
+    assert versions(stage, "app") == [1, 1]
+    assert status_of(stage, "app").state is UpdateState.ROLLBACK_COMPLETED
+    assert "its owner vpn has exited" in reveal(status_of(stage, "app").message)

@@ -25,6 +25,8 @@ from skep.manager.orchestration.services.groups import group_of
 Pending = Mapping[str, Sequence[ServiceSpec]]
 """By owner, the dependents that a deploy has not applied yet."""
 
+_FAILED = (TaskState.FAILED, TaskState.REJECTED)
+
 
 class Dependents(NamedTuple):
     """The direct dependents that the tasks of a service may have to wait for."""
@@ -100,18 +102,43 @@ def evaluate_instance(
         other.status.listening
         for other in (task, *(other for row in servers for other in available[row.name]))
     }
+    has_served = old.has_served or is_serving
+    if not has_served and task.status.may_be_available:
+        has_served = not awaited or _may_take_over(view, task, {n: bound[n] for n in awaited})
     return InstanceStatus(
         members=tuple(sorted(available)),
         awaited=awaited,
         is_health_unknown=any(
             tasks and not any(other.is_available for other in tasks) for tasks in available.values()
         ),
-        has_served=old.has_served or is_serving or (task.status.may_be_available and not awaited),
+        has_served=has_served,
         awaits_check=any(_has_check(*member) for member in missing),
         is_unready=any(_is_unready(other) for _, tasks in missing for other in tasks),
         has_no_listener=not awaited and listening - {Listening.UNKNOWN} == {Listening.WAIVED},
         changed_at_ns=old.changed_at_ns if bool(awaited) == bool(old.awaited) else now_ns,
     )
+
+
+def _may_take_over(view: View, task: Task, awaited: Mapping[str, Sequence[Task]]) -> bool:
+    """Return whether an owner continues the service of its slot without some of its dependents.
+
+    Each of them must have failed next to it, or be missing from the instance that it replaces.
+    A failing sidecar would otherwise turn any replacement of its owner into an outage.
+    """
+    served = [
+        (t, t.instance) for t in _list_slot(view, task) if t.instance and t.instance.has_served
+    ]
+    lacking = {name for old, instance in served if old.is_wanted for name in instance.awaited}
+    return bool(served) and all(
+        name in lacking or any(other.status.state in _FAILED for other in tasks)
+        for name, tasks in awaited.items()
+    )
+
+
+def _list_slot(view: View, task: Task) -> list[Task]:
+    """Return the other tasks in a task's slot."""
+    tasks = view.tasks_of_service(task.service_id)
+    return [other for other in tasks if other.slot == task.slot and other.id != task.id]
 
 
 def _has_check(service: Service, tasks: Sequence[Task]) -> bool:
@@ -178,6 +205,8 @@ def update_instances(tx: Transaction, task_ids: Iterable[TaskId]) -> None:
         if instance != task.instance:
             tx.update(replace(task, instance=instance))
             queue += task.owner_task_ids
+            if instance is not None and instance.has_served and task.is_wanted:
+                queue += (other.id for other in _list_slot(tx, task))
 
 
 def are_instances_current(view: View, task_ids: Iterable[TaskId]) -> bool:

@@ -17,7 +17,9 @@ class InstanceStatus(Struct, frozen=True, kw_only=True):
     is_health_unknown: bool = False
     """Whether a member was available, but its health can no longer be confirmed."""
     has_served: bool = False
-    """Whether the task has been available together with all of its members."""
+    """Whether the task has been available together with all of its members, or has taken over from
+    such a task although some members do not work.
+    """
     awaits_check: bool = False
     """Whether an awaited member shares the task's network, and has a health or readiness check."""
     is_unready: bool = False

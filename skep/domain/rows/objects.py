@@ -650,6 +650,15 @@ class Task(Object, frozen=True, kw_only=True):
         return self.status.may_be_available and not self.awaits_instance
 
     @property
+    def may_serve_alone(self) -> bool:
+        """Whether the task lacks dependents, but gets traffic while no instance is complete."""
+        instance = self.instance
+        if instance is None or not (instance.awaited and instance.has_served):
+            return False
+        is_listening = self.status.listening not in _NOT_LISTENING
+        return self.status.may_be_available and is_listening and not instance.awaits_check
+
+    @property
     def awaits_instance(self) -> bool:
         """Whether the task waits for a dependent, or for a listener in its network namespace."""
         return self.status.listening in _NOT_LISTENING or (

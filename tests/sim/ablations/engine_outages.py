@@ -51,7 +51,7 @@ ENGINE_OUTAGES = {
         Snapshot, "can_move_start_first", lambda *_: True, _LASTING, "with storage was replaced"
     ),
     "a task of unknown health awaits its replacement": _without(
-        eviction, "may_serve", slots.is_running, _LASTING, "stops serving"
+        eviction, "may_get_traffic", slots.is_running, _LASTING, "stops serving"
     ),
     "a running hook outlasts an engine's restart": _without(
         Snapshot, "_has_process", lambda _, task: task.status.is_up, _SLOW, DISTURBED

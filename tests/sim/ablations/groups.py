@@ -62,7 +62,7 @@ GROUPS = {
         _replace(Snapshot, "_displaced", {}), "follow", "has not moved", "not converged"
     ),
     "the old instance runs until the new one serves": _ablate(
-        _replace(reconcile, "is_running", _is_task_available), "update each", "only slots"
+        _replace(reconcile, "supersedes", _is_task_available), "update each", "only slots"
     ),
     "a dependent stops first in its network namespace": _ablate(
         _replace(snapshot, "_find_network_owner", lambda _: ""), "update each", "runs twice"

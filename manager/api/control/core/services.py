@@ -38,7 +38,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
-from skep.manager.orchestration.orchestrator.core.slots import is_live, may_serve, sort_by_age
+from skep.manager.orchestration.orchestrator.core.slots import is_live, may_get_traffic, sort_by_age
 from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.budgets import find_budget
@@ -257,7 +257,7 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
     is_job = service is None or service.spec.mode.is_job
     # An unready member must go through the orchestrator too, which enforces its budget.
     is_member = service is not None and is_live(task) and find_budget(tx, service) is not None
-    is_graceful = (may_serve(task) or is_member) and not is_job
+    is_graceful = (may_get_traffic(task) or is_member) and not is_job
     if is_graceful and slot_tasks[-1].id != task.id:
         # The task is already being replaced.
         return slot_tasks[-1]
@@ -400,6 +400,7 @@ def rollback_service(
     rolled_back = warn_of_waiting_change(tx, service, rolled_back)
     rolled_back = _check_neighbors(tx, rolled_back, service.spec, is_rollback=True)
     rolled_back = replace(rolled_back, notes=(*rolled_back.notes, *notes))
+    start_owners(tx, find(tx, Service, service.id))
     return with_storage_notes(tx, rolled_back, service.spec)
 
 

@@ -19,7 +19,7 @@ from skep.domain.rows.reboots import AvailableTasks, Interruption, InterruptionK
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceMode
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.orchestrator.core.slots import may_serve
+from skep.manager.orchestration.orchestrator.core.slots import may_get_traffic
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.storage.core.pool import is_healed
 from skep.manager.workloads.resources.core.autolock import unlock_key
@@ -76,7 +76,7 @@ def _describe_cluster(
 
 
 def _describe_services(view: View, node: Node) -> Iterator[str]:
-    tasks = [task for task in view.tasks_of_node(node.id) if may_serve(task) and not task.run]
+    tasks = [task for task in view.tasks_of_node(node.id) if may_get_traffic(task) and not task.run]
     if not tasks:
         if node.availability is Availability.ACTIVE:
             yield from list_sleeper_warnings(view, [node])

@@ -131,12 +131,7 @@ def _with_incomplete_instances(tasks: list[Task]) -> list[Task]:
     """
     if any(map(is_serving, tasks)):
         return tasks
-    return [
-        replace(task, instance=None)
-        if task.instance and task.instance.has_served and not task.instance.awaits_check
-        else task
-        for task in tasks
-    ]
+    return [replace(task, instance=None) if task.may_serve_alone else task for task in tasks]
 
 
 def _project_others(

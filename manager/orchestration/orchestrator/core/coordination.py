@@ -22,12 +22,13 @@ from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 Stop = tuple[Decision, Task]
 
 
-def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int]:
+def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int] | None:
     """Return the slots that count toward a rollout's parallelism because of other members.
 
-    A dependent yields all slots to the rollout of an owner, which also updates the dependent, and
-    to the paced replacement of lost instances. A service that is joining other owners yields to no
-    rollout, because only its own rollout stops its old tasks.
+    Return None if the rollout must wait, whatever its parallelism. A dependent yields to the
+    rollout of an owner, which also updates the dependent, and to the paced replacement of lost
+    instances. A service that is joining other owners yields to no rollout, because only its own
+    rollout stops its old tasks.
     """
     update = snapshot.service.update
     roots = (item.root for instances in membership.instances.values() for item in instances)
@@ -35,7 +36,7 @@ def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int
     if not is_paced and any(_has_other_owners(membership, task) for task in snapshot.tasks):
         return frozenset()
     if is_paced or any(map(_is_updating, membership.upstream)):
-        return frozenset(membership.root_slots)
+        return None
     updating = map(snapshot.read_member, filter(_is_updating, membership.others.values()))
     return frozenset(number for member in updating for number in _list_busy(member))
 

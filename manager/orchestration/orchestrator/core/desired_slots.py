@@ -139,7 +139,7 @@ def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) ->
     replicas: dict[NodeId, int] = {}
     ranked: list[tuple[int, int, int, int]] = []
     unknown = {n for n, slot in slots.items() if slot.representative.status.is_health_unknown}
-    serving_first = sorted(slots, key=lambda n: (not slots[n].is_serving, n in unknown, n))
+    serving_first = sorted(slots, key=lambda n: (not slots[n].is_complete, n in unknown, n))
     for number in serving_first:
         representative = slots[number].representative
         if representative.node_id is None or representative.is_terminal:

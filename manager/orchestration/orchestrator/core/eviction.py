@@ -14,7 +14,12 @@ from skep.manager.orchestration.orchestrator.core.pacing import defer_replacemen
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import is_held_back
 from skep.manager.orchestration.orchestrator.core.restart import steady_after_ns
-from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, may_serve
+from skep.manager.orchestration.orchestrator.core.slots import (
+    Slot,
+    is_live,
+    may_get_traffic,
+    may_serve,
+)
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
 
@@ -110,7 +115,7 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
     """
     old = slot.current
     # An unready task is not stopped for a constraint that no other node may satisfy.
-    is_worth_keeping = may_serve(old) or (is_live(old) and not snapshot.is_draining(old))
+    is_worth_keeping = may_get_traffic(old) or (is_live(old) and not snapshot.is_draining(old))
     if not is_worth_keeping or snapshot.is_held_on_drained_node(old) or snapshot.must_make_way(old):
         replace_immediately(snapshot, slot, reason, plan)
         return 0

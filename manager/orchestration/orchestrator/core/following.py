@@ -11,12 +11,13 @@ that are bound to it in the same transaction (`stop_dependents`).
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.objects import Task, TaskRole
+from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.problems import TaskReason
-from skep.domain.rows.states import DesiredState, desired_order
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState, TaskState, desired_order
 from skep.domain.rows.updates import UpdateState
 from skep.manager.orchestration.orchestrator.core.canary import Track
 from skep.manager.orchestration.orchestrator.core.desired_slots import (
@@ -25,11 +26,17 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
 )
 from skep.manager.orchestration.orchestrator.core.membership import Instance, Membership
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
-from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, sort_by_age
+from skep.manager.orchestration.orchestrator.core.slots import (
+    Slot,
+    is_given_up,
+    is_live,
+    sort_by_age,
+)
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
 # How long an owner's exit may be reported after that of its dependents, which stop first.
 OWNER_EXIT_NS = 15 * SECOND_NS
+_EXITED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
 def stop_dependents(membership: Membership, plan: Plan) -> None:
@@ -130,13 +137,58 @@ def follow_owners(
     return remaining
 
 
-def has_unreached_tasks(snapshot: Snapshot, membership: Membership) -> bool:
-    """Return whether an outdated task runs in a slot whose new owners have yet to join it."""
-    return any(
-        task.revision != snapshot.service.task_revision and task.slot not in membership.instances
+def list_unreached_slots(snapshot: Snapshot, membership: Membership) -> set[int]:
+    """Return the slots in which an outdated task runs, and that its new owners have yet to join."""
+    return {
+        task.slot
         for task in snapshot.tasks
+        if task.revision != snapshot.service.task_revision and task.slot not in membership.instances
         if is_live(task) and snapshot.loss_reason(task) is None
+    }
+
+
+def has_given_up(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a slot stays down after its latest task.
+
+    A dependent that is merely between two tasks of its owner is about to get a new task.
+    """
+    membership = snapshot.membership
+    if not is_given_up(task) or membership is None or not membership.owner_names:
+        return is_given_up(task)
+    members = (snapshot, *map(snapshot.read_member, membership.upstream))
+    return any(_is_exhausted(member, task.slot) for member in members)
+
+
+def _is_exhausted(member: Snapshot, number: int) -> bool:
+    """Return whether a member's task has exited by itself in a slot, and is not restarted."""
+    membership, tasks = member.membership, member.tasks_in_slot(number)
+    current = sort_by_age(
+        task
+        for task in tasks
+        if task.desired_state is not DesiredState.REMOVE
+        if membership is None or membership.has_owners(task)
     )
+    if not current or any(task.is_wanted for task in current):
+        return False
+    last = Slot(number, tuple(current), member.service.task_revision).current
+    return last.status.state in _EXITED
+
+
+def find_idle_owner(
+    snapshot: Snapshot, membership: Membership, slots: Collection[int]
+) -> Service | None:
+    """Return an owner that will not run in any of some slots until a user intervenes."""
+    stack = membership.view.get(Stack, snapshot.service.stack_id or "")
+    update = stack.update if stack and stack.update and stack.update.state.is_active else None
+    waiting = {change.name for change in update.services if change.is_waiting} if update else ()
+    for owner in membership.upstream:
+        is_updating = owner.update is not None and owner.update.state.is_active
+        if is_updating or owner.name in waiting or owner.queued_at_ns is not None:
+            return None
+        member = snapshot.read_member(owner)
+        if owner.is_stopped or (slots and all(_is_exhausted(member, number) for number in slots)):
+            return owner
+    return None
 
 
 def _awaits_owner_exit(task: Task, now_ns: int, plan: Plan) -> bool:

@@ -109,7 +109,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     if failure or slot.number in status.failed_slots:
         # A retry may have been prepared since then, and may still become healthy.
         deadline_ns = _deadline_ns(snapshot, slot, status)
-        is_trying = not slot.is_serving and (not failure or _is_first_start(slot))
+        is_trying = not slot.is_complete and (not failure or _is_first_start(slot))
         is_trying = is_trying and snapshot.now_ns < deadline_ns
         recheck_at_ns = deadline_ns if is_trying else None
         return SlotUpdate(

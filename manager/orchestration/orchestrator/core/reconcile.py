@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.objects import Task
@@ -88,15 +88,16 @@ from skep.manager.orchestration.orchestrator.core.rollout import (
     PLACEMENT_RECHECK_NS,
     UpdateStep,
     advance_update,
+    give_up_update,
 )
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_done,
     is_live,
     is_progressing,
-    is_running,
     is_up_to_date,
     slots_of,
+    supersedes,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.services.demand import awaits_wake
@@ -183,12 +184,30 @@ def _reconcile_dependent(snapshot: Snapshot, membership: Membership, plan: Plan)
     )
     if is_expected and not primary.slots and not plan.decisions:
         # An update must not complete without having run anywhere.
-        return plan
+        return _await_owners(snapshot, membership, membership.root_slots, plan)
     plan = _reconcile_track(primary, plan)
     plan.is_settled = plan.is_settled and not others
     is_completed = plan.update is not None and plan.update.state in _COMPLETED
-    if is_completed and following.has_unreached_tasks(snapshot, membership):
+    if is_completed and (unreached := following.list_unreached_slots(snapshot, membership)):
         plan.update = None
+        return _await_owners(snapshot, membership, unreached, plan)
+    return plan
+
+
+def _await_owners(
+    snapshot: Snapshot, membership: Membership, slots: Collection[int], plan: Plan
+) -> Plan:
+    """Keep a dependent's update open for some slots, unless an owner is not going to run there."""
+    status = snapshot.service.update
+    if status is None or not status.state.is_active:
+        return plan
+    if (owner := following.find_idle_owner(snapshot, membership, slots)) is None:
+        # Changes to the stack's update do not trigger a pass.
+        plan.recheck(snapshot.now_ns + PLACEMENT_RECHECK_NS)
+        return plan
+    problem = "is stopped" if owner.is_stopped else "has exited and is not restarted"
+    reason = f"its owner {owner.name} {problem}; to start it: skep start service/{owner.name}"
+    plan.update, plan.rollback_reason = give_up_update(snapshot, status, slots, reason)
     return plan
 
 
@@ -337,7 +356,7 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
     """
     current, is_changed = slot.current, False
     for old in slot.predecessors:
-        is_succeeded = is_running(current) and snapshot.loss_reason(current) is None
+        is_succeeded = supersedes(current, old) and snapshot.loss_reason(current) is None
         if is_succeeded and not is_kept_until_proven(snapshot, slot, old):
             reason = "its successor is healthy"
         elif old.is_terminal:

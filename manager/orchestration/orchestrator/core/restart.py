@@ -17,7 +17,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, RestartPolicy
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
-from skep.manager.orchestration.orchestrator.core.slots import Slot, may_serve
+from skep.manager.orchestration.orchestrator.core.slots import Slot, may_get_traffic
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot, passes_devices
 
 # A quick failure is one that happens before a task becomes healthy, or within this time afterward.
@@ -195,7 +195,7 @@ def continue_restart(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
     elif new.is_terminal or problem:
         reason = "failed to prepare: " + (problem or new.status.error)
         plan.decide().set_desired(new, DesiredState.SHUTDOWN, reason)
-    elif snapshot.can_start(new) or not any(map(may_serve, restarted)):
+    elif snapshot.can_start(new) or not any(map(may_get_traffic, restarted)):
         decision = plan.decide()
         for old in restarted:
             decision.set_desired(old, DesiredState.SHUTDOWN, "restarted by a user")

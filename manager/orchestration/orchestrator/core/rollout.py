@@ -56,6 +56,7 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_given_up,
     is_live,
+    may_get_traffic,
     may_serve,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
@@ -136,7 +137,8 @@ def _update_late_slots(
     if not any(is_held_back(snapshot, s) or is_crowded(snapshot, s) for s in slots.values()):
         return UpdateStep()
     updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
-    return UpdateStep(frozenset(_hand_over(snapshot, status, updates, plan)))
+    budget = _free_parallelism(status, updates)
+    return UpdateStep(frozenset(_hand_over(snapshot, status, updates, plan, budget)))
 
 
 # ---------------------------------------------------------------------------- overall status
@@ -201,8 +203,31 @@ def _handle_failure(
     )
     reason = "failure or early termination of " + subjects
     cause = next((update.cause for update in updates if update.cause is not None), None)
-    status = replace(status, reason=reason, cause=cause)
-    explanation = "due to " + reason
+    return _end_as_failed(snapshot, replace(status, reason=reason, cause=cause), "due to " + reason)
+
+
+def give_up_update(
+    snapshot: Snapshot, status: UpdateStatus, slots: Collection[int], reason: str
+) -> tuple[UpdateStatus, Text | None]:
+    """End an update that cannot reach some slots, and return the same as `_handle_failure`.
+
+    A rollback has nothing left to do if no task of another revision is desired.
+    """
+    target = snapshot.service.task_revision
+    if status.state.is_rollback and all(
+        t.revision == target for t in snapshot.tasks if t.is_wanted
+    ):
+        return _completed_status(snapshot, status), None
+    failed = tuple(sorted({*status.failed_slots, *slots}))
+    status = replace(status, failed_slots=failed, reason=reason)
+    if status.policy.failure_action is FailureAction.CONTINUE:
+        return _completed_status(snapshot, status), None
+    return _end_as_failed(snapshot, status, f"because {reason}")
+
+
+def _end_as_failed(
+    snapshot: Snapshot, status: UpdateStatus, explanation: Text
+) -> tuple[UpdateStatus, Text | None]:
     if status.state is UpdateState.ROLLBACK_STARTED:
         paused, message = UpdateState.ROLLBACK_PAUSED, "rollback paused " + explanation
     else:
@@ -276,10 +301,10 @@ def _update_next_slots(
     skipped = {leader, *changed, *unreachable, *_find_paced(status, updates)}
     remaining = [slot for slot in outdated if slot.number not in skipped]
     on_trial = created if status.is_unproven else 0
-    yielded = _count_yielded(snapshot, updates, plan)
-    handed_over = _hand_over(snapshot, status, updates, plan, on_trial + yielded)
+    budget = _share_parallelism(snapshot, status, updates, plan, on_trial)
+    handed_over = _hand_over(snapshot, status, updates, plan, budget)
     changed |= handed_over
-    budget = _free_parallelism(status, updates, len(handed_over) + on_trial + yielded)
+    budget = None if budget is None else max(budget - len(handed_over), 0)
     if status.state is UpdateState.ROLLBACK_STARTED:
         # Slots that the failed update took down are restored regardless of parallelism.
         down = sum(1 for slot in remaining if not slot.is_serving)
@@ -293,16 +318,18 @@ def _update_next_slots(
     return changed
 
 
-def _count_yielded(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> int:
-    """Return how many slots are busy only because of other members of the service's group."""
+def _share_parallelism(
+    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate], plan: Plan, handled: int
+) -> int | None:
+    """Return `_free_parallelism`, less the slots that are busy only because of other members."""
     if snapshot.membership is None:
-        return 0
+        return _free_parallelism(status, updates, handled)
+    busy = find_busy_slots(snapshot, snapshot.membership)
     own = {update.slot.number for update in updates if update.is_busy}
-    count = len(find_busy_slots(snapshot, snapshot.membership) - own)
-    if count:
+    if busy is None or busy - own:
         # The end of another member's delay does not trigger a pass.
         plan.recheck(snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
-    return count
+    return 0 if busy is None else _free_parallelism(status, updates, handled + len(busy - own))
 
 
 def _find_paced(status: UpdateStatus, updates: list[SlotUpdate]) -> set[int]:
@@ -337,6 +364,7 @@ def _next_slots(
         (leaving if is_unfit else serving if slot.is_serving else down).append(slot)
     # The budget may keep an unready task until the slots that have no running task are restored.
     down.sort(key=lambda slot: is_live(slot.current))
+    serving.sort(key=lambda slot: slot.is_complete)
     if effective_order(snapshot, policy) is UpdateOrder.START_FIRST:
         return [*down, *serving, *leaving][: None if budget is None else max(budget - preparing, 0)]
     ahead = serving[: max(policy.parallelism - preparing, 0)] if policy.parallelism else serving
@@ -348,11 +376,11 @@ def _hand_over(
     status: UpdateStatus,
     updates: list[SlotUpdate],
     plan: Plan,
-    handled: int = 0,
+    budget: int | None,
 ) -> set[int]:
     """Stop the old tasks that have a ready successor, and return the changed slot numbers.
 
-    The policy's parallelism applies, minus the `handled` slots that this pass has already changed.
+    `budget` is the number of slots that may change now, or None if there is no limit.
     """
     held_back = [update.slot for update in updates if is_held_back(snapshot, update.slot)]
     if any(slot.current.node_id is None for slot in held_back):
@@ -375,8 +403,7 @@ def _hand_over(
     # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
     blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))
     blocked |= find_member_blocked_slots(snapshot, due)
-    due.sort(key=lambda slot: (slot.is_serving, slot.number in blocked))
-    budget = _free_parallelism(status, updates, handled)
+    due.sort(key=lambda slot: (slot.is_serving, slot.number in blocked, slot.is_complete))
     if budget is not None and status.state is UpdateState.ROLLBACK_STARTED:
         budget = max(budget, sum(1 for slot in due if not slot.is_serving))
     for slot in due[:budget]:
@@ -444,7 +471,8 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
             decision.set_desired(task, DesiredState.REMOVE, unfit_reason)
         return
     # The latest serving task runs until its successor is healthy or, with stop-first, ready.
-    serving = next((task for task in reversed(slot.tasks) if _is_serving(snapshot, task)), None)
+    candidates = (task for task in reversed(slot.tasks) if _is_serving(snapshot, task))
+    serving = max(candidates, key=may_serve, default=None)
     for task in reversed(slot.tasks):
         if task.is_wanted and task is not serving:
             reason = f"replaced by revision {target}"
@@ -464,7 +492,7 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
 
 
 def _is_serving(snapshot: Snapshot, task: Task) -> bool:
-    return may_serve(task) and snapshot.loss_reason(task) is None
+    return may_get_traffic(task) and snapshot.loss_reason(task) is None
 
 
 def _unfit_reason(snapshot: Snapshot, slot: Slot) -> str | None:

@@ -84,8 +84,13 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def is_serving(self) -> bool:
+        """Whether the slot has a task that clients may depend on; see `may_get_traffic`."""
+        return any(map(may_get_traffic, self.tasks))
+
+    @property
+    def is_complete(self) -> bool:
         """Whether the slot has a desired task that is available, or was when last known."""
-        return any(may_serve(task) for task in self.tasks)
+        return any(map(may_serve, self.tasks))
 
     @property
     def needs_no_action(self) -> bool:
@@ -137,15 +142,29 @@ def is_running(task: Task) -> bool:
 
 
 def may_serve(task: Task) -> bool:
-    """Return whether `is_running` applies, or applied until the task's health became unknown.
-
-    Such a task is not stopped before its successor is ready.
-    """
+    """Return whether `is_running` applies, or applied until the task's health became unknown."""
     return (
         task.desired_state is DesiredState.RUNNING
         and task.may_be_available
         and task.lost_at_ns is None
     )
+
+
+def may_get_traffic(task: Task) -> bool:
+    """Return whether `may_serve` applies, or a task is an owner that serves without a dependent.
+
+    Such a task is not stopped before its successor is ready.
+    """
+    is_desired = task.desired_state is DesiredState.RUNNING and task.lost_at_ns is None
+    return is_desired and (task.may_be_available or task.may_serve_alone)
+
+
+def supersedes(new: Task, old: Task) -> bool:
+    """Return whether a task is available, or lacks only dependents that `old` lacks too."""
+    if is_running(new) or new.instance is None or old.instance is None:
+        return is_running(new)
+    is_equal = set(new.instance.awaited) <= set(old.instance.awaited)
+    return is_equal and may_get_traffic(new) and new.status.is_available and new.may_serve_alone
 
 
 def is_live(task: Task) -> bool:

@@ -34,6 +34,7 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
     desired_slots,
     revision_for_new_slots,
 )
+from skep.manager.orchestration.orchestrator.core.following import has_given_up
 from skep.manager.orchestration.orchestrator.core.progress import (
     is_placed_elsewhere,
     last_rejected_task,
@@ -136,7 +137,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
         if candidate.revision == service.task_revision
     ]
     done = {task.slot for task in latest if is_done(snapshot, task)}
-    given_up = {task.slot for task in latest if is_given_up(task)} - done
+    given_up = {task.slot for task in latest if has_given_up(snapshot, task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
     outages = outage_problems(snapshot, tasks, SLOTS_LIMIT)
     errors = (

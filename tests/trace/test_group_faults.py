@@ -1,0 +1,220 @@
+"""Traces of updates and moves in groups that already have a failing or missing member."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.endpoints import is_serving
+from skep.domain.options.option import with_value
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Task
+from skep.domain.rows.problems import Phase
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import FailureAction, UpdatePolicy
+from skep.domain.tasktext import reveal
+from skep.errors import CallError
+from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
+from skep.manager.orchestration.endpoints.core.projection import _with_incomplete_instances
+from skep.manager.orchestration.services.stopped import as_stopped
+from skep.manager.workloads.resources.core.status import service_view
+from tests.trace.support.copies import copy, report
+from tests.trace.support.events import stage
+from tests.trace.support.members import set_status
+from tests.trace.support.stage import Stage
+from tests.trace.test_diverged_copies import DIVERGED, as_request
+from tests.trace.test_group_lifecycle import NEVER, app, assert_paired, live, versions, vpn
+from tests.trace.test_group_updates import STOP_FIRST, status_of, update, watch
+from tests.trace.test_partial_rollback import DATA, deploy, run, shop, version_of, workers
+from tests.trace.test_stack_lifecycle import request
+
+__all__ = ["stage"]
+
+Action = Callable[[Stage], object]
+
+REPLACEMENTS: dict[str, Action] = {
+    "update": lambda stage: update(stage, vpn(2)),
+    "drain": lambda stage: stage.set_availability("n1", Availability.DRAIN),
+    "task restart": lambda stage: stage.restart_task(live(stage, "vpn")[0].id),
+}
+OWNER_STOPS: dict[str, Action] = {
+    **REPLACEMENTS,
+    "deploy": lambda stage: stage.deploy(shop(vpn(2), app(mounts=(DATA,)))),
+    "restart": lambda stage: request(stage, restart_stack, "vpn"),
+    "task removal": lambda stage: stage.remove_task(live(stage, "vpn")[0].id),
+}
+
+
+def phase_of(stage: Stage, name: str) -> Phase:
+    return service_view(stage.store.tables, stage.service(name)).phase
+
+
+def watch_endpoints(stage: Stage, dependent: TaskState | None) -> list[int]:
+    """Return how many slots get traffic in each second, if dependents end in a state or hang."""
+
+    def behave(task: Task, state: TaskState | None) -> TaskState | None:
+        is_starting = task.service_name == "app" and state is TaskState.RUNNING
+        return dependent if is_starting else state
+
+    counts = []
+    for _ in range(25):
+        stage.advance(1)
+        tasks = filter(is_serving, _with_incomplete_instances(live(stage, "vpn")))
+        counts.append(len({task.slot for task in tasks}))
+        stage.work(behave)
+    return counts
+
+
+def deploy_with_failed_sidecars(stage: Stage, replicas: int, **changes: Any) -> list[Task]:
+    """Return the tasks of the owner, which all run on n1."""
+    stage.set_availability("n2", Availability.PAUSE)
+    sidecar = with_value(app(replicas=replicas), "task.run.health", None)
+    deploy(stage, vpn(replicas=replicas, **changes), sidecar)
+    stage.set_availability("n2", Availability.ACTIVE)
+    for task in live(stage, "app"):
+        stage.report(task, TaskState.FAILED, "exit 1")
+    return [task for task in live(stage, "vpn") if task.node_id == "n1"]
+
+
+@pytest.mark.parametrize("dependent", [TaskState.FAILED, None], ids=["crashing", "hanging"])
+@pytest.mark.parametrize("name", ["update", "drain"])
+def test_owner_with_a_failing_sidecar_serves_until_its_successor_does(
+    stage: Stage, name: str, dependent: TaskState | None
+) -> None:
+    old = deploy_with_failed_sidecars(stage, 2)
+    stage.settle()
+    REPLACEMENTS[name](stage)
+    assert set(watch_endpoints(stage, dependent)) == {2}
+    assert old
+    assert not {task.id for task in old} & {task.id for task in live(stage, "vpn")}
+
+
+def test_stop_first_owners_with_failing_sidecars_take_turns(stage: Stage) -> None:
+    deploy_with_failed_sidecars(stage, 2, update=replace(STOP_FIRST, monitor_ns=0))
+    stage.settle()
+    update(stage, vpn(2))
+    counts = watch_endpoints(stage, TaskState.FAILED)
+    assert (min(counts), counts[-1]) == (1, 2)
+    assert [version_of(stage, task) for task in live(stage, "vpn")] == [2, 2]
+
+
+def test_restarted_owner_with_a_failing_sidecar_waits_for_its_successor(stage: Stage) -> None:
+    (old,) = deploy_with_failed_sidecars(stage, 1)
+    REPLACEMENTS["task restart"](stage)
+    stage.settle()
+    assert live(stage, "vpn")[0].id == old.id
+    assert watch_endpoints(stage, TaskState.FAILED)[-1] == 1
+    assert live(stage, "vpn")[0].id != old.id
+
+
+def test_dependent_has_not_given_up_while_its_owner_is_replaced(stage: Stage) -> None:
+    deploy(stage, vpn(), app(restart=NEVER))
+    phases = set()
+    stage.store.subscribe(lambda _: phases.add(phase_of(stage, "app")))
+    stage.report(live(stage, "vpn")[0], TaskState.FAILED, "exit 1")
+    stage.work(workers(stage))
+    run(stage, 10)
+    assert phases == {Phase.STARTING, Phase.CONVERGED}
+
+
+@pytest.mark.parametrize("name", ["vpn", "app"])
+def test_dependent_has_given_up_if_it_or_its_owner_is_not_restarted(
+    stage: Stage, name: str
+) -> None:
+    deploy(stage, vpn(restart=NEVER), app(restart=NEVER))
+    stage.fail(f"{name}.1")
+    run(stage, 4)
+    assert phase_of(stage, "app") is Phase.GAVE_UP
+
+
+@pytest.mark.parametrize(
+    ("action", "state"),
+    [
+        (FailureAction.PAUSE, UpdateState.PAUSED),
+        (FailureAction.ROLLBACK, UpdateState.ROLLBACK_COMPLETED),
+        (FailureAction.CONTINUE, UpdateState.COMPLETED),
+    ],
+)
+@pytest.mark.parametrize("is_stopped", [True, False])
+def test_update_of_a_dependent_fails_if_its_owner_will_not_run(
+    stage: Stage, action: FailureAction, state: UpdateState, is_stopped: bool
+) -> None:
+    deploy(stage, vpn(restart=NEVER), app(update=UpdatePolicy(failure_action=action)))
+    stage.fail("vpn.1")
+    update(stage, app(2))
+    if is_stopped:
+        stage.store.commit(lambda tx: tx.update(as_stopped(stage.service("vpn"), tx.now_ns)))
+    run(stage, 4)
+    assert status_of(stage, "app").state is state
+    assert "skep start service/vpn" in reveal(status_of(stage, "app").reason)
+    request(stage, start_stack, "vpn")
+    run(stage, 10)
+    assert_paired(stage, 1)
+
+
+def test_rollback_of_a_stopped_dependent_starts_its_owner(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    deploy(stage, vpn(), app(2))
+    request(stage, stop_stack)
+    run(stage, 6)
+    stage.roll_back("app")
+    run(stage, 10)
+    assert versions(stage, "app") == [1]
+
+
+@pytest.mark.parametrize("parallelism", [0, 5])
+def test_dependent_yields_to_its_owner_whatever_its_parallelism(
+    stage: Stage, parallelism: int
+) -> None:
+    policy = UpdatePolicy(parallelism=parallelism)
+    deploy(stage, vpn(replicas=3), app(replicas=3, update=policy))
+    stage.deploy(shop(vpn(2, replicas=3), app(2, replicas=3, update=policy)))
+    assert watch(stage) == 3
+    assert versions(stage, "app") == [2, 2, 2]
+
+
+def diverge(stage: Stage) -> list[Task]:
+    deploy(stage, vpn(), app(mounts=(DATA,)))
+    report(stage, copy())
+    report(stage, DIVERGED)
+    return [*live(stage, "vpn"), *live(stage, "app")]
+
+
+@pytest.mark.parametrize("name", OWNER_STOPS)
+def test_request_that_would_stop_the_owner_of_a_diverged_dependent_is_rejected(
+    stage: Stage, name: str
+) -> None:
+    diverge(stage)
+    with pytest.raises(CallError, match=r"app\.1 must keep running"):
+        as_request(stage, OWNER_STOPS[name])
+
+
+@pytest.mark.parametrize("name", REPLACEMENTS)
+def test_owner_waits_until_the_copy_of_its_dependent_no_longer_diverges(
+    stage: Stage, name: str
+) -> None:
+    old = {task.id for task in diverge(stage)}
+    REPLACEMENTS[name](stage)
+    run(stage, 10)
+    assert old <= {task.id for task in (*live(stage, "vpn"), *live(stage, "app"))}
+    report(stage, copy())
+    run(stage, 10)
+    assert not old & {task.id for task in (*live(stage, "vpn"), *live(stage, "app"))}
+
+
+def test_scale_down_retains_anonymous_volumes_only_in_the_remaining_slot(stage: Stage) -> None:
+    slotted = (replace(DATA, source="data-{{.Task.Slot}}"),)
+    members = vpn(replicas=2, mounts=slotted), app(replicas=2, mounts=(replace(DATA, source=""),))
+    deploy(stage, *members)
+    set_status(stage, stage.task("app.2"), volumes=(("/data", "a" * 64),))
+    stage.set_availability("n1", Availability.DRAIN)
+    run(stage, 4)
+    stage.update(replace(stage.service("app").spec, replicas=1))
+    run(stage, 4)
+    stage.set_availability("n1", Availability.ACTIVE)
+    run(stage, 4)
+    assert_paired(stage, 1)
