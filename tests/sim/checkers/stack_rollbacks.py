@@ -105,6 +105,8 @@ class StackRollbackChecker:
                 continue
             if update.before in row.undoes:
                 continue  # The deploy that introduced that spec is undone too.
+            if _undoes_rollback(row, tables):
+                continue  # This brings back the deploys that the earlier rollback had undone.
             target = tables.get(Revision, revision_id(service.id, update.before or 0))
             if target is None or service.spec.mode.is_job:
                 continue
@@ -115,6 +117,11 @@ class StackRollbackChecker:
             replicas = target.spec.replicas
             if all(replace(s, replicas=replicas) != target.spec for s in (service.spec, *specs)):
                 self._fail(f"stack rollback did not restore {update.name} to {update.before}")
+
+
+def _undoes_rollback(row: StackRevision, tables: Tables) -> bool:
+    undone = (tables.get(StackRevision, stack_revision_id(row.stack_id, n)) for n in row.undoes)
+    return any(other is not None and row.restores in other.undoes for other in undone)
 
 
 def _list_other_deploys(row: StackRevision, tables: Tables) -> list[StackRevision]:

@@ -27,6 +27,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestration.services.groups import group_of
+from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.rollback_specs import find_mismatch
 from tests.sim.cluster.operator_services import has_host_port
 from tests.support.affinity import list_rules, list_violations
@@ -81,8 +82,12 @@ class UpdateChecker:
     _unaffected_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
     _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
     _members: set[ServiceId] = field(default_factory=set)
-    """The services that have been in a group. The group scenarios check their availability."""
+    """The services that have been in a group. `InstanceChecker` checks their availability."""
+    _instances: InstanceChecker = field(init=False)
     _now: int = 0
+
+    def __post_init__(self) -> None:
+        self._instances = InstanceChecker(self.fail, self._given_up, self._successors)
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Check one command."""
@@ -120,6 +125,8 @@ class UpdateChecker:
         if self.is_calm:
             for service_id in (id_ for id_ in touched if id_ not in self._members):
                 self._check_floor(service_id)
+        if self._members:
+            self._instances.applied(changes, tables)
 
     def was_unwanted_before(self, other: TaskId, task: TaskId) -> bool:
         """Return whether `other` was told to stop before `task` was told to run."""

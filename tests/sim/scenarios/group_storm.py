@@ -10,8 +10,10 @@ from random import Random
 from skep.client import Cluster
 from skep.client.errors import ClientError
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import (
     DisruptionBudget,
@@ -24,11 +26,13 @@ from skep.domain.spec.service import (
     StackSpec,
     UpdateOrder,
 )
+from skep.domain.spec.storage import SHARED, Mount, MountKind
 from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.groups import build_member, converge, list_problems
 from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.operator_services import MILLI_CPU_NANO, Bad, draw_restart, with_release
+from tests.sim.cluster.volumes import DATA
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios import storms
 from tests.sim.scenarios.updates import start_cluster
@@ -47,6 +51,7 @@ SHAPES: tuple[dict[str, dict[str, str]], ...] = (
     {"vpn": {}, "watcher": {}, "app": {"network": "vpn", "pid": "watcher"}},
     {"vpn": {}, "app": {}},
 )
+MEMBERS = ("vpn", "app", "logs", "watcher")
 BAD_RELEASES = (Bad.CRASH, Bad.LATE, Bad.SICK, Bad.IMAGE, Bad.START, Bad.PLACE, Bad.STOP)
 
 
@@ -63,6 +68,8 @@ async def calm_groups(world: World) -> None:
 async def _run(world: World, *, is_calm: bool) -> None:
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=is_calm, has_storage=True, workers=WORKERS)
+        for worker in cluster.workers:
+            worker.host.volumes.connect_storage()
         operator = _Operator(cluster, await start_cluster(cluster), world.rng("groups"))
         await operator.deploy()
         await converge(cluster, storms.CONVERGED_WITHIN_S)
@@ -79,14 +86,24 @@ async def _run(world: World, *, is_calm: bool) -> None:
         await converge(cluster, storms.CONVERGED_WITHIN_S)
 
 
+def _draw_mounts(name: str, rng: Random) -> tuple[Mount, ...]:
+    """Return no mounts, or a volume to which one task at a time may write."""
+    local = Mount(kind=MountKind.VOLUME, target=DATA, source=name + "-{{.Task.Slot}}")
+    choices = local, local, replace(local, driver=SHARED), replace(local, source="")
+    return (rng.choice(choices),) if rng.random() < 0.5 else ()
+
+
 class _Operator:
     """Makes random requests, any of which may be rejected or lost."""
 
     def __init__(self, cluster: SimCluster, client: Cluster, rng: Random) -> None:
         self._cluster, self._client, self._rng = cluster, client, rng
         self._releases = 0
+        self._mounts: dict[str, tuple[Mount, ...]] = {}
         mode = ServiceMode.GLOBAL if rng.random() < 0.2 else ServiceMode.REPLICATED
         replicas = rng.randint(1, REPLICAS_LIMIT) if mode.is_counted else 1
+        if mode.is_counted and rng.random() < 0.6:
+            self._mounts = {name: _draw_mounts(name, rng) for name in MEMBERS}
         self._specs = {
             name: replace(self._draw_member(name, owners), mode=mode, replicas=replicas)
             for name, owners in rng.choice(SHAPES[:-1]).items()
@@ -103,10 +120,12 @@ class _Operator:
         )
         if rng.random() < 0.3:
             task = replace(task, run=replace(task.run, health=None))
+        mounts = self._mounts.get(name, ())
+        task = replace(task, run=replace(task.run, mounts=mounts))
         policy = replace(
             spec.update,
             parallelism=rng.choice((0, 1, 1, 2)),
-            order=None if is_fenced else rng.choice((None, None, *UpdateOrder)),
+            order=None if is_fenced or mounts else rng.choice((None, None, *UpdateOrder)),
             failure_action=rng.choice((None, *FailureAction)),
         )
         return replace(
@@ -122,7 +141,7 @@ class _Operator:
         actions = (
             *(self._release, self._release, self._update, self._roll_back, self._scale),
             *(self._constrain, self._restart, self._stop, self._drain, self._crash, self._crash),
-            self._reshape,
+            *(self._reshape, self._move, self._evacuate)[: 3 if self._mounts else 1],
         )
         while self._cluster.world.now() < until:
             await asyncio.sleep(self._rng.expovariate(1 / 1.5))
@@ -136,8 +155,11 @@ class _Operator:
         world = self._cluster.world
         for _ in range(REPAIR_ATTEMPTS):
             with self._tolerate_errors():
-                for worker in self._cluster.workers:
-                    await self._client.nodes.update(worker.name, availability=Availability.ACTIVE)
+                await self._activate()
+                if self._mounts:
+                    await self._wait_for_moves()
+                    await self._activate()
+                    self._specs = self._list_placeable()
                 self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
                 await self.deploy()
                 await self._wait_for_deploy()
@@ -145,6 +167,24 @@ class _Operator:
                     return
             await asyncio.sleep(5.0)
         world.trace.note("operator", "no deploy has succeeded")
+
+    async def _activate(self) -> None:
+        for worker in self._cluster.workers:
+            await self._client.nodes.update(worker.name, availability=Availability.ACTIVE)
+
+    async def _wait_for_moves(self) -> None:
+        await self._cluster.world.eventually(
+            "the moves end",
+            lambda: all(row.is_finished for row in read_tables(self._cluster).all(Operation)),
+            within_s=storms.CONVERGED_WITHIN_S,
+        )
+
+    def _list_placeable(self) -> dict[str, ServiceSpec]:
+        """Return the last accepted specs, without the constraints that may exclude their data."""
+        stack = read_tables(self._cluster).named(Stack, STACK)
+        assert stack is not None
+        specs = stack.spec.services
+        return {spec.name: with_value(spec, "task.placement", Placement()) for spec in specs}
 
     @contextlib.contextmanager
     def _tolerate_errors(self) -> Generator[None]:
@@ -241,6 +281,15 @@ class _Operator:
         for worker in self._cluster.workers:
             availability = Availability.DRAIN if worker is drained else Availability.ACTIVE
             await self._client.nodes.update(worker.name, availability=availability)
+
+    async def _move(self, _: str) -> None:
+        if names := sorted(row.name for row in read_tables(self._cluster).all(Volume)):
+            target = self._rng.choice(self._cluster.workers).name
+            await self._client.moves.start(self._rng.choice(names), target)
+
+    async def _evacuate(self, _: str) -> None:
+        await self._activate()
+        await self._client.moves.drain([self._rng.choice(self._cluster.workers).name])
 
     async def _crash(self, name: str) -> None:
         host = self._rng.choice(self._cluster.workers).host
