@@ -8,7 +8,7 @@ from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems
 from skep.domain.groups import find_groups, owners_of
 from skep.domain.rows.objects import Service
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.modes import scaling_error, with_replicas
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.errors import invalid_field
@@ -41,7 +41,9 @@ def check_groups(tx: Transaction) -> None:
         before = group_rules.list_final_specs(tx.base, tx.base.get(Stack, stack.id))
         after_specs = group_rules.list_final_specs(tx, stack)
         for name in sorted(before.keys() - after_specs.keys()):
-            if users := [spec.name for spec in after_specs.values() if name in owners_of(spec)]:
+            if _is_removed_by_docker_client(tx, stack, name):
+                del before[name]
+            elif users := [spec.name for spec in after_specs.values() if name in owners_of(spec)]:
                 raise failed_precondition(
                     f"cannot remove service {name!r}, because its namespaces are used by "
                     f"{join_names(sorted(users))}; remove the dependents first"
@@ -49,6 +51,16 @@ def check_groups(tx: Transaction) -> None:
         if problem := group_rules.find_new_problem(stack, before, after_specs):
             raise failed_precondition(problem.message)
         _check_autoscaled_writers(tx, tuple(after_specs.values()), before)
+
+
+def _is_removed_by_docker_client(view: View, stack: Stack, name: str) -> bool:
+    """Return whether a service may be removed before its dependents, which then stop and wait.
+
+    `docker stack rm` removes the services of a stack one by one, in the order of their names.
+    """
+    revision = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    is_listed = any(spec.name == name for spec in stack.spec.services)
+    return revision is not None and revision.is_from_docker_api and not is_listed
 
 
 def _check_autoscaled_writers(

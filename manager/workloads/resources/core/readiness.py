@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from skep.domain.base import replace
+from skep.domain.groups import owners_of
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
@@ -43,7 +44,13 @@ def owner_problems(
 ) -> tuple[Problem, ...]:
     """Return the owners that keep slots of a dependent from having a running task."""
     group = group_of(view, service)
-    if group is None or service.is_removing:
+    if service.is_removing:
+        return ()
+    for name in owners_of(service.spec):
+        if (owner := view.named(Service, name)) is None or owner.is_removing:
+            text = f"waiting for its owner {name} to be deployed"
+            return (Problem(text=text, is_unready=True),)
+    if group is None:
         return ()
     served = {task.slot for task in tasks if task.is_done or (task.is_wanted and task.status.is_up)}
     problems = []
