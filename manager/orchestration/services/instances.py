@@ -90,7 +90,9 @@ def evaluate_instance(
     available = {name: list(filter(_may_be_available, tasks)) for name, tasks in bound.items()}
     is_serving = task.may_be_available and task.healthy_at_ns != now_ns
     if is_serving:
-        available = {n: tasks for n, tasks in available.items() if tasks or n in old.members}
+        # A dependent that is started again is treated as in any other restart.
+        known = {*old.members, *(t.service_name for t in all_bound if t.healthy_at_ns is not None)}
+        available = {name: tasks for name, tasks in available.items() if tasks or name in known}
     awaited = tuple(sorted(name for name, tasks in available.items() if not tasks))
     servers = [
         row

@@ -9,8 +9,8 @@ class InstanceStatus(Struct, frozen=True, kw_only=True):
     """The state of the dependents of one task, as derived by the leader."""
 
     members: tuple[str, ...] = ()
-    """The dependent services that count. A service that is added or started while the task serves
-    is listed only once it is available, so that it does not interrupt all replicas at once.
+    """The dependent services that count. A service that is added while the task serves is listed
+    only once it is available, so that it does not interrupt all replicas at once.
     """
     awaited: tuple[str, ...] = ()
     """The members that have no available task bound to this one, and keep it from serving."""

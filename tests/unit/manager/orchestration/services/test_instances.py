@@ -159,6 +159,14 @@ def test_a_dependent_that_is_added_counts_once_it_has_been_available() -> None:
     assert instance.list_awaited() == ("log",)
 
 
+def test_a_dependent_that_is_started_again_counts_at_once() -> None:
+    instance = start_pair()
+    instance.change("app", healthy_at_ns=1, desired_state=DesiredState.SHUTDOWN)
+    for is_stopped, awaited in ((True, ()), (False, ("app",))):
+        instance.write(replace(instance.store.service("app"), is_stopped=is_stopped))
+        assert instance.list_awaited() == awaited
+
+
 @pytest.mark.parametrize("field", ["is_stopped", "is_removing", "done_revision"])
 def test_dependents_that_are_not_meant_to_run_do_not_count(field: str) -> None:
     instance = start_pair()
