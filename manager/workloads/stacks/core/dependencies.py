@@ -65,7 +65,7 @@ class DependencyChecker:
         self._dependents: dict[str, list[Dependency]] = {}
         # A deploy does not run a job that has triggers, so nothing waits for such a job.
         triggered = {spec.name for spec in stack.spec.services if spec.schedule is not None}
-        self._groups = GroupOrder(stack.spec, {change.name for change in update.services})
+        self._groups = GroupOrder(view, stack.spec, {change.name for change in update.services})
         for dependency in stack.spec.dependencies:
             if dependency.on in triggered or self._groups.is_left_to_nodes(dependency):
                 continue

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable
 from functools import cached_property
 
 from skep.domain.groups import find_groups, owners_of
+from skep.domain.options.constraints import are_met
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.spec.order import Dependency, DependencyGraph
 from skep.domain.spec.service import StackSpec
@@ -21,7 +23,8 @@ from skep.manager.orchestration.services.group_rules import list_partners
 class GroupOrder:
     """Which members of a stack's groups wait for each other in an update."""
 
-    def __init__(self, stack: StackSpec, changed: Collection[str]) -> None:
+    def __init__(self, view: View, stack: StackSpec, changed: Collection[str]) -> None:
+        self._view = view
         self._stack = stack
         self._changed = changed
         self._groups = {name: g for g in find_groups(stack.services) for name in g.members}
@@ -32,7 +35,9 @@ class GroupOrder:
         return () if group is None else group.find_owners(name)
 
     def is_left_to_nodes(self, dependency: Dependency) -> bool:
-        """Return whether a dependency is on an owner that is updated along with the service."""
+        """Return whether a dependency is on a member that is updated along with the service."""
+        if self._is_waived(dependency):
+            return True
         owners = self.list_owners(dependency.service)
         return dependency.on in owners and any(name in self._changed for name in owners)
 
@@ -53,7 +58,23 @@ class GroupOrder:
             item.on in group.owners or group.root in self._graph.find_dependencies(item.on)
             for item in self._stack.dependencies
             if item.service in members and item.on not in members[item.service]
+            if not self._is_waived(item)
         )
+
+    def _is_waived(self, dependency: Dependency) -> bool:
+        """Return whether a member would wait for another one, whose new version it keeps from
+        getting a node with its current constraints.
+        """
+        group = self._groups.get(dependency.service)
+        if group is None or dependency.on not in group.owners or dependency.on not in self._changed:
+            return False
+        row = self._view.named(Service, dependency.service)
+        old = () if row is None else row.spec.task.placement.constraints
+        specs = (spec for spec in self._stack.services if spec.name in group.owners)
+        new = tuple(text for spec in specs for text in spec.task.placement.constraints)
+        if set(old) <= set(new):
+            return False
+        return not any(are_met((*old, *new), node) for node in self._view.all(Node))
 
     @cached_property
     def _graph(self) -> DependencyGraph:
