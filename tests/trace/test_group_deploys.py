@@ -6,16 +6,30 @@ from typing import Any
 
 import pytest
 
+from skep.domain.base import replace
+from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlannedChange
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
-from skep.domain.spec.service import Port, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
+from skep.domain.spec.service import (
+    Placement,
+    Port,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
 from skep.errors import CallError
 from skep.manager.api.control.core import lifecycle
+from skep.manager.api.control.core.services import remove_service
 from skep.manager.api.dockerapi.core.container_objects import container_object
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
@@ -147,6 +161,128 @@ def test_owner_and_dependent_swap_roles(stage: Stage) -> None:
     release(stage, stack(vpn(), app()))
     release(stage, stack(other("vpn", 2, "app"), app(2, owner="")))
     assert serving(stage) == {"vpn": 2, "app": 2}
+
+
+def chain(names: str, version: int = 1, **changes: Any) -> StackSpec:
+    """Return a stack in which each of the one-letter `names` joins the one before it."""
+    owners = zip(names, ("", *names), strict=False)
+    return stack(*(other(name, version, owner, **changes) for name, owner in owners))
+
+
+@pytest.mark.parametrize("names", ["ba", "cba", "cab"])
+def test_chain_is_reordered_without_waiting_for_a_deadline(stage: Stage, names: str) -> None:
+    release(stage, chain("abc", replicas=2))
+    deploy(stage, chain(names, 2, replicas=2), prune=True)
+    run(stage, 60)
+    assert (update(stage).state, serving(stage)) == (UpdateState.COMPLETED, dict.fromkeys(names, 2))
+
+
+def test_reversal_of_a_chain_is_rolled_back(stage: Stage) -> None:
+    release(stage, chain("abc"))
+    failing = stack(other("c", 2), other("b", 2, "c"), other("a", CRASHING, "b"))
+    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
+    assert serving(stage) == dict.fromkeys("abc", 1)
+
+
+@pytest.mark.parametrize(("owner", "changes"), [("", {"mounts": (DATA,)}), ("shop_gw", {})])
+def test_service_keeps_running_if_its_new_owner_never_becomes_healthy(
+    stage: Stage, owner: str, changes: dict[str, Any]
+) -> None:
+    release(stage, stack(other("gw"), app(owner=owner, **changes)))
+    (before,) = stage.tasks("shop_app")
+    release(stage, stack(vpn(CRASHING), app(**changes)), UpdateState.ROLLBACK_COMPLETED)
+    assert [task.id for task in stage.tasks("shop_app") if task.is_wanted] == [before.id]
+
+
+def test_dependent_outlasts_a_failed_rename_of_its_owner(stage: Stage) -> None:
+    release(stage, stack(vpn(ports=HTTP), app()))
+    (before,) = stage.tasks("shop_app")
+    renamed = stack(other("gw", CRASHING, ports=HTTP), app(owner="shop_gw"))
+    release(stage, renamed, UpdateState.ROLLBACK_COMPLETED)
+    assert [task.id for task in stage.tasks("shop_app") if task.is_wanted] == [before.id]
+
+
+def test_slot_that_a_new_owner_lacks_runs_until_it_is_replaced(stage: Stage) -> None:
+    release(stage, stack(app(owner="", replicas=2)))
+    stage.fail("shop_app.1")
+    release(stage, stack(app(owner="")))
+    deploy(stage, stack(vpn(), app()))
+    for stalled, slots in ((("shop_vpn",), [2]), ((), [1])):
+        run(stage, 20, stalled)
+        assert [task.slot for task in stage.tasks("shop_app") if task.is_available] == slots
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+def test_new_member_skips_an_owner_s_task_from_before_a_reversal(stage: Stage) -> None:
+    release(stage, chain("ab"))
+    release(stage, stack(other("b"), other("a", 1, "b"), other("c", 1, "a", mounts=(DATA,))))
+    assert len(stage.tasks("shop_c")) == 1
+
+
+def test_new_dependent_creates_its_data_next_to_the_new_version_of_its_owner(stage: Stage) -> None:
+    release(stage, stack(vpn()))
+    release(stage, stack(vpn(2), app(mounts=(DATA,))))
+    (task,) = stage.tasks("shop_app")
+    assert task.owner_task_ids == (stage.task("shop_vpn.1").id,)
+
+
+def test_dependent_that_stopped_with_its_owner_does_not_pause_a_rollback(stage: Stage) -> None:
+    def build(owner: int, last: int) -> StackSpec:
+        common: dict[str, Any] = {"replicas": 2, "update": STOP_FIRST}
+        log = other("log", last, "app", **common)
+        return stack(vpn(owner, **common), app(**common), log, needs="log>vpn")
+
+    release(stage, build(1, 1))
+    release(stage, build(2, CRASHING), UpdateState.ROLLBACK_COMPLETED)
+
+
+def test_group_moves_although_one_dependent_depends_on_another(stage: Stage) -> None:
+    for version, node in ((1, "n1"), (2, "n2")):
+        at = Placement(constraints=(f"node.hostname=={node}",))
+        specs = (other(name, version, "vpn", placement=at) for name in ("app", "log"))
+        release(stage, stack(vpn(placement=at), *specs, needs="log>app"))
+    assert {task.node_id for task in stage.store.tables.all(Task) if task.is_wanted} == {"n2"}
+
+
+@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize(
+    ("architecture", "state", "nodes"),
+    [
+        ("arm64", UpdateState.COMPLETED, ["n2"]),
+        ("s390x", UpdateState.ROLLBACK_COMPLETED, ["n1", "n2"]),
+    ],
+)
+def test_global_group_leaves_the_nodes_that_a_working_dependent_cannot_use(
+    stage: Stage, exists: bool, architecture: str, state: UpdateState, nodes: list[str]
+) -> None:
+    def write(tx: Transaction) -> None:
+        for node, arch in zip(tx.all(Node), ("amd64", "arm64"), strict=True):
+            tx.update(replace(node, description=replace(node.description, arch=arch)))
+
+    stage.store.commit(write)
+    mode = ServiceMode.GLOBAL
+    release(stage, stack(vpn(mode=mode), *((app(mode=mode),) if exists else ())))
+    narrow = app(2, mode=mode, image_architectures=(architecture,))
+    release(stage, stack(vpn(mode=mode), narrow), state)
+    assert sorted(t.node_id or "" for t in stage.tasks("shop_vpn") if t.is_wanted) == nodes
+    assert all(task.is_available for task in stage.store.tables.all(Task) if task.is_wanted)
+
+
+def test_docker_client_removes_an_owner_before_its_dependent(stage: Stage) -> None:
+    def remove(name: str) -> None:
+        call(stage, remove_service, RemoveRequest(request_id="r", ref=name, stack="shop"))
+        run(stage, 2)
+
+    release(stage, stack(vpn(), app()))
+    remove("shop_vpn")
+    assert not any(task.status.is_up for task in stage.tasks("shop_app"))
+    (problem,) = service_view(stage.store.tables, stage.service("shop_app")).problems
+    assert problem.text == "waiting for its owner shop_vpn to be deployed"
+    release(stage, stack(vpn(), app()))
+    assert serving(stage) == {"vpn": 1, "app": 1}
+    for name in ("shop_vpn", "shop_app"):
+        remove(name)
+    assert not stage.store.tables.count(Service)
 
 
 def test_renamed_dependent_frees_its_ports_and_is_restored_by_a_rollback(stage: Stage) -> None:

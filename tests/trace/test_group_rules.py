@@ -22,7 +22,7 @@ from skep.domain.rows.users import Quota, User
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.preview import PreviewSpec
-from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
+from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, StackSpec
 from skep.errors import CallError, Rejected
 from skep.manager.api.control.core import lifecycle, services, stacks
 from skep.manager.api.dockerapi.core.specs import network_ids
@@ -130,6 +130,7 @@ INVALID: dict[str, tuple[Callable[[Stage], object], str]] = {
     "private IPC": (lambda s: update(s, app(ipc="service:shop_vpn")), "set 'ipc: shareable'"),
     "count": (lambda s: create(s, member("x", 1, "shop_vpn", replicas=2)), "run in pairs"),
     "counts": (lambda s: deploy(s, shop(vpn(replicas=2), app(replicas=3))), "run in pairs"),
+    "mode": (lambda s: deploy(s, shop(vpn(mode=ServiceMode.GLOBAL), app())), "the same mode"),
     "removal": (
         lambda s: call(s, services.remove_service, remove_request("shop_vpn")),
         "remove the dependents first",

@@ -11,6 +11,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import DependencyGraph
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.groups import group_of
 
 
 def awaits_restored_dependency(view: View, service: Service) -> bool:
@@ -19,6 +20,8 @@ def awaits_restored_dependency(view: View, service: Service) -> bool:
     It waits for the failed service, and for the services between the two, until each has a healthy
     task of the restored version, or its rollback has ended. It also waits for any other dependency
     that is down, because the failure of a dependent may be reported before its cause.
+
+    Nodes start a task after its owners, whose rollback may need that task to be prepared.
     """
     stack = view.get(Stack, service.stack_id or "")
     update = None if stack is None else stack.update
@@ -26,7 +29,10 @@ def awaits_restored_dependency(view: View, service: Service) -> bool:
         return False
     graph = DependencyGraph(stack.spec.dependencies)
     affected = {update.failed, *graph.find_dependents(update.failed)}
-    rows = (view.named(Service, name) for name in graph.find_dependencies(service.name))
+    group = group_of(view, service)
+    owners = () if group is None else group.find_owners(service.name)
+    names = (name for name in graph.find_dependencies(service.name) if name not in owners)
+    rows = (view.named(Service, name) for name in names)
     return any(
         _is_unrestored(view, row) and (row.name in affected or _is_down(view, row))
         for row in rows

@@ -33,19 +33,12 @@ def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int
     update = snapshot.service.update
     roots = (item.root for instances in membership.instances.values() for item in instances)
     is_paced = not (update and update.ignores_budget) and any(t.awaits_pacing for t in roots)
-    if not is_paced and any(_has_other_owners(membership, task) for task in snapshot.tasks):
+    if not is_paced and any(map(membership.has_other_owners, snapshot.tasks)):
         return frozenset()
     if is_paced or any(map(_is_updating, membership.upstream)):
         return None
     updating = map(snapshot.read_member, filter(_is_updating, membership.others.values()))
     return frozenset(number for member in updating for number in _list_busy(member))
-
-
-def _has_other_owners(membership: Membership, task: Task) -> bool:
-    if not (task.is_wanted and membership.owner_names):
-        return False
-    owners = filter(None, (membership.view.get(Task, id_) for id_ in task.owner_task_ids))
-    return {owner.service_name for owner in owners} != set(membership.owner_names)
 
 
 def _is_updating(service: Service) -> bool:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, replace
 from skep.domain.members import is_numbered
+from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.writers import find_contested_storage
@@ -49,7 +50,7 @@ class DesiredSlots:
 def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     """Return the slots that a service should have."""
     if snapshot.membership is not None and snapshot.membership.owner_names:
-        return _paired(snapshot.membership, slots)
+        return _paired(snapshot, snapshot.membership, slots)
     is_global = snapshot.spec.mode is ServiceMode.GLOBAL
     return _global(snapshot, slots) if is_global else _replicated(snapshot, slots)
 
@@ -88,14 +89,22 @@ def find_stable_revision(snapshot: Snapshot) -> int:
     return snapshot.service.task_revision
 
 
-def _paired(membership: Membership, slots: Mapping[int, Slot]) -> DesiredSlots:
+def _paired(snapshot: Snapshot, membership: Membership, slots: Mapping[int, Slot]) -> DesiredSlots:
     """Return the slots of a dependent, which are those of its group's root."""
     desired = membership.root_slots
-    # A service that is joining a group keeps running until the root has its first slots.
+    # A service that is changing owners keeps running until it serves in the root's slots, which may
+    # have other numbers. If two of its tasks must not overlap, it waits only for them to exist.
+    if desired:
+        is_early = bool(slots.keys() - desired.keys()) and not (
+            snapshot.is_exclusive_to_slot
+            or all(number in slots and slots[number].is_serving for number in desired)
+        )
+    else:
+        is_early = not snapshot.spec.mode.is_counted or snapshot.spec.replicas > 0
     retained = {
         number: slot
         for number, slot in slots.items()
-        if number in desired or not (desired or slot.current.owner_task_ids)
+        if number in desired or (is_early and membership.has_other_owners(slot.current))
     }
     return DesiredSlots(
         retained,
@@ -165,6 +174,7 @@ def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
             "node removed"
             if node is None
             else snapshot.unfit_reason(node, slot_revision, is_placed=is_placed)
+            or _find_departed_dependent(snapshot, number, node.id)
         )
         if reason is None:
             retained[number] = slot
@@ -181,6 +191,16 @@ def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     return DesiredSlots(
         retained, {numbers.get(id_) or next(free): id_ for id_ in nodes_without_slot}, surplus
     )
+
+
+def _find_departed_dependent(snapshot: Snapshot, number: int, node_id: NodeId) -> str | None:
+    """Return why a global root's slot will never be complete again, or None if it may be."""
+    for member in snapshot.dependents.values():
+        placed = (task for task in member.tasks_in_slot(number) if task.node_id is not None)
+        is_vacant = all(task.desired_state is DesiredState.REMOVE for task in placed)
+        if is_vacant and member.has_left(node_id):
+            return f"{member.service.name} cannot run on the node"
+    return None
 
 
 def eligible_nodes(

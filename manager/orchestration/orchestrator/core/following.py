@@ -123,7 +123,9 @@ def follow_owners(
     for track in tracks:
         slots = dict(track.slots)
         for number in (number for number in track.snapshot.instances if number not in ahead):
-            slot = slots.get(number)
+            slot, root = slots.get(number), track.snapshot.instances[number].root
+            if slot is None and snapshot.has_left(root.pinned_node_id):
+                continue  # The root gives up the slot.
             revisions = (
                 _choose_primary_revisions(track.snapshot, membership, number, slot)
                 if track is tracks[0]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
@@ -107,8 +107,33 @@ class Membership:
             if len(roots) == 1 and is_consistent and all(map(_is_desired, tasks)):
                 may_start = all(task.desired_state is DesiredState.RUNNING for task in tasks)
                 ids = tuple(owner.id for owner in owners)
-                instances.append(Instance(ids, roots[0], may_start, self._is_lost(roots[0])))
+                if self._may_join(roots[0], tasks):
+                    instances.append(Instance(ids, roots[0], may_start, self._is_lost(roots[0])))
         return sorted(instances, key=lambda instance: (instance.is_lost, not instance.may_start))
+
+    def _may_join(self, root: Task, tasks: Collection[Task]) -> bool:
+        """Return whether the service may have a task in the instance that `tasks` form.
+
+        It stays in its instances, but enters none that an owner's update is about to replace.
+        """
+        if all(row.update is None for row in self.upstream):
+            return True
+        # This happens while an owner and its dependent swap roles.
+        if any(task.service_id == self.service.id for task in tasks):
+            return False
+        own = (task for task in self.list_bound(root) if task.service_id == self.service.id)
+        is_inside = any(self._name_owners(task) == set(self.owner_names) for task in own)
+        return is_inside or not any(map(self._is_superseded, tasks))
+
+    def _is_superseded(self, task: Task) -> bool:
+        service = self.others.get(task.service_name)
+        if service is None or service.update is None:
+            return False
+        return service.update.state.is_active and task.revision != service.task_revision
+
+    def _name_owners(self, task: Task) -> set[str]:
+        owners = filter(None, (self.view.get(Task, id_) for id_ in task.owner_task_ids))
+        return {owner.service_name for owner in owners}
 
     def _is_lost(self, task: Task) -> bool:
         if task.node_id is None:
@@ -138,6 +163,11 @@ class Membership:
         """Return whether all tasks to which a task is bound are still desired."""
         owners = (self.view.get(Task, task_id) for task_id in task.owner_task_ids)
         return all(owner is not None and _is_desired(owner) for owner in owners)
+
+    def has_other_owners(self, task: Task) -> bool:
+        """Return whether a dependent's desired task is from before it got its current owners."""
+        is_dependent = task.is_wanted and bool(self.owner_names)
+        return is_dependent and self._name_owners(task) != set(self.owner_names)
 
     def is_bound(self, task: Task) -> bool:
         """Return whether a task's owners decide where it runs.

@@ -201,6 +201,9 @@ def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Sl
         owner = next(task for task in reversed(owners) if not task.status.is_available)
         reason = f"{_label(current)} could not start because of {_label(owner)} ("
         return SlotUpdate(slot, Phase.FAILED, reason=reason + explain_status(owner.status) + ")")
+    if not is_stalled and is_held_back(snapshot, slot):
+        # The owner may be waiting for its own turn, and therefore for another of these slots.
+        return SlotUpdate(slot, Phase.PREPARING, recheck_at_ns=deadline_ns)
     phase = Phase.UNPLACED if is_stalled else Phase.IN_FLIGHT
     return SlotUpdate(slot, phase, is_busy=not is_stalled, recheck_at_ns=deadline_ns)
 

@@ -42,7 +42,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.service import UpdateOrder
+from skep.domain.spec.service import ServiceMode, UpdateOrder
 from skep.manager.database.store.core.command import COMMAND_CHANGES_LIMIT
 from skep.manager.orchestration.orchestrator.core import following
 from skep.manager.orchestration.orchestrator.core.canary import (
@@ -275,6 +275,12 @@ def _is_settled(
             return False
         if any(task.slot in retained or not is_progressing(task) for task in decision.created):
             return False
+    if snapshot.spec.mode is ServiceMode.GLOBAL and any(
+        task.is_wanted and task.node_id is None and task.status.error
+        for member in snapshot.dependents.values()
+        for task in member.tasks
+    ):
+        return False  # The slot is removed once the dependent runs on another node.
     status = snapshot.service.update
     is_changing = status is not None and (status.state.is_active or status.state.is_paused)
     max_per_node = snapshot.spec.task.placement.max_replicas_per_node

@@ -461,12 +461,14 @@ def _revert_slots(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> 
 def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Plan) -> None:
     """Create a task of the target revision in a slot, and stop the tasks that are not serving.
 
-    If the slot is pinned to a node that cannot run that revision, remove the slot instead.
+    If the slot is pinned to a node that cannot run that revision, remove the slot instead. For a
+    dependent, this removes the whole group from the node, so the revision must work elsewhere.
     """
     target = snapshot.service.task_revision
     decision = plan.decide()
     unfit_reason = _unfit_reason(snapshot, slot)
-    if unfit_reason is not None:
+    is_removable = not snapshot.instances or snapshot.has_left(slot.current.pinned_node_id)
+    if unfit_reason is not None and is_removable:
         for task in slot.tasks:
             decision.set_desired(task, DesiredState.REMOVE, unfit_reason)
         return

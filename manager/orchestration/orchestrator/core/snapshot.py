@@ -518,8 +518,13 @@ class Snapshot:
     def can_start(self, task: Task) -> bool:
         """Return whether a task is prepared, on a node that is able to start it now.
 
-        Dependents that are running in the slot must also be prepared to follow it.
+        Dependents that are running in the slot must also be prepared to follow it, and its owners
+        must be healthy, unless they may be waiting to take over from its predecessor.
         """
+        if self.membership is not None and self.awaits_owner(task):
+            owners = map(self.read_member, self.membership.upstream)
+            if not any(o.service.awaits_dependencies or o.previous_writers() for o in owners):
+                return False
         prepared = {
             dependent.service_id
             for _, dependent in self.list_dependents(task)
@@ -646,6 +651,12 @@ class Snapshot:
     def available_revisions(self) -> frozenset[int]:
         """The revisions of the desired tasks that are available."""
         return frozenset(t.revision for t in self.tasks if t.is_wanted and t.status.is_available)
+
+    def has_left(self, node_id: NodeId | None) -> bool:
+        """Return whether a global service's revision works elsewhere, but cannot use a node."""
+        node, revision = self.nodes.get(node_id or NodeId("")), self.service.task_revision
+        is_unfit = node is not None and self.unfit_reason(node, revision, is_placed=False)
+        return bool(is_unfit) and revision in self.available_revisions
 
     def tasks_in_slot(self, slot: int) -> Sequence[Task]:
         """Return all tasks of a slot."""
