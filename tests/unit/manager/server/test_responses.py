@@ -137,6 +137,8 @@ def test_docker_lists_are_streamed_and_a_user_has_only_a_few_in_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lists, "CHUNK_BYTES", 2000)
+    # On a busy machine, the user's share of time would otherwise be the first limit to apply.
+    monkeypatch.setattr(meter.UserMeter, "_delay_s", lambda self, user: 0.0)
 
     async def get(stage: Stage, who: Credentials) -> Response:
         current_caller.set(read_caller(who.tls_material.chain))
