@@ -98,6 +98,8 @@ def list_caveats(specs: Iterable[ServiceSpec]) -> list[str]:
 def _fields(spec: ServiceSpec) -> Iterator[Field]:
     if spec.task.run.image_digest:
         yield "image digest", spec.task.run.image_digest
+    if spec.task.run.image_architectures:
+        yield "image architectures", ", ".join(spec.task.run.image_architectures)
     yield from _format_options(spec, SERVICE)
     if spec.fencing is Fencing.KEEP:
         yield "x-on-disconnect", "keep"

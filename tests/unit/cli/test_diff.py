@@ -24,6 +24,8 @@ from skep.domain.spec.container import (
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
+    AffinityNode,
+    AffinityRule,
     DisruptionBudget,
     ExposedPort,
     FailureAction,
@@ -102,6 +104,7 @@ FULL = ServiceSpec(
             user="me",
             health=HealthCheck(test=("CMD-SHELL", "probe me")),
             image_digest="sha256:1",
+            image_architectures=("amd64",),
             mounts=(
                 Mount(
                     kind=MountKind.VOLUME,
@@ -134,6 +137,7 @@ FULL = ServiceSpec(
             preferences=("node.labels.zone",),
             max_replicas_per_node=2,
             platforms=(Platform(os="linux", arch="amd64"),),
+            affinity=(AffinityRule(service="db", node=AffinityNode.SAME),),
         ),
         force_update=1,
         networks=(
