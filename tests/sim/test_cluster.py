@@ -443,8 +443,8 @@ def test_removed_nodes_are_rejected_and_others_renew(
     jobs[job].result()
 
 
-# Each ablation repeats its scenario. Those of the slowest scenarios do not fit into the time limit
-# of CI, and run only in the sim-long suite.
+# Each ablation repeats its scenario, and all of them do not fit into the time limit of CI. One for
+# each scenario but the slowest shows that the scenario can fail. The sim-long suite runs the rest.
 _SLOW_SCENARIOS = (
     "affinity",
     "asymmetric-partitions",
@@ -460,7 +460,9 @@ _SLOW_SCENARIOS = (
     "taking-turns",
     "watched-releases",
 )
-_ABLATIONS = [name for name, item in ABLATIONS.items() if item.scenario not in _SLOW_SCENARIOS]
+_ABLATIONS = {
+    item.scenario: name for name, item in ABLATIONS.items() if item.scenario not in _SLOW_SCENARIOS
+}.values()
 
 
 def test_every_ablation_finds_the_code_that_it_disables() -> None:
@@ -470,7 +472,7 @@ def test_every_ablation_finds_the_code_that_it_disables() -> None:
 
 
 @pytest.mark.parametrize("job", [("ablation", name) for name in _ABLATIONS], ids=_name)
-def test_every_safeguard_is_needed(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_scenario_fails_without_a_safeguard(jobs: dict[Job, Future[Any]], job: Job) -> None:
     seed = jobs[job].result()
     assert seed is not None, f"no seed fails without this safeguard: {job[1]}"
 
