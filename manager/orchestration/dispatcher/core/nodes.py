@@ -41,6 +41,10 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.descriptions import sanitize_description
+from skep.manager.orchestration.dispatcher.core.inventories import (
+    with_counted_gpus,
+    without_shared_devices,
+)
 from skep.manager.orchestration.identity.core.joining import (
     admit_location,
     is_revoked,
@@ -286,6 +290,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
     node = existing or Node(
         id=request.node_id, name=name, role=request.role, description=description
     )
+    description = with_counted_gpus(node, description)
     changed = replace(
         _with_state(node, NodeState.READY, False, tx.now_ns),
         name=name,
@@ -295,7 +300,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         message="",
         runs_tasks=True,
     )
-    changed = inherit_labels(tx, _without_shared_devices(tx, changed))
+    changed = inherit_labels(tx, without_shared_devices(tx, changed))
     if node.reboot is not None and node.is_rebooting:
         # The node may have missed the order, and a reboot may no longer be safe.
         changed = replace(changed, reboot=replace(node.reboot, is_suspended=True))
@@ -321,21 +326,6 @@ def _with_engine(node: Node, new: NodeDescription) -> NodeDescription:
     attributes = pairs(dict(new.attributes) | known)
     new = replace(new, engines=(*new.engines, DOCKER), inventory=old.inventory)
     return sanitize_description(replace(new, attributes=attributes))
-
-
-def _without_shared_devices(view: View, node: Node) -> Node:
-    """Leave the devices of an engine to one node, if several use it as in a local cluster."""
-    inventory = node.description.inventory
-    for other in view.all(Node) if inventory.devices else ():
-        if (
-            other.id != node.id
-            and other.description.inventory.devices
-            and share_engine(node, other)
-        ):
-            warning = f"the devices of this node's engine are assigned through node {other.name}"
-            inventory = replace(inventory, devices=(), has_gpu_hook=False, warnings=(warning,))
-            return replace(node, description=replace(node.description, inventory=inventory))
-    return node
 
 
 def _merge_description(old: NodeDescription, new: NodeDescription) -> NodeDescription:

@@ -11,7 +11,14 @@ from skep.domain.messages.endpoints import project_node
 from skep.domain.messages.session import ImageResponse, RegisterRequest, TaskReport
 from skep.domain.rows.devices import DeviceInventory, NodeDevice
 from skep.domain.rows.images import PORT_ATTRIBUTE
-from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, Node, NodeDescription, NodeRole
+from skep.domain.rows.nodes import (
+    BOOT_ATTRIBUTE,
+    ENGINE_ATTRIBUTE,
+    Availability,
+    Node,
+    NodeDescription,
+    NodeRole,
+)
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.pool import (
     POOL_ID,
@@ -35,6 +42,7 @@ from skep.manager.orchestration.dispatcher.session import _validated
 from skep.manager.orchestration.storage.core.pool import candidates
 from skep.manager.workloads.images.core.registry import address_of
 from skep.worker.storage.core.gluster import firewall_rules
+from tests.support.cdi import inventory_of, nvidia
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, task
 
@@ -119,6 +127,19 @@ def test_only_one_of_the_nodes_on_an_engine_offers_its_devices() -> None:
     local = replace(equipped, attributes=attributes)
     assert register_and_get(local, node("n2", description=equipped)).inventory.devices == (CARD,)
     assert register_and_get(local, node("n2", description=local)).inventory.devices == ()
+
+
+def test_counted_gpus_do_not_fall_back_to_the_hook_until_a_drain() -> None:
+    counted = replace(VALID, inventory=replace(inventory_of(nvidia(2)), has_gpu_hook=True))
+    # After a reboot, the agent can start before the specification has been generated.
+    early = replace(VALID, inventory=DeviceInventory(has_gpu_hook=True))
+    row = node(description=counted)
+    for _ in range(2):
+        row = replace(row, description=register_and_get(early, row))
+        assert [bool(device.problem) for device in row.description.inventory.devices] == [True] * 2
+    assert register_and_get(counted, row).inventory == counted.inventory
+    drained = replace(row, availability=Availability.DRAIN)
+    assert register_and_get(early, drained).inventory == early.inventory
 
 
 def test_oversized_attributes_are_dropped_on_registration() -> None:
