@@ -122,16 +122,18 @@ class DeviceScanner:
                         raise Rejected(f"CDI device {entry.name}: {_describe_renumbered(node)}")
 
     def _find(self, grants: Sequence[DeviceGrant]) -> list[CdiName]:
-        wanted = [grant.name for grant in grants if grant.is_cdi]
+        wanted = [grant for grant in grants if grant.is_cdi]
         with self._lock:
             names = self._read_names()[0] if wanted else {}
-            for name in wanted:
-                if name not in names:
+            for grant in wanted:
+                if (name := grant.name) not in names:
                     reason = self._support.problem and f": {self._support.problem}"
                     raise Rejected(f"CDI device {name} not found on this node{reason}")
                 if problem := self._find_problem(names[name]):
                     raise Rejected(f"CDI device {name} is missing: {problem}")
-        return [names[name] for name in wanted]
+                if grant.paths and names[name].identity.isdisjoint(grant.paths):
+                    raise Rejected(f"CDI device {name} was renumbered after it had been assigned")
+        return [names[grant.name] for grant in wanted]
 
     def _stamp_directories(self) -> list[_Stamp | None]:
         return [_stamp(path) for path in (*LISTED_DIRECTORIES, *self._support.directories)]

@@ -18,6 +18,7 @@ from skep.domain.devices import (
     list_needs,
     read_request,
     read_resource,
+    requests_devices,
 )
 from skep.domain.options.engine import request_to_engine
 from skep.domain.rows.devices import DEVICES_LIMIT, DeviceGrant, DeviceInventory, NodeDevice
@@ -139,7 +140,7 @@ def apply_devices(
     Raises:
         Rejected: The container requests devices, but none were granted.
     """
-    if not (grants or settings.has_counted_gpus or list_needs(container)):
+    if not (grants or settings.has_counted_gpus or requests_devices(container)):
         return
     host = body["HostConfig"]
     names = list(dict.fromkeys(grant.name for grant in grants if grant.is_cdi))

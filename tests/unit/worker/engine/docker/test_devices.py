@@ -107,6 +107,15 @@ def test_a_broken_file_is_reported_and_its_devices_stay_listed(machine: Machine)
     assert inventory.warnings[0].startswith(f"{machine.file} is invalid")
 
 
+def test_a_name_that_has_passed_to_another_card_is_rejected(machine: Machine) -> None:
+    grant = DeviceGrant(name="nvidia.com/gpu=0", paths=(f"{machine.dev}/nvidia0",))
+    machine.scanner.verify((grant,))
+    swapped = {"0": edits(str(machine.dev), "nvidia1"), "1": edits(str(machine.dev), "nvidia0")}
+    machine.file.write_text(yaml.safe_dump(specification("nvidia.com/gpu", swapped)))
+    with pytest.raises(Rejected, match="renumbered"):
+        machine.scanner.verify((grant,))
+
+
 def test_a_renamed_device_is_not_missing() -> None:
     history = InventoryHistory()
     history.add(inventory_of(specification("nvidia.com/gpu", {"0": edits("/dev", "nvidia0")})))
@@ -228,6 +237,11 @@ def test_the_engine_gets_names_instead_of_a_count() -> None:
         assert (request["Count"], request["Capabilities"]) == (1, [["gpu"]])
         with pytest.raises(Rejected, match="not assigned any devices"):
             body_of(with_devices(container))
+
+
+def test_a_count_of_0_does_not_reach_the_hook() -> None:
+    # It needs no quota, and the hook would take the GPUs from the container's variables.
+    assert "DeviceRequests" not in body_of(with_devices(gpus(0, driver="nvidia")))["HostConfig"]
 
 
 def test_variables_cannot_select_counted_gpus() -> None:
