@@ -64,6 +64,8 @@ class Meter:
         count = max(quotas.count_tasks(self._view, service), min_tasks)
         tasks = self._list_tasks(service)
         planned = cost.measure(self, service, count) if count else 0
+        if cost.is_scarce and (base := quotas.find_rollback_target(self._view, service)):
+            planned = max(planned, cost.measure(self, replace(service, spec=base.spec), count))
         if len(tasks) <= count and all(task.revision == service.task_revision for task in tasks):
             return planned
         extra = _count_overlapping(service, tasks) if cost.is_scarce else 0
@@ -194,7 +196,7 @@ class Cost(NamedTuple):
     remedy: str
     is_scarce: bool = False
     """Whether even a brief excess matters. A user's previews then get no separate quota, and the
-    additional tasks of an update are charged.
+    additional tasks of an update are charged, as is the spec that it would roll back to.
     """
 
     def format(self, amount: float) -> str:

@@ -193,17 +193,19 @@ def _max_concurrent_runs(service: Service) -> int:
     return 1 if schedule is None or schedule.overlap is not Overlap.ALLOW else ACTIVE_LIMIT
 
 
-def _replicas_after_rollback(view: View, service: Service) -> int:
-    """Return the replica count that an automatic rollback would restore.
-
-    Automatic rollbacks bypass the quota check.
-    """
+def find_rollback_target(view: View, service: Service) -> Revision | None:
+    """Return the revision that an automatic rollback, which bypasses quotas, would restore."""
     update = service.update
     if update is None or not update.state.is_on_trial:
-        return 0
+        return None
     if update.policy.failure_action is not FailureAction.ROLLBACK:
-        return 0
-    base = view.get(Revision, revision_id(service.id, update.base_revision))
+        return None
+    return view.get(Revision, revision_id(service.id, update.base_revision))
+
+
+def _replicas_after_rollback(view: View, service: Service) -> int:
+    """Return the replica count that an automatic rollback would restore."""
+    base = find_rollback_target(view, service)
     return 0 if base is None else base.spec.replicas
 
 

@@ -9,7 +9,7 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.devices import DeviceInventory, NodeDevice
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.container import ContainerSpec, Device, GenericResource
-from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
+from skep.domain.spec.service import FailureAction, ServiceSpec, StackSpec, UpdateOrder
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
@@ -109,5 +109,17 @@ def test_previews_and_overlapping_updates_use_the_same_quota(
             await deploy(api, "dora", preview, **PREVIEW)
         await set_quota(api, devices=2)
         await deploy(api, "dora", preview, **PREVIEW)
+
+    with_api(monkeypatch, body)
+
+
+def test_the_devices_of_an_automatic_rollback_stay_charged(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(api: QuotaApi) -> None:
+        await set_quota(api, devices=1)
+        await deploy_service(api, "dora", using(gpus(1)))
+        without = with_value(spec("shop_web"), "update.failure_action", FailureAction.ROLLBACK)
+        await deploy_service(api, "dora", without)
+        with pytest.raises(CallError, match="use 2 devices"):
+            await deploy_service(api, "dora", using(gpus(1), "blog_web"))
 
     with_api(monkeypatch, body)
