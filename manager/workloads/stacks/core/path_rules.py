@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import NodeId
 from skep.domain.colocation import must_spread
+from skep.domain.devices import is_path_missing
 from skep.domain.hostpaths import PathUse, can_be_directory
 from skep.domain.messages.paths import HostPathState
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -156,6 +157,8 @@ def _check_required(facts: PathFacts) -> PathDecision:
         return _create(facts, facts.names(missing))
     if not facts.where(HostPathState.CONTENT, HostPathState.EMPTY):
         return _missing(facts, facts.names(missing))
+    if not facts.spec.mode.is_counted and _is_known_absent(facts, missing):
+        return PathDecision(note=f"runs on {facts.names(_best_nodes(facts))}, where {path} exists")
     reason, remedy = "this global service runs", "constrain the service to the nodes that have it"
     if facts.spec.mode.is_counted:
         reason, remedy = "other storage pins the service", "move that storage"
@@ -163,6 +166,13 @@ def _check_required(facts: PathFacts) -> PathDecision:
         problem=f"{path} exists on {facts.names(_best_nodes(facts))} but not on "
         f"{facts.names(missing)}, where {reason}; provide it there, or {remedy}"
     )
+
+
+def _is_known_absent(facts: PathFacts, nodes: Nodes) -> bool:
+    """Return whether these nodes report that they lack a device, and so get no task for it."""
+    inventories = (facts.cluster[node].description.inventory for node in nodes)
+    is_device = facts.use.mount is None
+    return is_device and all(is_path_missing(item, facts.use.path) for item in inventories)
 
 
 def _choose_nodes(facts: PathFacts) -> PathDecision:

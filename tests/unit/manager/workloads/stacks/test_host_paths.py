@@ -19,6 +19,8 @@ from skep.domain.messages.paths import (
     PathStatus,
 )
 from skep.domain.messages.planning import PlanStackRequest
+from skep.domain.options.option import with_value
+from skep.domain.rows.devices import DeviceInventory
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.spec.container import ContainerSpec, Device
@@ -157,6 +159,18 @@ def test_service_that_starts_first_goes_where_its_peer_has_a_device() -> None:
     container = ContainerSpec(devices=(Device(source="/dev/ttyUSB0"),))
     cluster.apply(mounting(VOLUME), mounting(VOLUME, name="radio", container=container))
     assert (cluster.start("db"), cluster.start("radio")) == ("n2", "n2")
+
+
+def test_global_service_skips_the_nodes_that_report_no_such_device() -> None:
+    third = docker_node("n3")
+    third = with_value(third, "description.inventory", DeviceInventory(lists_paths=True))
+    container = ContainerSpec(devices=(Device(source="/dev/ttyUSB0"),))
+    radio = replace(spec("radio", container=container), mode=ServiceMode.GLOBAL)
+    cluster = Cluster({"n1:/dev/ttyUSB0": CONTENT}, third)
+    cluster.responding.append("n3")
+    assert "where this global service runs" in cluster.reject(radio)
+    cluster.files["n2:/dev/ttyUSB0"] = CONTENT
+    assert cluster.apply(radio) == "note: radio: runs on nodes n1, n2, where /dev/ttyUSB0 exists"
 
 
 def test_subdirectory_is_created_next_to_its_parent() -> None:
