@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
-from collections.abc import Callable, Container, Hashable, Iterable
+from collections.abc import Callable, Container, Hashable, Iterable, Mapping
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, TaskId, VolumeId, replace
 from skep.domain.options.items import VOLUME_NAME
@@ -23,7 +23,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.scheduler.core.budget import PassBudget
-from skep.manager.orchestration.scheduler.core.filters import RunSlot
+from skep.manager.orchestration.scheduler.core.filters import NodeLoad, RunSlot
 from skep.manager.orchestration.scheduler.core.members import (
     find_root_task,
     index_groups,
@@ -37,6 +37,7 @@ from skep.manager.orchestration.scheduler.core.place import (
     place,
     place_as_replacement,
 )
+from skep.manager.orchestration.scheduler.core.released_devices import add_released_devices
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.usage import Usage, equivalence_key
@@ -167,9 +168,9 @@ def place_pending(
     ranked_limit = order.visited + RANKINGS_PER_PASS
     decided = place(pending, loads, budget.admit, places, usage.index)
     for placement in itertools.chain(decided, unschedulable.values()):
-        if placement.node_id is None and _starts_later(tx, placement.task):
+        if (placement.node_id is None or placement.devices) and _starts_later(tx, placement.task):
             candidates = _list_replaceable(tx, placement.task, slot_of)
-            placement = place_as_replacement(placement, loads, requirements_of, places, candidates)
+            placement = _take_over(placement, loads, requirements_of, places, candidates)
             _index_replacement(placement, usage, reader)
         undecided.pop(placement.task.id)
         key = placement.task.service_id, placement.task.revision
@@ -269,6 +270,23 @@ def _may_use_system_memory(task: Task, reader: RequirementsReader) -> bool:
     """Return whether a task may fit where other tasks of its revision do not."""
     requirements = reader.read(task)
     return requirements is not None and requirements.may_use_system_memory
+
+
+def _take_over(
+    placement: Placement,
+    loads: Mapping[NodeId, NodeLoad],
+    requirements_of: RequirementsOf,
+    places: VolumeLocations,
+    candidates: list[list[Task]],
+) -> Placement:
+    """Let a task use what the tasks that it replaces will release."""
+    if placement.node_id is None:
+        return place_as_replacement(placement, loads, requirements_of, places, candidates)
+    requirements = requirements_of(placement.task)
+    if requirements is None or requirements.devices is None:
+        return placement
+    load = loads[placement.node_id]
+    return add_released_devices(placement, load, requirements.devices, candidates)
 
 
 def _starts_later(tx: Transaction, task: Task) -> bool:
