@@ -17,7 +17,7 @@ from skep.domain.confidential import REDACTED
 from skep.domain.devices import list_needs, requests_devices
 from skep.domain.fencing import without_default_fencing
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import (
     PROCESS,
@@ -101,6 +101,15 @@ def can_overlap(
         return new.update.order is UpdateOrder.START_FIRST
     has_files = new.task.engine == PROCESS and any(_written_file_obstacles(old, tasks))
     return not (has_files or compete_for_node(old, new, nodes))
+
+
+def lacks_spare_device(service: Service) -> bool:
+    """Return whether a start-first update is paused because a new task found no free device."""
+    update = service.update
+    if update is None or update.cause is None or not update.state.is_paused:
+        return False
+    is_start_first = service.spec.update.order is UpdateOrder.START_FIRST
+    return is_start_first and "free devices" in dict(update.cause.details)
 
 
 def may_compete(spec: ServiceSpec) -> bool:

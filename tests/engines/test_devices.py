@@ -192,11 +192,10 @@ def test_updates_pass_the_cards_on_and_start_first_pauses(lab: Lab) -> None:
     assert (runs("2"), lab.cards("train", 2)) == (True, ["nvidia0", "nvidia1"]), output
     output = deploy("3", order="start-first", **{"x-healthy-deadline": "3s"})
     assert "start-first needs a spare device" in " ".join(output.split())
-    update = ("service", "update", "lab_train", "--env-add", "VERSION=3", "--update-order")
-    lab.cluster.skep(*update, "start-first", "--detach")
+    assert "skep service update lab_train --update-order stop-first" in output
     lab.wait_for_why("train", "--update-order stop-first")
     assert runs("2")
-    lab.cluster.skep(*update, "stop-first")
+    lab.cluster.skep("service", "update", "lab_train", "--update-order", "stop-first")
     assert runs("3")
 
 

@@ -18,6 +18,7 @@ from skep.domain.spec.container import ContainerSpec, Device, DeviceRequest, Gen
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import (
     DOCKER,
+    FailureAction,
     ServiceMode,
     ServiceSpec,
     StackSpec,
@@ -178,6 +179,15 @@ def test_all_means_the_unreserved_cards_at_the_time() -> None:
     ]
 
 
+def test_all_includes_the_card_that_the_predecessor_releases() -> None:
+    stage = cluster(cards(3))
+    start(stage, gpus(1))
+    start(stage, gpus(1), "other")
+    stage.update(using(gpus()))
+    run_for(stage, 20)
+    assert (held(stage), held(stage, "other")) == (["GPU-a GPU-c"], ["GPU-b"])
+
+
 def test_a_node_that_all_cards_need_does_not_use_any_of_them() -> None:
     stage = cluster(inventory_of(amd(2), paths=("/dev/kfd", "/dev/dri/renderD128")))
     start(stage, listed("/dev/kfd", "/dev/dri/renderD128"), "plain")
@@ -190,6 +200,10 @@ def test_a_dongle_can_be_plugged_in_later_and_moved() -> None:
     stage = cluster(without)
     assert "it needs /dev/ttyUSB0" in str(start(stage, listed("/dev/ttyUSB0")).status.error)
     stage.register("n2", inventory=dongle)
+    run_for(stage, 1)
+    start(stage, listed("/dev/ttyUSB0"), "each", mode=ServiceMode.GLOBAL)
+    assert [task.node_id for task in stage.tasks("each")] == ["n2"]
+    stage.remove("each")
     run_for(stage, 1)
     stage.register("n2", inventory=without)
     stage.register("n1", inventory=dongle)
@@ -272,6 +286,28 @@ def test_start_first_pauses_without_a_spare() -> None:
     stage.update(using(gpus(1), image="v3", replicas=2, update=policy))
     assert run_for(stage, 20) == 2
     assert status_of(stage).state is UpdateState.COMPLETED
+
+
+@pytest.mark.parametrize(
+    ("action", "state"),
+    [(None, UpdateState.PAUSED), (FailureAction.ROLLBACK, UpdateState.ROLLBACK_COMPLETED)],
+)
+def test_a_deploy_pauses_without_a_spare(action: FailureAction | None, state: UpdateState) -> None:
+    stage = cluster(cards(1))
+
+    def deploy(image: str, order: UpdateOrder) -> UpdateState | None:
+        policy = UpdatePolicy(
+            order=order, failure_action=action, healthy_deadline_ns=5 * SECOND_NS, monitor_ns=0
+        )
+        web = using(gpus(1), "shop_web", image=image, update=policy)
+        stage.deploy(StackSpec(name="shop", services=(web,)))
+        run_for(stage, 12)
+        assert held(stage, "shop_web") == ["GPU-a"]
+        return update.state if (update := stage.stack().update) else None
+
+    deploy("v1", UpdateOrder.START_FIRST)
+    assert deploy("v2", UpdateOrder.START_FIRST) is state
+    assert deploy("v2", UpdateOrder.STOP_FIRST) is UpdateState.COMPLETED
 
 
 def test_a_canary_never_takes_the_card_of_a_stable_task() -> None:

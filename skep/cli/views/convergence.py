@@ -22,6 +22,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, ProblemCode
 from skep.domain.rows.states import FAILURES
 from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.updates import lacks_spare_device
 from skep.explain import canary, jobs, listening, oneshots, remedies, state
 from skep.explain.advice import as_advice
 from skep.explain.conditions import describe_status
@@ -308,8 +309,12 @@ def _suggest_fix(service: Service, causes: Sequence[Cause]) -> Step | None:
     change, task = f"skep service update {service.name}", service.spec.task
     if (remedy := remedies.find_remedy(causes)) is not None:
         return f"{change} {remedy.flags}", remedy.effect
+    if lacks_spare_device(service):
+        return f"{change} --update-order stop-first", "pass each old task's devices on"
     unplaced = [cause.details for cause in causes if cause.code is ProblemCode.NO_NODE]
     refusals = {name for facts in unplaced for name, _ in facts}
+    if refusals & {"devices", "free devices"}:
+        return "skep node inspect NODE --pretty", "show a node's devices, and who holds them"
     if "constraints" in refusals:
         if len(task.placement.constraints) != 1:
             return None  # 'why' identifies the unsatisfied constraint.

@@ -16,6 +16,7 @@ from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate
 from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.service import FailureAction
 from skep.domain.tasktext import Text
+from skep.domain.updates import lacks_spare_device
 from skep.explain.stacks import describe_cause, describe_inseparable, describe_kept, failure
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -64,6 +65,8 @@ def fail_update(
         record_failure(tx, stack, failure(update), number=number)
     spec = next((candidate for candidate in stack.spec.services if candidate.name == name), None)
     is_pausing = spec is not None and spec.update.failure_action is FailureAction.PAUSE
+    # The old tasks are still running, and the new version has not been tried.
+    is_pausing |= service is not None and lacks_spare_device(service)
     reversal = plan_reversal(tx, stack, update)
     mark_failed_images(tx, stack, update, reversal)
     if reversal is None or is_pausing or (change is not None and change.keep_on_failure):
