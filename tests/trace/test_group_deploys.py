@@ -236,6 +236,23 @@ def test_dependent_that_stopped_with_its_owner_does_not_pause_a_rollback(stage: 
     release(stage, build(2, CRASHING), UpdateState.ROLLBACK_COMPLETED)
 
 
+@pytest.mark.parametrize("owner", ["", "gw"])
+def test_server_that_changes_owners_starts_first_and_is_drained(stage: Stage, owner: str) -> None:
+    front: dict[str, Any] = {"ports": HTTP, "replicas": 2}
+    old = (other("gw", **front), other("app", 1, "gw", replicas=2)) if owner else ()
+    release(stage, stack(*old or (other("app", **front),)))
+    deploy(stage, stack(vpn(**front), app(replicas=2)), prune=True)
+    stage.settle()
+    while stage.work():
+        stage.settle()
+        servers = [task for task in stage.tasks("shop_app") if task.is_available and task.is_wanted]
+        assert {task.slot for task in servers} == {1, 2}
+        backed = {id_ for task in servers for id_ in task.owner_task_ids}
+        assert {task.id for task in stage.tasks("shop_gw") if task.is_available} <= backed
+    run(stage)
+    assert update(stage).state is UpdateState.COMPLETED
+
+
 def test_group_moves_although_one_dependent_depends_on_another(stage: Stage) -> None:
     for version, node in ((1, "n1"), (2, "n2")):
         at = Placement(constraints=(f"node.hostname=={node}",))

@@ -44,6 +44,12 @@ def find_dependents(view: View, service: Service, pending: Pending) -> Dependent
     """
     group = group_of(view, service)
     names = () if group is None else group.dependents_of(service.name)
+    if service.handover is not None and service.handover.is_pruned:
+        # It keeps the traffic while its dependents move to its successor, one slot at a time.
+        tasks = view.tasks_of_service(service.id)
+        bound = (other for task in tasks for other in view.tasks_bound_to(task.id))
+        former = (other.service_name for other in bound if other.origin is None)
+        names = tuple(dict.fromkeys((*names, *former)))
     rows = [row for name in names if (row := view.named(Service, name)) and _is_active(row)]
     return Dependents(
         tuple(row for row in rows if not row.awaits_dependencies),

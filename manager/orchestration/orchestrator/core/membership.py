@@ -169,6 +169,12 @@ class Membership:
         is_dependent = task.is_wanted and bool(self.owner_names)
         return is_dependent and self._name_owners(task) != set(self.owner_names)
 
+    def is_entering(self, tasks: Iterable[Task]) -> bool:
+        """Return whether a dependent has outdated tasks, none of which is bound to its group."""
+        old = [task for task in tasks if task.revision != self.service.task_revision]
+        owners = (owner.service_name for task in old for owner in self.list_owners(task))
+        return bool(old and self.owner_names) and self.others.keys().isdisjoint(owners)
+
     def is_bound(self, task: Task) -> bool:
         """Return whether a task's owners decide where it runs.
 

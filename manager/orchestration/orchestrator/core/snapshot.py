@@ -319,7 +319,10 @@ class Snapshot:
     @functools.cached_property
     def has_single_writers(self) -> bool:
         """Whether any live task, of any revision, forbids overlap."""
-        live = (task for task in self.tasks if not task.is_terminal)
+        live = [task for task in self.tasks if not task.is_terminal]
+        if self.membership is not None and self.membership.is_entering(live):
+            # The old and the new tasks have separate network namespaces.
+            return self.is_exclusive_to_slot or self._group_forbids_overlap
         kinds = {(task.revision, bool(task.volumes)): task for task in live}
         return self.spec.task.is_exclusive or any(map(self._always_forbids_overlap, kinds.values()))
 
