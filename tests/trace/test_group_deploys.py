@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlannedChange
@@ -249,6 +249,18 @@ def test_server_that_changes_owners_starts_first_and_is_drained(stage: Stage, ow
         assert {task.slot for task in servers} == {1, 2}
         backed = {id_ for task in servers for id_ in task.owner_task_ids}
         assert {task.id for task in stage.tasks("shop_gw") if task.is_available} <= backed
+    run(stage)
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+def test_deadline_of_a_joining_service_starts_after_its_old_task_has_stopped(stage: Stage) -> None:
+    policy = replace(STOP_FIRST, healthy_deadline_ns=8 * SECOND_NS)
+    release(stage, stack(app(owner="", update=policy)))
+    deploy(stage, stack(vpn(), app(update=policy)))
+    while stage.tasks("shop_app")[0].is_wanted:
+        stage.work()
+        stage.settle()
+    run(stage, 10, stalled=("shop_app",))
     run(stage)
     assert update(stage).state is UpdateState.COMPLETED
 

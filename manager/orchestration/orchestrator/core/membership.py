@@ -169,6 +169,11 @@ class Membership:
         is_dependent = task.is_wanted and bool(self.owner_names)
         return is_dependent and self._name_owners(task) != set(self.owner_names)
 
+    def list_former(self, tasks: Iterable[Task]) -> list[Task]:
+        """Return the stopped `tasks` from before a dependent got its current owners."""
+        stopped = (task for task in tasks if self.owner_names and not task.is_wanted)
+        return [task for task in stopped if self._name_owners(task) != set(self.owner_names)]
+
     def is_entering(self, tasks: Iterable[Task]) -> bool:
         """Return whether a dependent has outdated tasks, none of which is bound to its group."""
         old = [task for task in tasks if task.revision != self.service.task_revision]

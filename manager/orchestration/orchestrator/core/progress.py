@@ -557,7 +557,9 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
     if current.awaits_pacing:
         since_ns = snapshot.now_ns
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
-    for task in slot.tasks:
+    membership, tasks = snapshot.membership, snapshot.tasks_in_slot(slot.number)
+    former = () if membership is None else membership.list_former(tasks)
+    for task in (*slot.tasks, *former):
         if task.revision != current.revision and task.finished_at_ns is not None:
             since_ns = max(since_ns, task.finished_at_ns)
         # Allow as much time for preparation as if the predecessor were stopping concurrently.
