@@ -203,10 +203,10 @@ def test_dependent_outlasts_a_failed_rename_of_its_owner(stage: Stage) -> None:
 
 
 def test_slot_that_a_new_owner_lacks_runs_until_it_is_replaced(stage: Stage) -> None:
-    release(stage, stack(app(owner="", replicas=2)))
+    release(stage, stack(app(owner="", replicas=2), other("log", 1, "app", replicas=2)))
     stage.fail("shop_app.1")
-    release(stage, stack(app(owner="")))
-    deploy(stage, stack(vpn(), app()))
+    release(stage, stack(app(owner=""), other("log", 1, "app")))
+    deploy(stage, stack(vpn(), app(), other("log", 1, "app")))
     for stalled, slots in ((("shop_vpn",), [2]), ((), [1])):
         run(stage, 20, stalled)
         assert [task.slot for task in stage.tasks("shop_app") if task.is_available] == slots

@@ -104,7 +104,10 @@ def _paired(snapshot: Snapshot, membership: Membership, slots: Mapping[int, Slot
     retained = {
         number: slot
         for number, slot in slots.items()
-        if number in desired or (is_early and membership.has_other_owners(slot.current))
+        if number in desired
+        or (is_early and membership.has_other_owners(slot.current))
+        # An owner may be keeping the slot for the same reason.
+        or number in membership.instances
     }
     return DesiredSlots(
         retained,
