@@ -386,6 +386,34 @@ def test_the_rival_that_has_somewhere_to_go_moves() -> None:
     assert (shop.live("web"), shop.on("db")) == (before, ["n1", "n1"])
 
 
+@pytest.mark.parametrize(
+    ("version", "update"), [(1, START_FIRST), (2, START_FIRST), (2, STOP_FIRST)]
+)
+def test_rivals_swap_their_nodes(shop: Shop, version: int, update: UpdatePolicy) -> None:
+    for v, web_at, db_at in ((1, "==n1", "==n2"), (version, "==n2", "==n1")):
+        web = app("web", different("db"), at=web_at, v=v, replicas=2, update=update)
+        shop.release(web, app("db", at=db_at, v=v, update=update))
+    assert (shop.on("web"), shop.on("db")) == (["n2", "n2"], ["n1"])
+    assert shop.is_deployed
+
+
+def test_a_swap_that_does_not_fit_stops_nothing(shop: Shop) -> None:
+    shop.create(app("other", at="==n1", gib=3))
+    for web_at, db_at in (("==n1", "==n2"), ("==n2", "==n1")):
+        shop.release(app("web", different("db"), at=web_at), app("db", at=db_at, gib=3, replicas=2))
+    assert (shop.on("web"), shop.on("db")) == (["n1"], ["n2", "n2"])
+
+
+@pytest.mark.parametrize("gib", [0, 5])
+def test_a_drain_warns_only_if_no_rival_can_make_way(shop: Shop, gib: int) -> None:
+    shop.release(app("web", different("db")), app("db", replicas=2, gib=gib))
+    (node,) = shop.on("web")
+    warnings = list_drain_warnings(shop.store.tables, [shop.node(node)])
+    shop.set_availability(node, Availability.DRAIN)
+    shop.wait()
+    assert bool(warnings) == (shop.on("web") == [node]) == bool(gib)
+
+
 def test_an_impossible_rule_stops_nothing(shop: Shop) -> None:
     shop.release(app("web", replicas=3, per_node=1), app("db", replicas=3, per_node=1))
     before = shop.live("web"), shop.live("db")
@@ -418,6 +446,31 @@ def test_an_update_on_a_full_node_stays_there(shop: Shop, name: str, update: Upd
     shop.release(*(specs | {name: replace(old, task=replace(old.task, force_update=1))}).values())
     assert shop.is_deployed
     assert {task.node_id for task in shop.tasks("web") + shop.tasks("db")} <= {NodeId("n1"), None}
+
+
+@pytest.mark.parametrize("update", [UpdatePolicy(), START_FIRST, STOP_FIRST], ids=range(3))
+def test_an_update_does_not_take_a_target_from_the_data_of_its_follower(
+    shop: Shop, update: UpdatePolicy
+) -> None:
+    web = app("web", same("db"), gib=4, data=True)
+    shop.release(web, app("db", gib=4, update=update))
+    before = shop.live("db")
+    shop.release(web, app("db", gib=6, v=2, update=update))
+    assert "'web must run on the same node as db'" in shop.why("db")
+    shop.advance(400)
+    shop.wait()
+    assert (shop.live("db"), shop.why("web"), shop.is_deployed) == (before, "", False)
+
+
+def test_a_start_first_follower_on_a_full_node_fails_with_the_reason(shop: Shop) -> None:
+    for version in (1, 2):
+        shop.release(app("web", same("db"), gib=4, v=version, update=START_FIRST), app("db", gib=4))
+    shop.advance(400)
+    shop.wait()
+    update = shop.service().update
+    assert update is not None
+    assert "same node as db' not satisfied on 2 nodes; insufficient resources" in update.reason
+    assert [task.revision for task in shop.live("web")] == [1]
 
 
 @ORDERS
@@ -573,3 +626,23 @@ def test_a_rule_that_existing_data_contradicts_is_rejected(
     with pytest.raises(CallError, match=r"data on node n1.*skep volume move"):
         check_deploy(shop, app("web", rule, data=True), db)
     check_deploy(shop, app("web", replace(rule, is_required=False), data=True), db)
+
+
+def test_a_target_cannot_be_sent_away_from_the_data_of_its_follower(shop: Shop) -> None:
+    web = app("web", same("db"), data=True)
+    shop.release(web, app("db"))
+    with pytest.raises(CallError, match="web has its data on node n1, which db cannot use"):
+        check_deploy(shop, web, app("db", at="!=n1"))
+    check_deploy(shop, web, app("db", at="!=n2"))
+    # A problem that exists already does not block other changes.
+    shop.release(web, app("db", at="!=n1"))
+    check_deploy(shop, web, app("db", at="!=n1", v=2))
+
+
+def test_a_target_needs_a_replica_for_each_node_with_data_of_its_followers(shop: Shop) -> None:
+    shop.release(app("a", at="==n1", data=True), app("b", at="==n2", data=True))
+    followers = app("a", same("db"), data=True), app("b", same("db"), data=True)
+    with pytest.raises(CallError, match="the replicas of db are needed on other nodes"):
+        check_deploy(shop, *followers, app("db"))
+    for replicas in (0, 2):
+        check_deploy(shop, *followers, app("db", replicas=replicas))

@@ -32,6 +32,7 @@ from skep.manager.orchestration.scheduler.core.affinity.layout import (
 )
 from skep.manager.orchestration.scheduler.core.affinity.ranking import (
     Ranking,
+    find_node_to_vacate,
     list_obstacles,
     list_opponents,
 )
@@ -158,9 +159,54 @@ class AffinityMoves:
         """Return whether a task must stop before its successor has a node.
 
         If a new rule finds both rivals on every node, neither has anywhere to go. The service that
-        does not give way then frees one node, while its tasks on other nodes keep running.
+        does not give way then frees one node, while its tasks on other nodes keep running. The
+        same goes for rivals whose constraints send each of them to the other's node.
         """
-        return self._has_starved_rival and task.id in self._sacrificed
+        if not self._has_starved_rival:
+            return False
+        is_swapped = task.node_id is not None and task.node_id == self._swapped_node
+        return is_swapped or task.id in self._sacrificed
+
+    @functools.cached_property
+    def _swapped_node(self) -> NodeId | None:
+        """The node that the service leaves first, to exchange it for the node of a rival.
+
+        The service that declares the rule goes first.
+        """
+        layout, name = self.layout, self._name
+        if (there := find_node_to_vacate(layout, name)) is None:
+            return None
+        links = [link for link in layout.graph.rival_links(name) if link.source != link.target]
+        for other in dict.fromkeys(link.other(name) for link in links):
+            declaring = {link.source for link in links if link.other(name) == other}
+            here = find_node_to_vacate(layout, other)
+            is_first = (name not in declaring, name) < (other not in declaring, other)
+            if is_first and here and here != there and self._can_swap(other, here, there):
+                return here
+        return None
+
+    def _can_swap(self, other: str, here: NodeId, there: NodeId) -> bool:
+        """Return whether both services must leave their node, and would fit on the other one."""
+        layout = self.layout
+        for name, rival, old, new in (
+            (self._name, other, here, there),
+            (other, self._name, there, here),
+        ):
+            footprint = layout.footprint(name)
+            slots = {t.slot for t in footprint.list_desired(old) if layout.slot_of(t) != NO_SLOT}
+            if not slots or footprint.is_host(old):
+                return False
+            tasks = [layout.describe(name, slot) for slot in sorted(slots)]
+            leaving = layout.footprint(rival).present.get(new, {}).values()
+            load = layout.count_load(new, leaving)
+            for task in tasks:
+                obstacles = list_obstacles(layout, task, new)
+                if obstacles is None or any(t not in leaving for t in obstacles):
+                    return False
+                if new not in layout.restrict(task) or first_failed_filter(load, task):
+                    return False
+                load.add(task)
+        return True
 
     @functools.cached_property
     def _sacrificed(self) -> frozenset[TaskId]:

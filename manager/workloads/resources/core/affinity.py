@@ -58,6 +58,43 @@ def _check_stack(tx: Transaction, old: Stack | None, stack: Stack) -> None:
                 f"{KEY} of {link.service}: {link.describe()}, but {reason}; move the data with "
                 "'skep volume move' first, or set 'required: false'"
             )
+    if stranded := _list_stranded(layout):
+        existing = _list_stranded(Layout(tx.base, stack.id, RequirementsReader))
+        for key, message in stranded.items():
+            if key not in existing:
+                raise failed_precondition(message)
+
+
+def _list_stranded(layout: Layout) -> dict[tuple[str, str, NodeId], str]:
+    """Describe the data of followers that their targets cannot join, by rule and node."""
+    stranded: dict[tuple[str, str, NodeId], str] = {}
+    needed: dict[str, set[NodeId]] = {}
+    for link in layout.graph.links:
+        if not (link.is_same and link.rule.is_required) or link.source == link.target:
+            continue
+        follower, target = layout.services[link.source].spec, layout.services[link.target].spec
+        if not follower.replicas or not (target.replicas or layout.is_global(link.target)):
+            continue
+        for node_id in _list_data_nodes(layout, link.source):
+            nodes = needed.setdefault(link.target, set())
+            nodes.add(node_id)
+            if node_id not in layout.list_eligible(link.target):
+                reason = (
+                    f"which {link.target} cannot use; allow {link.target} on that node until "
+                    "'skep volume move' has moved the data"
+                )
+            elif len(nodes) > layout.count_slots(link.target) and target.autoscale is None:
+                reason = (
+                    f"and the replicas of {link.target} are needed on other nodes; add one, move "
+                    "the data with 'skep volume move' first"
+                )
+            else:
+                continue
+            stranded[link.service, link.rule.service, node_id] = (
+                f"{KEY} of {link.service}: {link.describe()}, but {link.source} has its data on "
+                f"node {layout.nodes[node_id].name}, {reason}, or set 'required: false'"
+            )
+    return stranded
 
 
 def _has_rule(specs: Mapping[str, ServiceSpec], link: Link) -> bool:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from skep.domain.affinity import KEY, list_reachable
+from skep.domain.affinity import KEY, Link, list_reachable
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
 from skep.manager.orchestration.scheduler.core.affinity import rules
 from skep.manager.orchestration.scheduler.core.affinity.layout import NO_SLOT, Layout
-from skep.manager.orchestration.scheduler.core.affinity.ranking import Ranking
+from skep.manager.orchestration.scheduler.core.affinity.ranking import Ranking, find_node_to_vacate
 from skep.manager.orchestration.scheduler.core.filters import (
     Filter,
     NodeLoad,
@@ -33,6 +33,8 @@ class StackRules:
     """The nodes that `narrow` has left."""
     awaits_targets: bool = False
     """Whether it suffices that the task's targets could follow it to a node."""
+    held_by: Link | None = None
+    """The rule of a follower for whose sake `narrow` has left no node."""
 
     def check(self, load: NodeLoad, requirements: TaskRequirements) -> Filter | None:
         """Return the filter of a rule that keeps a task off a node, or None."""
@@ -45,7 +47,8 @@ class StackRules:
             link = link or rules.find_unreachable(layout, name, node_id)
         else:
             link = rules.find_violation(layout, load, requirements)
-        if link is not None:
+            link = link or self._find_waiting_rival(task, node_id)
+        if (link := link or self.held_by) is not None:
             return affinity_filter(f"{KEY} rule '{link.describe()}'")
         return None if self.chosen is None else _OUTRANKED
 
@@ -58,9 +61,47 @@ class StackRules:
         if best is None:
             return self
         chosen = frozenset(node_id for node_id, rank in ranks.items() if rank == best)
+        if link := self._find_stranded(requirements, ranking, min(chosen)):
+            return StackRules(self.layout, frozenset(), held_by=link)
         if self._must_replace_in_place(requirements, loads, ranking, min(chosen), ranks):
             chosen = frozenset()
         return StackRules(self.layout, chosen)
+
+    def _find_waiting_rival(self, task: Task, node_id: NodeId) -> Link | None:
+        """Return the rule of a rival that waits for a node that the new spec excludes.
+
+        A task of an earlier revision would otherwise return, and be stopped again without end.
+        """
+        layout, name = self.layout, self.layout.vertices[task.service_id]
+        if node_id in layout.list_eligible(name):
+            return None
+        links = (link for link in layout.graph.rival_links(name) if link.source != link.target)
+        return next(
+            (x for x in links if find_node_to_vacate(layout, x.other(name)) == node_id), None
+        )
+
+    def _find_stranded(
+        self, requirements: TaskRequirements, ranking: Ranking, best: NodeId
+    ) -> Link | None:
+        """Return the rule of a follower that an update would leave behind for good.
+
+        That happens if the follower cannot move, and the new task does not fit on their node even
+        without its predecessor. The update then fails, and both services keep running.
+        """
+        layout, task = self.layout, requirements.task
+        name, slot = layout.vertices[task.service_id], layout.slot_of(task)
+        old, update = layout.footprint(name).staying.get(slot), layout.services[name].update
+        if old is None or old.node_id is None or old.revision == task.revision:
+            return None
+        if update is None or not update.state.is_active or update.state.is_rollback:
+            return None
+        if ranking.measure_need(old.node_id)[0] >= ranking.measure_need(best)[0]:
+            return None
+        if first_failed_filter(layout.count_load(old.node_id, (old,)), requirements) is None:
+            return None
+        links = (link for link in layout.graph.links if link.is_same and link.rule.is_required)
+        followed = (link for link in links if link.target == name != link.source)
+        return next((x for x in followed if layout.footprint(x.source).is_host(old.node_id)), None)
 
     def _must_replace_in_place(
         self,

@@ -285,6 +285,32 @@ def _has_way_out(layout: Layout, task: Task) -> bool:
     )
 
 
+def can_make_way(layout: Layout, requirements: TaskRequirements) -> bool:
+    """Return whether the rivals on some node could all move elsewhere, so that a task fits."""
+    for node_id in layout.restrict(requirements):
+        blockers = list_obstacles(layout, requirements, node_id)
+        if blockers and any(
+            _can_take(layout, id_, blockers) for id_ in layout.nodes if id_ != node_id
+        ):
+            return True
+    return False
+
+
+def _can_take(layout: Layout, node_id: NodeId, tasks: list[Task]) -> bool:
+    """Return whether these tasks could all move to a node."""
+    load = layout.count_load(node_id)
+    for task in tasks:
+        requirements = layout.read(task)
+        if requirements is None or node_id not in layout.restrict(requirements):
+            return False
+        if first_failed_filter(load, requirements) or rules.find_violation(
+            layout, load, requirements
+        ):
+            return False
+        load.add(requirements)
+    return True
+
+
 def list_obstacles(
     layout: Layout, requirements: TaskRequirements, node_id: NodeId
 ) -> list[Task] | None:
