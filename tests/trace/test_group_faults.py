@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
@@ -15,10 +15,11 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.service import FailureAction, UpdatePolicy
+from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.service import FailureAction, Placement, Resources, UpdatePolicy
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
-from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
+from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
 from skep.manager.orchestration.endpoints.core.projection import _with_incomplete_instances
 from skep.manager.orchestration.services.stopped import as_stopped
 from skep.manager.workloads.resources.core.status import service_view
@@ -27,7 +28,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.members import set_status
 from tests.trace.support.stage import Stage
 from tests.trace.test_diverged_copies import DIVERGED, as_request
-from tests.trace.test_group_lifecycle import NEVER, app, assert_paired, live, versions, vpn
+from tests.trace.test_group_lifecycle import GIB, NEVER, app, assert_paired, live, versions, vpn
 from tests.trace.test_group_updates import STOP_FIRST, status_of, update, watch
 from tests.trace.test_partial_rollback import DATA, deploy, run, shop, version_of, workers
 from tests.trace.test_stack_lifecycle import request
@@ -150,8 +151,8 @@ def test_update_of_a_dependent_fails_if_its_owner_will_not_run(
         stage.store.commit(lambda tx: tx.update(as_stopped(stage.service("vpn"), tx.now_ns)))
     run(stage, 4)
     assert status_of(stage, "app").state is state
-    assert "skep start service/vpn" in reveal(status_of(stage, "app").reason)
-    request(stage, start_stack, "vpn")
+    assert "skep restart service/vpn" in reveal(status_of(stage, "app").reason)
+    request(stage, restart_stack, "vpn")
     run(stage, 10)
     assert_paired(stage, 1)
 
@@ -218,3 +219,38 @@ def test_scale_down_retains_anonymous_volumes_only_in_the_remaining_slot(stage: 
     stage.set_availability("n1", Availability.ACTIVE)
     run(stage, 4)
     assert_paired(stage, 1)
+
+
+def test_update_that_does_not_fit_fails_although_the_owners_change(stage: Stage) -> None:
+    policy = UpdatePolicy(healthy_deadline_ns=5 * SECOND_NS)
+    both = ContainerSpec(network_mode="service:vpn", pid="service:watcher")
+    deploy(stage, vpn(), vpn(1, "watcher"), app(container=both, update=policy))
+    stage.fail("app.1")
+    huge = app(2, update=policy, reservations=Resources(memory_bytes=32 * GIB))
+    stage.deploy(shop(vpn(), vpn(1, "watcher"), huge))
+    run(stage)
+    assert status_of(stage, "app").state.is_rollback
+
+
+def test_slot_stays_failed_while_its_owner_is_replaced(stage: Stage) -> None:
+    policy = UpdatePolicy(failure_action=FailureAction.CONTINUE, delay_ns=60 * SECOND_NS)
+    deploy(stage, vpn(replicas=3, restart=NEVER), app(replicas=3, update=policy))
+    update(stage, app(2))
+    run(stage, 2)
+    stage.fail("app.1")
+    stage.settle()
+    stage.fail("vpn.1")
+    stage.settle()
+    assert status_of(stage, "app").failed_slots == (1,)
+
+
+def test_incomplete_successor_is_dropped_if_it_must_move(stage: Stage) -> None:
+    deploy(stage, vpn(), app())
+    update(stage, vpn(2))
+    run(stage, 2, stalled=["app"])
+    old, new = live(stage, "vpn")
+    placement = Placement(constraints=(f"node.hostname != {new.node_id}",))
+    stage.update(with_value(stage.service("app").spec, "task.placement", placement))
+    assert watch(stage, 20) == 1
+    assert_paired(stage, 1)
+    assert stage.task("vpn.1").node_id == old.node_id

@@ -341,7 +341,9 @@ def can_place(snapshot: Snapshot, slot: Slot, revision: int) -> bool:
     if slot.current.node_id is not None and slot.current.revision == revision:
         return True
     last = next((task.node_id for task in reversed(slot.tasks) if task.node_id), None)
-    node_id = slot.current.pinned_node_id or last
+    # A dependent may never have run next to its current owners.
+    owners = snapshot.list_owners(slot.current)
+    node_id = slot.current.pinned_node_id or (owners[0].node_id if owners else last)
     return node_id is not None and snapshot.has_capacity(
         node_id, replace(slot.current, revision=revision)
     )

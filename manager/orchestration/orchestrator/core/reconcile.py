@@ -206,7 +206,7 @@ def _await_owners(
         plan.recheck(snapshot.now_ns + PLACEMENT_RECHECK_NS)
         return plan
     problem = "is stopped" if owner.is_stopped else "has exited and is not restarted"
-    reason = f"its owner {owner.name} {problem}; to start it: skep start service/{owner.name}"
+    reason = f"its owner {owner.name} {problem}; to start it: skep restart service/{owner.name}"
     plan.update, plan.rollback_reason = give_up_update(snapshot, status, slots, reason)
     return plan
 

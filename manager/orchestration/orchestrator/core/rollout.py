@@ -93,7 +93,7 @@ def advance_update(
     updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
     if _must_await_dependency(snapshot, status, updates):
         return _await_dependency(snapshot, updates, plan)
-    status = _with_failures(status, updates)
+    status = _with_failures(snapshot, status, updates)
     if _has_failed(status, updates, count):
         plan.update, plan.rollback_reason = _handle_failure(snapshot, status, updates)
         return UpdateStep()
@@ -144,8 +144,12 @@ def _update_late_slots(
 # ---------------------------------------------------------------------------- overall status
 
 
-def _with_failures(status: UpdateStatus, updates: list[SlotUpdate]) -> UpdateStatus:
+def _with_failures(
+    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
+) -> UpdateStatus:
     present = {update.slot.number for update in updates}
+    # A dependent keeps a slot that has no instance at the moment.
+    present.update(() if snapshot.membership is None else snapshot.membership.root_slots)
     failed = {update.slot.number for update in updates if update.phase is Phase.FAILED}
     failed_slots = tuple(sorted(failed | (set(status.failed_slots) & present)))
     return (
@@ -250,7 +254,9 @@ def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> b
         return True
     # No slot runs the new revision yet, so unscheduled slots must still be tried.
     unplaced = [update.slot for update in updates if update.phase is Phase.UNPLACED]
-    return not any(slot.was_ever_placed for slot in unplaced)
+    # A dependent's slot has only the tasks of one instance.
+    tasks = (t for slot in unplaced for t in snapshot.tasks_in_slot(slot.number))
+    return not any(t.node_id and t.desired_state is not DesiredState.REMOVE for t in tasks)
 
 
 def _completed_status(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
