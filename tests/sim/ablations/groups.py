@@ -9,10 +9,12 @@ import pytest
 from skep.domain.rows.objects import Task
 from skep.manager.orchestration.orchestrator.core import (
     coordination,
+    eviction,
     following,
     progress,
     reconcile,
     rollout,
+    slots,
     snapshot,
 )
 from skep.manager.orchestration.orchestrator.core.disruptions import Wait
@@ -69,6 +71,14 @@ GROUPS = {
     ),
     "an owner's rollout waits for the whole instance": _ablate(
         _replace(progress, "_has_succeeded", _is_task_available), "update owner first", "only slots"
+    ),
+    "an owner that serves without a sidecar runs until its successor serves": _ablate(
+        _replace(eviction, "may_get_traffic", slots.may_serve), "failed sidecar", "stops serving"
+    ),
+    "a dependent yields to its owner whatever its parallelism": _ablate(
+        _replace(rollout, "find_busy_slots", lambda _, group: frozenset(group.root_slots)),
+        "unlimited dependent",
+        "only slots",
     ),
     "members share their parallelism": _ablate(
         _replace(rollout, "find_busy_slots", lambda *_: frozenset()),

@@ -43,7 +43,14 @@ EDGES = {
 }
 ACTIVE_STATES = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 COMPLETED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
-USER_METHODS = ("UpdateService", "RollbackService", "DeployStack", "AbortService", "RestartStack")
+USER_METHODS = (
+    "UpdateService",
+    "RollbackService",
+    "DeployStack",
+    "AbortService",
+    "RestartStack",
+    "StartStack",
+)
 
 
 @dataclass

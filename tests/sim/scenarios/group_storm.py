@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Generator
+from functools import partial
 from random import Random
 
 from skep.client import Cluster
 from skep.client.errors import ClientError
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Volume
@@ -35,6 +37,7 @@ from tests.sim.cluster.operator_services import MILLI_CPU_NANO, Bad, draw_restar
 from tests.sim.cluster.volumes import DATA
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios import storms
+from tests.sim.scenarios.moves import start_transfer
 from tests.sim.scenarios.updates import start_cluster
 
 STACK = "shop"
@@ -69,7 +72,9 @@ async def _run(world: World, *, is_calm: bool) -> None:
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=is_calm, has_storage=True, workers=WORKERS)
         for worker in cluster.workers:
-            worker.host.volumes.connect_storage()
+            worker.volumes.connect_storage()
+            worker.volumes.notes += ((PEER_PORT_ATTRIBUTE, "7400"),)
+            worker.work_on_volume = partial(start_transfer, cluster, worker)
         operator = _Operator(cluster, await start_cluster(cluster), world.rng("groups"))
         await operator.deploy()
         await converge(cluster, storms.CONVERGED_WITHIN_S)
@@ -183,7 +188,9 @@ class _Operator:
         """Return the last accepted specs, without the constraints that may exclude their data."""
         stack = read_tables(self._cluster).named(Stack, STACK)
         assert stack is not None
-        specs = stack.spec.services
+        # The members that a partial rollback has kept may have been scaled since.
+        count = stack.spec.services[0].replicas
+        specs = (replace(spec, replicas=count) for spec in stack.spec.services)
         return {spec.name: with_value(spec, "task.placement", Placement()) for spec in specs}
 
     @contextlib.contextmanager

@@ -16,6 +16,8 @@ from skep.domain.spec.service import (
     DisruptionBudget,
     FailureAction,
     Placement,
+    RestartCondition,
+    RestartPolicy,
     ServiceSpec,
     StackSpec,
     UpdateOrder,
@@ -213,6 +215,25 @@ async def _respect_budget(scene: _Scene, protected: str, updated: str) -> None:
     await scene.expect(updated, UpdateState.COMPLETED)
 
 
+async def _drain_with_failed_sidecar(scene: _Scene) -> None:
+    """Drain the node of an owner that serves without a dependent, which is not restarted."""
+    run = replace(APP.task.run, health=None)
+    task = replace(APP.task, run=run, restart=RestartPolicy(condition=RestartCondition.NONE))
+    await scene.deploy(VPN, replace(APP, task=task))
+    scene.crash(sidecar := scene.list_running("app")[0])
+    await asyncio.sleep(1.0)
+    await scene.client.nodes.update(str(sidecar.node_id), availability=Availability.DRAIN)
+    await converge(scene.cluster, WITHIN_S)
+
+
+async def _update_all_at_once(scene: _Scene) -> None:
+    """Deploy new versions of a start-first owner, and of a dependent without a parallelism."""
+    specs = replace(VPN, update=START_FIRST), replace(APP, update=replace(POLICY, parallelism=0))
+    await scene.deploy(*specs, replicas=2)
+    scene.floor = 2
+    await scene.deploy(*(with_release(spec, "next") for spec in specs), replicas=2)
+
+
 async def _play(world: World, script: Callable[[_Scene], Awaitable[None]]) -> None:
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True, managers=1, workers=2)
@@ -240,6 +261,8 @@ SCRIPTED: dict[str, Scenario] = {
         ("fail in the new namespace", _fail_in_new_namespace),
         ("failing dependent", _update_past_unready),
         ("missing owner", _update_without_owner),
+        ("failed sidecar", _drain_with_failed_sidecar),
+        ("unlimited dependent", _update_all_at_once),
         ("no overlap", _exclude_overlap),
         ("budget of a dependent", partial(_respect_budget, protected="app", updated="vpn")),
         ("budget of an owner", partial(_respect_budget, protected="vpn", updated="app")),

@@ -89,7 +89,7 @@ async def start_database(world: World) -> tuple[SimCluster, Cluster]:
     cluster = SimCluster(world)
     for worker in cluster.workers:
         worker.volumes.notes = ((PEER_PORT_ATTRIBUTE, "7400"),)
-        worker.work_on_volume = partial(_start_step, cluster, worker)
+        worker.work_on_volume = partial(start_transfer, cluster, worker)
         worker.host.behavior = TaskBehavior(ignores_signal=1.0)
     client = await start_cluster(cluster)
     mount = Mount(kind=MountKind.VOLUME, source=VOLUME, target="/data")
@@ -107,7 +107,9 @@ async def start_database(world: World) -> tuple[SimCluster, Cluster]:
     return cluster, client
 
 
-async def _start_step(cluster: SimCluster, worker: Worker, job: VolumeJob) -> Execution:
+async def start_transfer(cluster: SimCluster, worker: Worker, job: VolumeJob) -> Execution:
+    """Run one step of a volume's transfer on a worker."""
+
     async def run(stdin: AsyncIterator[bytes]) -> Outputs:
         transfer, env = job.transfer, worker.agent.env
         assert transfer is not None
