@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
 
-from skep.domain.groups import network_owner_of, owners_of
+from skep.domain.groups import Group, network_owner_of, owners_of
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
@@ -75,7 +75,7 @@ class InstanceChecker:
         is_in_place = any(t.start_at_ns == REPLACE_IN_PLACE_NS for t in prepared)
         if not prepared:
             self._fail(f"{context}: its successor is not ready to start")
-        elif not is_in_place and not _must_stop_first(tables, service, old):
+        elif not is_in_place and not _must_stop_first(tables, service, group, old):
             self._fail(f"{context}: its slot has no other instance, although it could have one")
         elif all(t.revision != old.revision and t.id not in self._successors for t in prepared):
             self._check_parallelism(service, (group.root, old.slot), context)
@@ -151,7 +151,7 @@ def _is_unavoidable(
     )
 
 
-def _must_stop_first(tables: Tables, service: Service, old: Task) -> bool:
+def _must_stop_first(tables: Tables, service: Service, group: Group, old: Task) -> bool:
     """Return whether a task, or one that stops with it, must not run next to its successor."""
     status = service.update
     if (
@@ -164,6 +164,7 @@ def _must_stop_first(tables: Tables, service: Service, old: Task) -> bool:
     for task in tasks:
         tasks += (other for other in tables.tasks_bound_to(task.id) if other not in tasks)
     names = {task.service_name for task in tasks}
+    names.update(name for name in group.members if service.name in group.find_owners(name))
     rows = filter(None, (tables.named(Service, name) for name in names))
     specs = [row.spec for row in rows]
     specs += filter(None, (spec_of(tables, task.service_id, task.revision) for task in tasks))
