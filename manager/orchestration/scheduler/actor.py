@@ -23,7 +23,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.scheduler.core.budget import PassBudget
-from skep.manager.orchestration.scheduler.core.filters import NodeLoad, RunSlot
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot
 from skep.manager.orchestration.scheduler.core.members import (
     find_root_task,
     index_groups,

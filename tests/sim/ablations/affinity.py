@@ -12,7 +12,7 @@ from skep.domain.rows.objects import Task
 from skep.manager.orchestration.orchestrator.core.affinity import AffinityMoves, AffinityWatch
 from skep.manager.orchestration.scheduler.core.affinity import layout, ranking, rules
 from skep.manager.orchestration.scheduler.core.affinity.binding import StackRules
-from skep.manager.orchestration.scheduler.core.filters import RunSlot
+from skep.manager.orchestration.scheduler.core.load import RunSlot
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.affinity import DISTURBED, UNSATISFIED
 from tests.support.affinity import MISPLACED

@@ -35,8 +35,8 @@ from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.slots import Slot
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler import actor as scheduler
-from skep.manager.orchestration.scheduler.core.filters import TaskRequirements
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.usage import Usage
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services import revisions

@@ -13,7 +13,8 @@ from skep.domain.rows.objects import Task
 from skep.manager.orchestration.orchestrator.core import restart, snapshot
 from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.orchestration.scheduler.core import devices
-from skep.manager.orchestration.scheduler.core.filters import NodeLoad, TaskRequirements
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.worker.copies.strays import StrayTasks
 from skep.worker.core import start_blockers
 from tests.sim.ablations.ablation import Ablation

@@ -9,7 +9,7 @@ import pytest
 from skep.manager.operations.moves.core import planning
 from skep.manager.orchestration.scheduler import actor
 from skep.manager.orchestration.scheduler.core import filters, place
-from skep.manager.orchestration.scheduler.core.filters import NodeLoad
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.stacks.core.adoption import rule

@@ -32,7 +32,7 @@ from skep.manager.orchestration.orchestrator.core.availability import is_running
 from skep.manager.orchestration.orchestrator.core.disruptions import find_violation
 from skep.manager.orchestration.orchestrator.core.progress import effective_order
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
-from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.members import find_root, list_related
 from skep.manager.orchestration.scheduler.core.place import NO_PORT_YET, count_loads, place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader

@@ -20,15 +20,12 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    TaskRequirements,
-    first_failed_filter,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
 from skep.manager.orchestration.scheduler.core.members import as_root_task, name_root
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.volumes.copies import with_moved_copy
 from skep.manager.orchestration.volumes.restores import unusable_reason

@@ -23,16 +23,12 @@ from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.rebalance.core import eligibility
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    TaskRequirements,
-    accepts_tasks,
-    first_failed_filter,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, first_failed_filter
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.spread import DEPTH_LIMIT, node_penalty
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 
 Exclusions = Collection[tuple[ServiceId, NodeId]]

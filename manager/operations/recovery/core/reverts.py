@@ -29,7 +29,8 @@ from skep.manager.operations.backups.core.settings import get_settings, save_set
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId
 from skep.manager.operations.recovery.core.survivors import describe_bypassed
-from skep.manager.orchestration.scheduler.core.filters import incompatibility, loads_by_node
+from skep.manager.orchestration.scheduler.core.filters import incompatibility
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations

@@ -36,7 +36,8 @@ from skep.manager.orchestration.scheduler.core.affinity.ranking import (
     list_obstacles,
     list_opponents,
 )
-from skep.manager.orchestration.scheduler.core.filters import TaskRequirements, first_failed_filter
+from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 
 
 class AffinityMoves:

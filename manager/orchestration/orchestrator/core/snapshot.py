@@ -40,16 +40,13 @@ from skep.manager.orchestration.orchestrator.core.membership import (
     read_membership,
 )
 from skep.manager.orchestration.pause import is_cluster_paused
-from skep.manager.orchestration.scheduler.core.filters import (
-    TaskRequirements,
-    excludes_successor,
-    incompatibility,
-)
+from skep.manager.orchestration.scheduler.core.filters import excludes_successor, incompatibility
 from skep.manager.orchestration.scheduler.core.requirements import (
     CapacityChecker,
     RequirementsReader,
     is_pinned,
 )
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.services.budgets import find_budget, find_peers
 from skep.manager.orchestration.services.handovers import awaits_predecessor
 from skep.manager.orchestration.services.oneshots import can_be_done

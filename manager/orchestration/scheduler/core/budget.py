@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import ServiceId
 from skep.domain.rows.objects import Task
-from skep.manager.orchestration.scheduler.core.filters import TaskRequirements
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 
 # Budget for examining all nodes, which is done once per task revision.

@@ -6,11 +6,9 @@ import bisect
 from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import NodeId, ServiceId
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    TaskRequirements,
-    accepts_tasks,
-)
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 
 _Entry = tuple[int, str, NodeId, NodeLoad]
 

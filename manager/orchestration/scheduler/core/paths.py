@@ -10,7 +10,10 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.scheduler.core.filters import StorageGroup, TaskRequirements
+from skep.manager.orchestration.scheduler.core.task_requirements import (
+    StorageGroup,
+    TaskRequirements,
+)
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
 
 

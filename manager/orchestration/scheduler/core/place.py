@@ -21,20 +21,22 @@ from skep.manager.orchestration.scheduler.core.devices import (
 )
 from skep.manager.orchestration.scheduler.core.filters import (
     AFFINITY,
-    AffinityRules,
     Filter,
-    NodeLoad,
     Rejections,
-    TaskRequirements,
     filters_for,
     first_failed_filter,
 )
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
 from skep.manager.orchestration.scheduler.core.spread import (
     FAULTY_NODE_FAILURES,
     Branch,
     NodeGroup,
     rank,
+)
+from skep.manager.orchestration.scheduler.core.task_requirements import (
+    AffinityRules,
+    TaskRequirements,
 )
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, find_owners_node
 

@@ -12,7 +12,7 @@ from skep.manager.orchestration.scheduler.core.devices import (
     add_expected,
     choose_devices,
 )
-from skep.manager.orchestration.scheduler.core.filters import NodeLoad
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.place import Placement
 
 

@@ -17,14 +17,8 @@ from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.affinity.binding import StackRules
 from skep.manager.orchestration.scheduler.core.affinity.layout import Layout
-from skep.manager.orchestration.scheduler.core.filters import (
-    HostPort,
-    NodeLoad,
-    RunSlot,
-    TaskRequirements,
-    first_failed_filter,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot, loads_by_node
 from skep.manager.orchestration.scheduler.core.members import (
     PLANNED_REVISION,
     as_root_task,
@@ -36,6 +30,7 @@ from skep.manager.orchestration.scheduler.core.members import (
 from skep.manager.orchestration.scheduler.core.paths import restrict_to_paths
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.storage import ServiceStorage, StorageReader
+from skep.manager.orchestration.scheduler.core.task_requirements import HostPort, TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, belongs_to_slot
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import spec_of

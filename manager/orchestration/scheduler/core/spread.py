@@ -17,14 +17,12 @@ from skep.domain.options.constraints import branch_of
 from skep.domain.rows.outages import NETPROXY, OutageStage
 from skep.manager.orchestration.scheduler.core.filters import (
     Filter,
-    NodeLoad,
-    RunSlot,
-    SlotCount,
-    TaskRequirements,
     filters_for,
     first_failed_filter,
 )
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot, SlotCount
 from skep.manager.orchestration.scheduler.core.loadindex import LeastLoadedFirst
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 
 # A node with this many recent failures of one task revision is ranked last, since the node is
 # probably at fault rather than the tasks. Swarm uses the same number.

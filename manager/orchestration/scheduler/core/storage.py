@@ -32,7 +32,7 @@ from skep.domain.storage import (
 from skep.domain.volumes import slot_name_of, volume_name_problem
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.scheduler.core.filters import (
+from skep.manager.orchestration.scheduler.core.task_requirements import (
     StorageGroup,
     TaskRequirements,
     VolumeUse,

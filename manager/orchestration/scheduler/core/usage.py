@@ -18,12 +18,7 @@ from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    TaskRequirements,
-    held_by,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
 from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
 from skep.manager.orchestration.scheduler.core.members import (
     index_groups,
@@ -37,6 +32,7 @@ from skep.manager.orchestration.scheduler.core.place import (
     is_recent,
 )
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 
 K = TypeVar("K")
 
@@ -382,7 +378,7 @@ def _held(requirements: TaskRequirements | None) -> object:
     if requirements is None:
         return None
     group = requirements.members, requirements.is_dependent
-    return requirements.spec.reservations, held_by(requirements), group
+    return requirements.spec.reservations, requirements.host_ports, group
 
 
 def _as_member(service: Service) -> object:

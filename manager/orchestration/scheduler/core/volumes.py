@@ -34,13 +34,12 @@ from skep.explain.copies import (
     describe_unknown,
 )
 from skep.explain.retained import advise_deletion
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
+from skep.manager.orchestration.scheduler.core.task_requirements import (
     StorageGroup,
     TaskRequirements,
     VolumeUse,
-    accepts_tasks,
-    incompatibility,
 )
 from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason

@@ -15,7 +15,7 @@ from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.affinity.ranking import can_make_way
-from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.scheduler.core.place import count_loads, place
 from skep.manager.orchestration.scheduler.core.requirements import (

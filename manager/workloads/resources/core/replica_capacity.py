@@ -15,11 +15,8 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
     is_single_writer,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
-from skep.manager.orchestration.scheduler.core.filters import (
-    Rejections,
-    first_failed_filter,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.filters import Rejections, first_failed_filter
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.members import find_root
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader

@@ -49,11 +49,8 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     slots_of,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot, read_snapshot
-from skep.manager.orchestration.scheduler.core.filters import (
-    accepts_tasks,
-    first_failed_filter,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, first_failed_filter
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import unschedulable_problem
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.services.oneshots import is_repeating

@@ -14,7 +14,8 @@ from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.scheduler.core.filters import TaskRequirements, incompatibility
+from skep.manager.orchestration.scheduler.core.filters import incompatibility
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
 
 _UNKNOWN = PathStatus()

@@ -14,11 +14,11 @@ from skep.manager.orchestration.scheduler.core.affinity.layout import NO_SLOT, L
 from skep.manager.orchestration.scheduler.core.affinity.ranking import Ranking, find_node_to_vacate
 from skep.manager.orchestration.scheduler.core.filters import (
     Filter,
-    NodeLoad,
-    TaskRequirements,
     affinity_filter,
     first_failed_filter,
 )
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 
 _STEPS_PER_RULE = 30
 _OUTRANKED = affinity_filter(f"{KEY} of its followers")

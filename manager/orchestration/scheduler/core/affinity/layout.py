@@ -26,15 +26,11 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.store.core.tables import View, find_affinity_stack
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    RunSlot,
-    TaskRequirements,
-    incompatibility,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.filters import incompatibility
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot, loads_by_node
 from skep.manager.orchestration.scheduler.core.members import list_waiting
 from skep.manager.orchestration.scheduler.core.place import count_loads
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 
 NO_SLOT: RunSlot = (-1, -1)

@@ -28,12 +28,12 @@ from skep.manager.orchestration.scheduler.core.affinity import rules
 from skep.manager.orchestration.scheduler.core.affinity.layout import NO_SLOT, Layout, Nodes
 from skep.manager.orchestration.scheduler.core.filters import (
     AFFINITY,
-    NodeLoad,
-    TaskRequirements,
     accepts_tasks,
     first_failed_filter,
 )
+from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.spread import is_unreliable, node_penalty
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 
 # The number of a follower's tasks for which a node's capacity is tested.
 COPIES_LIMIT = 16

@@ -17,12 +17,9 @@ from skep.domain.base import NodeId
 from skep.domain.rows.objects import Task, TaskRole
 from skep.domain.spec.service import ServiceMode
 from skep.manager.orchestration.scheduler.core.affinity.layout import NO_SLOT, Layout
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    RunSlot,
-    TaskRequirements,
-    first_failed_filter,
-)
+from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 
 
 def find_violation(layout: Layout, load: NodeLoad, requirements: TaskRequirements) -> Link | None:

@@ -16,9 +16,10 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.scheduler.core.filters import NodeLoad, VolumeUse, loads_by_node
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
 from skep.manager.orchestration.scheduler.core.members import index_groups, list_waiting
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.task_requirements import VolumeUse
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.groups import group_of
 

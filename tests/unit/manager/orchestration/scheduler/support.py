@@ -14,12 +14,9 @@ from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.window import ChangeWindow
 from skep.manager.database.store.store import Store
-from skep.manager.orchestration.scheduler.core.filters import (
-    HostPort,
-    TaskRequirements,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import count_loads, place
+from skep.manager.orchestration.scheduler.core.task_requirements import HostPort, TaskRequirements
 from skep.manager.orchestration.scheduler.core.usage import Usage
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import node, task

@@ -9,12 +9,12 @@ from skep.domain.rows.nodes import PROCESSES_LABEL, Availability, Node, NodeStat
 from skep.domain.spec.service import Placement, Platform, Protocol, Resources, TaskSpec
 from skep.manager.orchestration.scheduler.core.filters import (
     Rejections,
-    TaskRequirements,
     excludes_successor,
     first_failed_filter,
     incompatibility,
-    loads_by_node,
 )
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from tests.unit.manager.build import GIB, node
 from tests.unit.manager.orchestration.scheduler.support import (
     PLAIN,

@@ -8,13 +8,10 @@ from typing import Any
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    TaskRequirements,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
 from skep.manager.orchestration.scheduler.core.loadindex import LeastLoadedFirst, LoadIndex
 from skep.manager.orchestration.scheduler.core.place import count_loads, place
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import node
 from tests.unit.manager.orchestration.scheduler.support import NOW_NS, PLAIN, running_on, waiting

@@ -15,11 +15,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
 from skep.domain.spec.service import Protocol
-from skep.manager.orchestration.scheduler.core.filters import (
-    NodeLoad,
-    TaskRequirements,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
 from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
 from skep.manager.orchestration.scheduler.core.place import (
     FAILURE_WINDOW_NS,
@@ -31,6 +27,7 @@ from skep.manager.orchestration.scheduler.core.place import (
 from skep.manager.orchestration.scheduler.core.place import (
     Placement as Placed,
 )
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import GIB, node, task
 from tests.unit.manager.orchestration.scheduler.support import (

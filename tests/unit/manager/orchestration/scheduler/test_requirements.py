@@ -30,8 +30,8 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.actor import Scheduler, place_pending
-from skep.manager.orchestration.scheduler.core.filters import HostPort
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.task_requirements import HostPort
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.orchestration.scheduler.support import reserving, usage_of
 

@@ -11,13 +11,11 @@ from skep.domain.base import NodeId, ServiceId, pairs, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
-from skep.manager.orchestration.scheduler.core.filters import (
-    TaskRequirements,
-    first_failed_filter,
-    loads_by_node,
-)
+from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import count_loads, place
 from skep.manager.orchestration.scheduler.core.spread import rank
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import GIB, node
 from tests.unit.manager.orchestration.scheduler.support import (

@@ -14,8 +14,8 @@ from skep.domain.rows.nodes import Node, NodeDescription, NodeState
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Placement, Platform, Protocol, TaskSpec
-from skep.manager.orchestration.scheduler.core.filters import HostPort
 from skep.manager.orchestration.scheduler.core.place import is_placeable
+from skep.manager.orchestration.scheduler.core.task_requirements import HostPort
 from tests.unit.manager.build import GIB, node
 from tests.unit.manager.orchestration.scheduler.support import (
     PLAIN,

@@ -13,7 +13,8 @@ from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import DOCKER, Platform, ServiceMode, ServiceSpec
-from skep.manager.orchestration.scheduler.core.filters import TaskRequirements, incompatibility
+from skep.manager.orchestration.scheduler.core.filters import incompatibility
+from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from tests.unit.manager.build import node, task
 from tests.unit.manager.workloads.images.test_digests import Setup, web, with_setup
 

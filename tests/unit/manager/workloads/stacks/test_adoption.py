@@ -38,7 +38,7 @@ from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.services import create_service, update_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import Placement, place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations

@@ -17,7 +17,7 @@ from skep.manager.operations.moves.core import creation, planning
 from skep.manager.operations.rebalance.core.eligibility import find_obstacle
 from skep.manager.operations.restores.core.lost import find_groups
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
-from skep.manager.orchestration.scheduler.core.filters import loads_by_node
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, nodes_for
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
