@@ -230,13 +230,20 @@ class ClusterChecker:
         if new.node_id is not None and new.id not in self._placed:
             self._placed[new.id] = new.node_id
             self._check_placement(new, tables, context)
+        self._check_address(new, tables, context)
+        self._check_slot(new, tables)
+
+    def _check_address(self, new: Task, tables: Tables, context: str) -> None:
+        holder = tables.get(Task, self._addresses.get(new.address, ""))
+        if holder is not None and holder.is_terminal:
+            # One command may list the successor before the exit that has freed its address.
+            self._release(holder)
         if new.is_terminal:
             self._release(new)
         elif new.address and self._addresses.setdefault(new.address, new.id) != new.id:
             self._fail(
                 f"{context}: {new.address} is already allocated to {self._addresses[new.address]}"
             )
-        self._check_slot(new, tables)
 
     def _check_down(self, node: Node) -> None:
         """Check that a new leader waits a full grace period before marking a node down."""
