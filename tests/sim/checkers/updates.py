@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
+from skep.domain.groups import owners_of
 from skep.domain.members import budget_of, is_numbered
 from skep.domain.messages.control import RemoveResponse, WatchAction
 from skep.domain.options.constraints import are_met
@@ -309,6 +310,9 @@ class UpdateChecker:
         if base is not None and (new.spec.has_members or base.spec.has_members):
             # Even on request, members are not moved to other volumes.
             can_roll_back &= base.spec.task.run.mounts == new.spec.task.run.mounts
+        # The revision may join a namespace of a service that has been pruned.
+        names = {row.name for row in self._services.values() if not row.is_removing}
+        can_roll_back &= base is not None and names.issuperset(owners_of(base.spec))
         if status.policy.failure_action is FailureAction.ROLLBACK and can_roll_back:
             self.fail(f"{context}: should have rolled back to revision {status.base_revision}")
 
