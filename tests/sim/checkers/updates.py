@@ -262,7 +262,7 @@ class UpdateChecker:
                     f"{context}: failed slots {after.failed_slots} do not justify a pause under "
                     f"{before.policy}"
                 )
-            self._check_paused(new, after, context)
+            self._check_paused(new, after, tables, context)
         else:
             self._check_completed(new, before, context)
 
@@ -297,7 +297,9 @@ class UpdateChecker:
         if early or not serving:
             self.fail(f"{context}: proven too early, by {early or 'nothing'}")
 
-    def _check_paused(self, new: Service, status: UpdateStatus, context: str) -> None:
+    def _check_paused(
+        self, new: Service, status: UpdateStatus, tables: Tables, context: str
+    ) -> None:
         """Check that an update does not pause if it should have rolled back."""
         if status.state is not UpdateState.PAUSED:
             return
@@ -310,8 +312,10 @@ class UpdateChecker:
         if base is not None and (new.spec.has_members or base.spec.has_members):
             # Even on request, members are not moved to other volumes.
             can_roll_back &= base.spec.task.run.mounts == new.spec.task.run.mounts
-        # The revision may join a namespace of a service that has been pruned.
+        # The revision may join a namespace of a service that a deploy prunes.
         names = {row.name for row in self._services.values() if not row.is_removing}
+        if (stack := tables.get(Stack, new.stack_id or "")) and stack.update:
+            names -= set(stack.update.removed)
         can_roll_back &= base is not None and names.issuperset(owners_of(base.spec))
         if status.policy.failure_action is FailureAction.ROLLBACK and can_roll_back:
             self.fail(f"{context}: should have rolled back to revision {status.base_revision}")
