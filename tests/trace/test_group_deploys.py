@@ -24,6 +24,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.updates import KERNEL
 from skep.errors import CallError
 from skep.manager.api.control.core import lifecycle
 from skep.manager.api.control.core.services import remove_service
@@ -31,17 +32,23 @@ from skep.manager.api.dockerapi.core.container_objects import container_object
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
-from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_deferred_writes import ANNA, FAILED_S
 from tests.trace.test_group_rules import ADMIN, app, call, counts, deploy, member, operate, vpn
 from tests.trace.test_partial_rollback import CRASHING, DATA, run, shop, version_of
 from tests.trace.test_stack_order import update
 
-__all__ = ["stage"]
-
 STOP_FIRST = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
 HTTP = (Port(target=80, published=80),)
+
+
+@pytest.fixture
+def stage() -> Stage:
+    """Return a cluster with two empty nodes that can attach containers to networks."""
+    stage = Stage(plane=KERNEL)
+    stage.register("n1")
+    stage.register("n2")
+    return stage
 
 
 def stack(*specs: ServiceSpec, needs: str = "", **changes: Any) -> StackSpec:

@@ -22,7 +22,15 @@ from skep.domain.rows.users import Quota, User
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.preview import PreviewSpec
-from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, StackSpec
+from skep.domain.spec.service import (
+    DOCKER,
+    NetworkSpec,
+    NetworkUse,
+    Port,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+)
 from skep.errors import CallError, Rejected
 from skep.manager.api.control.core import lifecycle, services, stacks
 from skep.manager.api.dockerapi.core.specs import network_ids
@@ -157,6 +165,19 @@ def test_change_that_breaks_a_group_is_rejected(
     stage = start(vpn(), app())
     with pytest.raises((CallError, Rejected), match=expected):
         change(stage)
+
+
+@pytest.mark.parametrize(
+    "changes", [{"networks": (NetworkUse(network="net"),)}, {"ports": (Port(target=80),)}]
+)
+def test_group_on_a_network_needs_the_kernel_data_plane(changes: dict[str, Any]) -> None:
+    stage = Stage()
+    stage.register("w1")
+    attached = shop(vpn(**changes), app(), networks=(NetworkSpec(name="net"),))
+    with pytest.raises(CallError, match=r"'shop_vpn' .* require the kernel data plane"):
+        deploy(stage, attached)
+    assert not counts(stage)
+    deploy(stage, shop(vpn(network_mode="bridge"), app()))
 
 
 def test_rollback_to_a_removed_owner_is_rejected() -> None:

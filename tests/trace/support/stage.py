@@ -140,7 +140,7 @@ class Worker:
 class Stage:
     """A cluster that a test controls step by step."""
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, seed: int = 0, plane: str = "relay") -> None:
         LiveIndex.passes_per_check = 1
         rng = Random(seed)
         self.clock = InstantClock()
@@ -157,6 +157,7 @@ class Stage:
         )
         self.workers: dict[NodeId, Worker] = {}
         self.actors: dict[str, Reconciler] = {}
+        self.plane = plane
         self.term = 0
         self.passes = 0
         # The `start_bound_ns` that workers report for the health checks of starting tasks.
@@ -336,7 +337,7 @@ class Stage:
         """Register a worker, or register it again after it was down."""
         description = NodeDescription(
             hostname=name,
-            plane="relay",
+            plane=self.plane,
             cpu_nano=cpu_nano,
             memory_bytes=memory_bytes,
             engines=ENGINES,

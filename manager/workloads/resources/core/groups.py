@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 
 from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems
 from skep.domain.groups import find_groups, owners_of
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.modes import scaling_error, with_replicas
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.service import PortMode, ServiceSpec, StackSpec
+from skep.domain.updates import KERNEL
 from skep.errors import invalid_field
 from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
@@ -51,6 +53,32 @@ def check_groups(tx: Transaction) -> None:
         if problem := group_rules.find_new_problem(stack, before, after_specs):
             raise failed_precondition(problem.message)
         _check_autoscaled_writers(tx, tuple(after_specs.values()), before)
+        _check_plane(tx, before, after_specs)
+
+
+def _check_plane(
+    view: View, before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
+) -> None:
+    """Reject a group that starts to use Skep's networks if no node can attach containers."""
+    if not (names := _find_attached_members(after) - _find_attached_members(before)):
+        return
+    planes = {node.description.plane for node in view.all(Node) if node.description.has_netproxy}
+    if planes and KERNEL not in planes:
+        raise failed_precondition(
+            f"{min(names)!r} shares namespaces and uses Skep networks, but containers on them "
+            "require the kernel data plane; recreate the cluster as root with 'skep local up "
+            "--plane kernel --engine docker', or give the service 'network_mode: bridge' and no "
+            "ports, networks or routes"
+        )
+
+
+def _find_attached_members(specs: Mapping[str, ServiceSpec]) -> set[str]:
+    members = (specs[name] for group in find_groups(specs.values()) for name in group.members)
+    return {
+        spec.name
+        for spec in members
+        if spec.task.networks or any(port.mode is PortMode.INGRESS for port in spec.ports)
+    }
 
 
 def _is_removed_by_docker_client(view: View, stack: Stack, name: str) -> bool:
