@@ -388,6 +388,8 @@ class SimCluster:
     def _check_requests(self, worker: Worker, machine: TaskMachine) -> None:
         """Check that a task has no requests in flight when it gets its stop signal."""
         assignment, has_served = machine.assignment, machine.status.state is TaskState.RUNNING
+        # An unhealthy task that is waiting for its turn to be killed is not drained.
+        has_served &= machine.status.is_healthy
         has_clients = has_served and bool(assignment.spec.ports or assignment.task.attachments)
         if has_clients and worker.requests.are_cut(assignment.task, assignment.spec):
             self._report_if_calm(
