@@ -15,7 +15,7 @@ from skep.domain.base import NetworkId, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Attachment, Network, Service, Task
+from skep.domain.rows.objects import AddressLease, Attachment, Network, Service, Task
 from skep.explain.instances import is_incomplete
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -110,6 +110,8 @@ class TrafficChecker:
         if task is not None and node is not None and node.paces_replacements:
             # It is a backend of last resort.
             task = replace(task, lost_at_ns=None)
+        if task is not None and task.is_wanted and task.address_lease is AddressLease.SLOT:
+            self._forget_other_services(task, tables)
         if task is not None and is_incomplete(task):
             peers = tables.tasks_of_service(task.service_id, include_extra=True)
             if not any(map(is_serving, peers)):
@@ -127,6 +129,13 @@ class TrafficChecker:
             left = self._left[task_id] = Departure(task_id, now, version)
             for place in _places(self._serving.pop(task_id).attachments):
                 self._left_places[place] = left
+
+    def _forget_other_services(self, member: Task, tables: Tables) -> None:
+        """Forget who had a member's addresses before, since it has names before it serves."""
+        for place in self._left_places.keys() & _places(member.attachments):
+            previous = tables.get(Task, self._left_places[place].task_id)
+            if previous is None or previous.service_id != member.service_id:
+                del self._left_places[place]
 
     # ---------------------------------------------------------------------------- applied state
 
