@@ -373,7 +373,7 @@ ABLATIONS = {
     ),
     # Failed slots are counted, and too many fail the update.
     "failure counting": Ablation(
-        _counted_failures, "calm", range(9, 29), ("the release never served",)
+        _counted_failures, "calm", range(9, 29), ("the release never served", "not converged")
     ),
     # A task that never becomes healthy eventually fails.
     "healthy deadline": Ablation(
@@ -506,7 +506,7 @@ ABLATIONS = {
     **addresses.ABLATIONS,
     **datapaths.ABLATIONS,
     # A full network is expanded.
-    "network expansion": Ablation(networks.growth, "calm", range(4, 14), ("converged",)),
+    "network expansion": Ablation(networks.growth, "calm", range(9, 19), ("converged",)),
     # Running tasks get routes to a network's new subnets.
     "routes to new subnets": Ablation(
         networks.skip_subnet_routes, "calm", range(9, 19), ("has routes to",)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows import objects
 from skep.domain.rows.listening import Listening, ListenPolicy
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.manager.database.store.core.tables import View
@@ -56,6 +57,7 @@ def _ignore_closed_listeners(patch: pytest.MonkeyPatch) -> None:
         )
 
     patch.setattr(listening, "record_state", record)
+    patch.setattr(objects, "_NOT_LISTENING", (Listening.AWAITED,))
 
 
 LISTENING = {
