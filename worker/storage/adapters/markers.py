@@ -25,6 +25,7 @@ from skep.runtime.diskwork import sync_directory
 from skep.worker.storage.core.copies import FoundCopy, Marker
 
 _SLOT_BYTES = 8192
+_TMPFS_ROOT_INODE = 1
 # See statx(2).
 _AT_FDCWD, _STATX_BTIME, _STATX_BYTES, _BTIME_OFFSET = -100, 0x800, 256, 80
 
@@ -41,7 +42,10 @@ def read_fingerprint(path: str) -> str | None:
         return None
     if not stat.S_ISDIR(status.st_mode):
         return "file"
-    return _read_birth_time(path) or f"inode {status.st_ino}"
+    if not (birth_time := _read_birth_time(path)):
+        return f"inode {status.st_ino}"
+    # A tmpfs is born when it is mounted, which can be in the same clock tick as its mount point.
+    return f"{birth_time} root" if status.st_ino == _TMPFS_ROOT_INODE else birth_time
 
 
 def inspect_directory(found: FoundCopy, marker_path: Path | None) -> FoundCopy:

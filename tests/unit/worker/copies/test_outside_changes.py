@@ -219,3 +219,13 @@ def test_transient_mounts_are_not_part_of_a_copy(node: Node, tmp_path: Path) -> 
         assert (await node.look(name)).id == copy_id
 
     run(check)
+
+
+@needs_root
+def test_a_tmpfs_differs_from_a_mount_point_of_the_same_age(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(markers, "_read_birth_time", lambda _: "born 1.000000000")
+    with mounted(tmp_path, "-t", "tmpfs", "disk"):
+        disk = markers.read_fingerprint(str(tmp_path))
+    assert markers.read_fingerprint(str(tmp_path)) != disk
