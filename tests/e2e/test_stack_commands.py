@@ -18,7 +18,7 @@ name: shop
 services:
   web:
     command: python3 -S -m http.server --bind {{.Task.Address}} --directory SITE 8080
-    ports: ["18080:8080"]
+    ports: ["18087:8080"]
     volumes: [site:SITE]
   notes: {command: "sh -c 'id -u; echo first; echo last; exec sleep 1000'", deploy: {replicas: 2}}
 volumes: {site: }
@@ -66,7 +66,7 @@ def test_stack_commands_and_preview(
     match = re.search(r"http://([\d.]+):(\d+)/  \(shop-pr-1_web\)", output)
     assert match is not None, output
     assert eventually(lambda: get(match[1], int(match[2]))[0] == 200, 20)
-    assert eventually(lambda: get(match[1], 18080)[0] == 200, 20)
+    assert eventually(lambda: get(match[1], 18087)[0] == 200, 20)
     assert int(cluster.skep("logs", "shop-pr-1_notes").splitlines()[0].split()[-1]) != 0
     volumes = {row["name"] for row in cluster.rows("volume", "ls")}
     assert {"shop_site", "shop-pr-1_site"} <= volumes
