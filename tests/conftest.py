@@ -26,6 +26,8 @@ gc.set_threshold(50_000)
 
 # Handle SIGTERM like Ctrl-C, so that the tests' clusters are cleaned up.
 signal.signal(signal.SIGTERM, signal.default_int_handler)
+# A shell's background job ignores SIGINT, which the processes that tests interrupt would inherit.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
