@@ -52,6 +52,7 @@ from skep.domain.rows import (
     copies,
     datapaths,
     devices,
+    git,
     handovers,
     holds,
     instances,
@@ -99,6 +100,7 @@ from skep.domain.spec import backups as backupspecs
 
 MODULES = (
     principal,
+    git,
     netproxy_errors,
     rebootsrows,
     upgrades,

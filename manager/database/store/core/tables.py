@@ -15,6 +15,7 @@ from skep.domain.base import NodeId, ServiceId
 from skep.domain.groups import owners_of
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
+from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.images import CachedImage, Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import Incident, Notification, NotificationChannel
@@ -73,6 +74,8 @@ TABLES: Mapping[str, type[Object]] = {
     "incident": Incident,
     "notification": Notification,
     "cached_image": CachedImage,
+    "git_source": GitSource,
+    "stack_keys": StackKeys,
 }
 """All tables by their on-disk name, in snapshot order."""
 

@@ -6,6 +6,7 @@ from collections import deque
 
 from skep.domain.base import encode, replace
 from skep.domain.rows.authority import Authority, JoinKey
+from skep.domain.rows.git import GitCredentials, StackKeys
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Config, IdempotencyRecord, Object, Registry, Secret, Task
@@ -20,7 +21,7 @@ WINDOW_BYTES = 64 * 1024 * 1024
 _FIXED_SIZE_KINDS = frozenset((Task, Node))
 _FIXED_SIZE_BYTES = 1024
 
-WITH_CONTENT = frozenset((Config, Secret, Registry, Authority, NotificationChannel))
+WITH_CONTENT = frozenset((Config, Secret, Registry, Authority, NotificationChannel, StackKeys))
 # The audit log has a dedicated call and would fill the window. Responses retained for retries are
 # never watched, and each can be a megabyte.
 _UNWATCHED = frozenset((AuditEntry, IdempotencyRecord))
@@ -125,6 +126,8 @@ def _without_content(row: Object) -> Object:
             return replace(row, password="")
         case NotificationChannel():
             return replace(row, url="")
+        case StackKeys():
+            return replace(row, age_identity="", credentials=GitCredentials(), webhook_secret="")
         case Authority():
             return replace(row, key=b"", worker_join=_NO_KEY, manager_join=_NO_KEY)
     return row

@@ -1,0 +1,1 @@
+"""Deploys stacks from the Git repositories that they follow."""

@@ -1,0 +1,1 @@
+"""Reads repositories in a confined child process."""

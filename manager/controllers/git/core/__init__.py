@@ -1,0 +1,1 @@
+"""Decides when to poll repositories, and which commits to deploy."""
