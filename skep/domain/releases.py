@@ -119,7 +119,7 @@ def is_file_edit(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task]) -> b
 
 def _sorted_files(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
     """Sort file references, because their order in a stack file is not significant."""
-    return tuple(sorted(uses, key=lambda use: (use.target, use.name, use.id)))
+    return tuple(sorted(uses, key=lambda use: (use.target, use.name, use.id, use.is_mounted)))
 
 
 # Pre-start steps.

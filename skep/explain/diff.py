@@ -176,8 +176,11 @@ def _files(kind: str, uses: tuple[FileReference, ...]) -> Iterator[Field]:
     for use in uses:
         # Include the ID, because the name may now refer to a different object.
         version = f" ({use.id})" if use.id else ""
-        text = format_key_values(replace(use, target=use.target or use.name), CONFIGS.options)
-        yield f"{kind}.{use.target or use.name}", f"{text}{version}"
+        if use.is_mounted:
+            text = format_key_values(replace(use, target=use.target or use.name), CONFIGS.options)
+            yield f"{kind}.{use.target or use.name}", f"{text}{version}"
+        else:
+            yield f"{kind}.{use.target} (variable)", f"source={use.name}{version}"
 
 
 def _hooks(kind: str, hooks: tuple[Hook, ...]) -> Iterator[Field]:

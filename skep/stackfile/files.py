@@ -91,7 +91,7 @@ class Files:
     def _read_reference(self, cursor: Cursor) -> list[FileReference]:
         if cursor.is_scalar:
             key = cursor.text().strip()
-            file = self._lookup(cursor, key)
+            file = self.lookup(cursor, key)
             return [FileReference(name=file.name, target=key, mode=file.mode)]
         fields, settings = cursor.read_struct_fields(CONFIGS)
         if "source" not in fields:
@@ -100,12 +100,13 @@ class Files:
                 "section"
             )
         key = fields["source"].text().strip()
-        file = self._lookup(fields["source"], key)
+        file = self.lookup(fields["source"], key)
         settings = {"mode": file.mode, **settings, "name": file.name}
         settings["target"] = settings.get("target", key).removeprefix(self._target_dir)
         return [cursor.build_struct(CONFIGS, settings)]
 
-    def _lookup(self, cursor: Cursor, key: str) -> ParsedFile:
+    def lookup(self, cursor: Cursor, key: str) -> ParsedFile:
+        """Return the config or secret with a key. Record an error at `cursor` if there is none."""
         file = self.by_key.get(key)
         if file is None:
             hint = keys.did_you_mean(key, self.by_key) or "; add it there"

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import re
 
-from skep.domain.options.templates import check_templates, map_strings
+from skep.domain.options.templates import VARIABLE_PATH, check_templates, map_strings
+from skep.domain.secret_variables import REFERENCE
 from skep.domain.spec.service import RunSpec
 from skep.errors import Rejected
 from skep.stackfile.reader import Cursor
@@ -26,12 +27,13 @@ _PLAIN = (
     *("container.labels", "container.extra_hosts"),
     *("pre_start", "post_start", "pre_stop"),
 )
-# A hook's environment supports templates, like the service's.
-_HOOK_ENV_PATH = re.compile(r"[a-z_]+\[[0-9]+\]\.env\.")
 # Only these fields are distinctive: Consul and Prometheus, for example, have their own `.Node`.
 _TASK_TEMPLATE = re.compile(r"\{\{(?:[^{}\n]{0,40}[ (-])?(\.Task\.(?:Slot|Name|ID|Address))\b")
 _SKEP_NAME = re.compile(
-    r"\{\{(?:[^{}]{0,80}[ (-])?(?:\.?(?:Task|Node|Service|Stack)\.|vip\b)", re.IGNORECASE
+    r"\{\{(?:[^{}]{0,80}[ (-])?(?:\.?(?:Task|Node|Service|Stack)\.|vip\b)"
+    # Vault's templates start with `with secret`, and Jinja's may have a variable of that name.
+    r"|\{\{-?\s*(?:urlquery[\s(]*)?\.?secrets?(?:[\s(]*[\"'`\\]|\s+\w)",
+    re.IGNORECASE,
 )
 
 
@@ -50,7 +52,7 @@ def warn_about_plain_settings(cursor: Cursor, run: RunSpec) -> None:
     texts: list[str] = []
 
     def collect(text: str, path: str) -> str:
-        if not _HOOK_ENV_PATH.match(path):
+        if not VARIABLE_PATH.match(path):
             texts.append(text)
         return text
 
@@ -71,10 +73,9 @@ def escape_foreign_variables(run: RunSpec) -> RunSpec:
     """
 
     def change(text: str, path: str) -> str:
-        is_variable = path.startswith("env.") or _HOOK_ENV_PATH.match(path)
-        if is_variable and _BRACES in text and not _SKEP_NAME.search(text):
+        if VARIABLE_PATH.match(path) and _BRACES in text and not _SKEP_NAME.search(text):
             try:
-                check_templates(RunSpec(args=(text,)))
+                check_templates(RunSpec(env=(("NAME", text),)))
             except Rejected:
                 return text.replace(_BRACES, _BRACES_AS_TEMPLATE)
         return text
@@ -94,6 +95,8 @@ def unescape_braces(run: RunSpec) -> tuple[RunSpec, bool]:
 
 def _replaced(run: RunSpec, old: str, new: str) -> RunSpec:
     def change(text: str, path: str) -> str:
-        return text if _HOOK_ENV_PATH.match(path) else text.replace(old, new)
+        # A misplaced reference to a secret must be rejected, not used as the password.
+        is_kept = VARIABLE_PATH.match(path) or REFERENCE.search(text)
+        return text if is_kept else text.replace(old, new)
 
     return map_strings(run, change, _PLAIN)

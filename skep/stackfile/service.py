@@ -12,6 +12,7 @@ from skep.domain.checks.service import check_service
 from skep.domain.groups import SERVICE_PREFIX, owner_in
 from skep.domain.options.option import with_value
 from skep.domain.options.service import SERVICE
+from skep.domain.secret_variables import bind_secrets
 from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import (
     DOCKER,
@@ -141,6 +142,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
         if "x-template" not in fields:
             warn_about_plain_settings(cursor, spec.task.run)
         spec = with_value(spec, "task.run", escape_foreign_variables(escape_braces(spec.task.run)))
+    spec = with_value(spec, "task.run", _bind_secrets(cursor, spec.task.run, context.secrets))
     if cursor.engine != DOCKER:
         fields.read("labels", _container_labels, None)
     has_explicit_replicas = check_replicas(fields, deploy, spec.mode)
@@ -150,6 +152,16 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
         _validate_spec(cursor, spec)
         _warn_about_updates(deploy, spec, ports)
     return ParsedService(spec, ports, has_explicit_replicas, build)
+
+
+def _bind_secrets(cursor: Cursor, spec: RunSpec, secrets: Files) -> RunSpec:
+    """Add a reference for each top-level secret that the service's variables use."""
+
+    def find(key: str, variable: str) -> FileReference:
+        location = _child(_child(cursor, "environment"), variable)
+        return FileReference(name=secrets.lookup(location, key).name)
+
+    return bind_secrets(spec, find)
 
 
 def _read_options(fields: Fields, name: str, context: StackContext) -> dict[str, Any]:

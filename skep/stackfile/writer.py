@@ -7,7 +7,7 @@ equal files.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -23,6 +23,7 @@ from skep.domain.options.types import word
 from skep.domain.options.values import duration_text
 from skep.domain.project import display
 from skep.domain.releases import without_steps
+from skep.domain.secret_variables import mounted_secrets, rename_keys, variable_secrets
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import (
     DOCKER,
@@ -97,7 +98,7 @@ def stack_values(
         _keys({*created, *used}, prefix, external=used - created),
         _keys(volumes, prefix, suffix=f"-{SLOT}" if kept_whole else ""),
         _keys(_files_of(runs, lambda run: run.configs), prefix),
-        _keys(_files_of(runs, lambda run: run.secrets), prefix),
+        _secret_keys(runs, prefix),
     )
     engines = {service.task.engine for service in spec.services}
     # Without an engine, a service with an image is a container.
@@ -186,6 +187,20 @@ def _keys(
             key += "_"
         keys[name] = key
     return keys
+
+
+def _secret_keys(runs: Sequence[RunSpec], prefix: str) -> Keys:
+    """Choose a unique key for each secret. If possible, it is the key that variables use."""
+    keys: dict[str, str] = {}
+    for run in runs:
+        for key, use in variable_secrets(run).items():
+            if key not in keys.values():
+                keys.setdefault(use.name, key)
+    for name, key in _keys(_files_of(runs, lambda run: run.secrets) - keys.keys(), prefix).items():
+        while key in keys.values():
+            key += "_"
+        keys[name] = key
+    return dict(sorted(keys.items(), key=lambda item: (not item[0].startswith(prefix), item[0])))
 
 
 def tree_values(node: nodes.Node) -> Any:
@@ -278,6 +293,7 @@ def _files(kind: str, names: Keys, origins: Origins, prefix: str) -> Values:
 def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
     has_templates = False
     spec = without_default_fencing(spec)
+    spec = with_value(spec, "task.run", rename_keys(spec.task.run, names.secrets))
     if spec.task.engine == DOCKER:
         run, has_templates = unescape_braces(spec.task.run)
         spec = with_value(spec, "task.run", run)
@@ -296,7 +312,7 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
         ),
         "tmpfs": [_tmpfs(mount) for mount in run.mounts if _is_short(mount)],
         "configs": [_file(use, names.configs[use.name]) for use in run.configs],
-        "secrets": [_file(use, names.secrets[use.name]) for use in run.secrets],
+        "secrets": [_file(use, names.secrets[use.name]) for use in mounted_secrets(run)],
         "x-template": has_templates or None,
     }
     if spec.disruption_budget is not None:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable
 
 from skep.domain.checks.groups import check_dependent
+from skep.domain.secret_variables import mounted_secrets
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -163,7 +164,7 @@ def check_files(run: RunSpec, field: str) -> None:
     for kind, targets in (
         ("mounts", [posixpath.normpath(mount.target) for mount in run.mounts]),
         ("configs", [file_target(use, is_secret=False) for use in run.configs]),
-        ("secrets", [file_target(use, is_secret=True) for use in run.secrets]),
+        ("secrets", [file_target(use, is_secret=True) for use in mounted_secrets(run)]),
     ):
         if len(targets) > LIMIT:
             raise invalid_field(

@@ -21,6 +21,7 @@ from skep.domain.checks.hooks import check_hooks
 from skep.domain.checks.members import check_members
 from skep.domain.checks.order import check_order
 from skep.domain.checks.project import check_local_paths, check_project_mounts
+from skep.domain.checks.secret_variables import check_references
 from skep.domain.checks.sleep import check_sleep
 from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
 from skep.domain.options.dockerdefaults import REMEMBERED
@@ -30,6 +31,7 @@ from skep.domain.options.templates import check_templates
 from skep.domain.options.values import name_problem
 from skep.domain.ports import find_reservation
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
+from skep.domain.secret_variables import mounted_secrets
 from skep.domain.spec.modes import check_mode
 from skep.domain.spec.preview import ALLOWANCES_LIMIT, allowance_problem
 from skep.domain.spec.service import (
@@ -142,6 +144,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
     check_members(spec, field)
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")
+    check_references(spec, field)
     _check_run(spec.task.run, f"{field}.task.run", spec.task.engine, spec.labels)
     check_health_checks(spec, field)
     for name in ("cpu_nano", "memory_bytes"):
@@ -184,6 +187,8 @@ def _check_engine(task: TaskSpec, field: str) -> None:
             replace(DEFAULT_SPEC, task=task), container_options, DEFAULT_SPEC
         ):
             if option.field == "task.run.container.network_mode" and value == "host":
+                continue
+            if option.field == "task.run.secrets" and not mounted_secrets(task.run):
                 continue
             if option.field == "task.run.mounts":
                 _check_volumes(value, f"{field}.run.mounts")

@@ -334,10 +334,11 @@ def _files(kind: str) -> Type:
         Option("uid", _ID, "uid", "File.UID").with_flag("uid").allow_deployers(),
         Option("gid", _ID, "gid", "File.GID").with_flag("gid").allow_deployers(),
         Option("mode", _MODE, "mode", "File.Mode").with_flag("mode").allow_deployers(),
+        Option("is_mounted", BOOLEAN).allow_deployers(),
     )
 
     def all_to_docker(uses: tuple[FileReference, ...]) -> list[dict[str, Any]]:
-        named = (changed(use, target=use.target or use.name) for use in uses)
+        named = (changed(use, target=use.target or use.name) for use in uses if use.is_mounted)
         return [to_docker(use, options) for use in named]
 
     return items(

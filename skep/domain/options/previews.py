@@ -62,6 +62,7 @@ CONTAINED = frozenset[str]().union(
         mode image_subpath project.path project.root project.is_file project.is_implied""",
     ),
     *(_paths(f"{_RUN}{files}.", "target uid gid mode") for files in ("configs", "secrets")),
+    _paths(_RUN, "configs.is_mounted secrets.is_mounted"),
     *(
         _paths(f"{_RUN}{hook}.", "command user working_dir env image is_per_replica")
         for hook in _HOOKS

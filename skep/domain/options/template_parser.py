@@ -18,7 +18,7 @@ _START = re.compile(r"\{\{(?P<trim>-\s)?")
 _END = re.compile(r"\s*(?:(?<=\s)(?P<trim>-))?\}\}")
 _TOKEN = re.compile(
     r"\s*(?:\"(?P<text>[^\"\\]*)\"|`(?P<raw>[^`]*)`|(?P<field>(?:\.[A-Za-z_][A-Za-z0-9_]*)+)"
-    r"|(?P<word>[A-Za-z_][A-Za-z0-9_]*)|(?P<number>[0-9]+)|(?P<mark>[()]))"
+    r"|(?P<word>[A-Za-z_][A-Za-z0-9_]*)|(?P<number>[0-9]+)|(?P<mark>[()|]))"
 )
 
 
@@ -64,6 +64,9 @@ class BadTemplate(ValueError):
 class _Token(NamedTuple):
     kind: str
     text: str
+
+
+_PIPE = _Token("mark", "|")
 
 
 def parse(
@@ -173,11 +176,23 @@ class _Parser:
         return value
 
     def _expression(self, tokens: deque[_Token], depth: int) -> Value:
+        """Consume a pipeline from the front of `tokens`. `A | f` is the same as `f A`."""
+        value = self._command(tokens, depth)
+        while tokens and tokens[0] == _PIPE:
+            tokens.popleft()
+            depth += 1
+            call = self._command(tokens, depth)
+            if not isinstance(call, Call) or depth > DEPTH_LIMIT:
+                raise BadTemplate(self._text, self.action_at)
+            value = Call(call.function, (*call.arguments, value))
+        return value
+
+    def _command(self, tokens: deque[_Token], depth: int) -> Value:
         """Consume a call or a single term from the front of `tokens`."""
         if tokens and tokens[0].kind == "word":
             function = tokens.popleft().text
             arguments: list[Value] = []
-            while tokens and tokens[0] != _Token("mark", ")"):
+            while tokens and tokens[0] not in (_Token("mark", ")"), _PIPE):
                 arguments.append(self._term(tokens, depth))
             return Call(function, tuple(arguments))
         return self._term(tokens, depth)

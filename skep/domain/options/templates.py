@@ -1,9 +1,10 @@
 """Swarm-style templates in service specs, such as `{{.Task.Address}}`.
 
 The supported subset is fields, `index` on labels, `if`, `eq`, string literals (`{{"{{"}}` produces
-two braces), and `vip` for the virtual IP of a service. Docker has no `vip` because its containers
-can always use DNS. Anything else is rejected with the list of supported expressions, so that a typo
-never reaches a running task as an empty string.
+two braces), `urlquery`, `secret` in environment variables, and `vip` for the virtual IP of a
+service. Docker has no `vip` because its containers can always use DNS. Anything else is rejected
+with the list of supported expressions, so that a typo never reaches a running task as an empty
+string.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import functools
 import re
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 from skep.domain.base import Pairs, Struct, encode, lookup, pairs, replace
+from skep.domain.confidential import REDACTED
 from skep.domain.options.option import value_at, with_value
 from skep.domain.options.template_budget import (
     FILES_LIMIT,
@@ -80,7 +83,7 @@ _NEVER_EMPTY = frozenset((".Service.ID", ".Service.Name", ".Task.ID", ".Task.Nam
 LABELS = ".Service.Labels"
 KNOWN = (
     ", ".join("{{" + name + "}}" for name in FIELDS)
-    + ', {{.Service.Labels.KEY}}, {{index .Service.Labels "KEY"}}, {{if}}, eq'
+    + ', {{.Service.Labels.KEY}}, {{index .Service.Labels "KEY"}}, {{if}}, eq, urlquery'
 )
 # A placeholder for any virtual IP when templates are only validated.
 _ANY_VIP = "127.0.0.1"
@@ -88,7 +91,10 @@ _ANY_VIP = "127.0.0.1"
 # The functions available in specs, and in configs and secrets, which have no access to the task's
 # networks.
 _IN_SPECS = ("vip",)
+_IN_VARIABLES = ("vip", "secret")
 _IN_FILES = ("env", "config", "secret")
+# The paths of environment variables, as `map_strings` reports them.
+VARIABLE_PATH = re.compile(r"(?:[a-z_]+\[[0-9]+\]\.)?env\.")
 
 # The fields of a RunSpec that may contain templates.
 TEMPLATED = (
@@ -118,6 +124,37 @@ def expand(
         return text
     budget = budget or TemplateBudget(SPEC_LIMIT)
     return _Scope(values, field, budget).render(_parse(text, field, budget))
+
+
+def _hide_secret(function: str, name: str) -> str:
+    return REDACTED
+
+
+def expand_variable(
+    text: str,
+    values: TemplateValues,
+    field: str,
+    budget: TemplateBudget,
+    look_up: Lookup = _hide_secret,
+) -> str:
+    """Expand the value of an environment variable. Raises the same errors as `expand`.
+
+    By default, a placeholder takes the place of each secret.
+    """
+    if "{{" not in text:
+        return text
+    return _Scope(values, field, budget, look_up).render(_parse(text, field, budget, _IN_VARIABLES))
+
+
+def list_secret_keys(text: str) -> tuple[str, ...]:
+    """Return the secrets that a variable's value refers to, or none if its template is invalid."""
+    if "{{" not in text or "secret" not in text:
+        return ()
+    try:
+        calls = calls_in(_parse(text, "", None, _IN_VARIABLES))
+    except Rejected:
+        return ()
+    return (*dict.fromkeys(str(call.arguments[0]) for call in calls if call.function == "secret"),)
 
 
 def expand_name(text: str, values: TemplateValues) -> str:
@@ -225,6 +262,8 @@ def _is_known(functions: tuple[str, ...], value: Value) -> bool:
     names = [argument for argument in value.arguments if isinstance(argument, str) and argument]
     if value.function == "index":
         return value.arguments == (Field(LABELS), *names) and len(names) == 1
+    if value.function == "urlquery":
+        return len(value.arguments) == 1 and _is_known(functions, value.arguments[0])
     if value.function == "eq":
         are_known = (_is_known(functions, argument) for argument in value.arguments)
         return len(value.arguments) > 1 and all(are_known)
@@ -278,6 +317,9 @@ class _Scope(NamedTuple):
             first, *others = map(self._text, arguments)
             return "true" if first in others else "false"
         name = self._text(arguments[-1])
+        if function == "urlquery":
+            # Go writes a space as "+", which is only correct in the query of a URL.
+            return quote(name, safe="", errors="surrogateescape")
         if function == "index":
             return lookup(self.values.service_labels, name) or ""
         if function == "vip":
@@ -333,13 +375,19 @@ def _map_value(value: Any, change: Change, field: str) -> Any:
 
 
 def expand_run(run: RunSpec, values: TemplateValues, field: str = "spec.task.run") -> RunSpec:
-    """Return the spec with its templates expanded.
+    """Return the spec with its templates expanded, and a placeholder for each secret.
 
     Raises:
         Rejected: A template is unsupported, or the total output exceeds the budget.
     """
     budget = TemplateBudget(SPEC_LIMIT)
-    return map_strings(run, lambda text, path: expand(text, values, f"{field}.{path}", budget))
+
+    def change(text: str, path: str) -> str:
+        if VARIABLE_PATH.match(path):
+            return expand_variable(text, values, f"{field}.{path}", budget)
+        return expand(text, values, f"{field}.{path}", budget)
+
+    return map_strings(run, change)
 
 
 def referenced_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
@@ -352,7 +400,7 @@ def referenced_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ..
     budget = TemplateBudget(SPEC_LIMIT)
 
     def collect(text: str, _: str) -> str:
-        for call in calls_in(_parse(text, field, budget)) if "{{" in text else ():
+        for call in calls_in(_parse(text, field, budget, _IN_VARIABLES)) if "{{" in text else ():
             if call.function == "vip":
                 names[str(call.arguments[0])] = None
         return text

@@ -78,7 +78,7 @@ class Mount(Struct, frozen=True, kw_only=True):
 
 
 class FileReference(Struct, frozen=True, kw_only=True):
-    """A config or secret that is mounted as a file in a service's tasks."""
+    """A config or secret that a service's tasks use."""
 
     name: str
     """Name of the config or secret."""
@@ -93,6 +93,10 @@ class FileReference(Struct, frozen=True, kw_only=True):
     uid: str = "0"
     gid: str = "0"
     mode: int = FILE_MODE
+    is_mounted: bool = True
+    """False for a secret that environment variables refer to, as `{{secret "TARGET"}}`. Managers
+    add and remove these references to match the variables; see `skep.domain.secret_variables`.
+    """
 
 
 class ProjectMount(Struct, frozen=True, kw_only=True):

@@ -107,7 +107,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
         B.DISK: "tracked_content",
         B.SPEC: "path root is_file is_implied rewrites is_unseeded",
     },
-    "FileReference": {B.SPEC: "name id target uid gid mode"},
+    "FileReference": {B.SPEC: "name id target uid gid mode is_mounted"},
     "ConfigSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},
     "SecretSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},
     "LocalPath": {

@@ -26,6 +26,7 @@ from skep.domain.project import below, contains, display, lineage, volume_name
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
+from skep.domain.secret_variables import mounted_secrets
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, MountKind, ProjectMount
 from skep.domain.storage import normalize_path, storage_of
@@ -143,7 +144,7 @@ class _Resolver:
             return spec
         targets = {normalize_path(mount.target) for mount in run.mounts}
         targets |= {file_target(use, is_secret=False) for use in run.configs}
-        targets |= {file_target(use, is_secret=True) for use in run.secrets}
+        targets |= {file_target(use, is_secret=True) for use in mounted_secrets(run)}
         mounts: list[Mount] = []
         for mount in run.mounts:
             path = self._layout.unresolved_path(mount)

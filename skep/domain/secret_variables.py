@@ -1,0 +1,77 @@
+"""Environment variables that refer to secrets, such as `postgres://app:{{secret "db"}}@db/app`.
+
+For each key that its variables use, a spec has one entry in `RunSpec.secrets` that is not mounted.
+Assignment, rotation, rollback, garbage collection and permissions therefore treat it like any other
+secret. Specs only ever hold the reference; engines expand it when they start a process.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+
+from skep.domain.base import Pairs, replace
+from skep.domain.options.templates import VARIABLE_PATH, list_secret_keys, map_strings
+from skep.domain.spec.service import RunSpec
+from skep.domain.spec.storage import FileReference
+
+REFERENCE = re.compile(r"\{\{-?\s*(?:urlquery\s*\(\s*)?secret\s*[\"`][\w.-]+[\"`]")
+"""Finds a reference in text that is not a template. It does not match the paths that Vault uses."""
+_CALL = re.compile(r"([{(\s]secret\s*)[\"`]([^\"`]+)[\"`]")
+
+
+def format_reference(key: str) -> str:
+    """Return the value of a variable that consists of one secret."""
+    return f'{{{{secret "{key}"}}}}'
+
+
+def mounted_secrets(run: RunSpec) -> tuple[FileReference, ...]:
+    """Return the secrets that a task gets as files."""
+    return tuple(use for use in run.secrets if use.is_mounted)
+
+
+def variable_secrets(run: RunSpec) -> dict[str, FileReference]:
+    """Return the secrets that a task's variables can refer to, by key."""
+    return {use.target: use for use in run.secrets if not use.is_mounted}
+
+
+def iter_environments(run: RunSpec) -> Iterator[tuple[str, Pairs]]:
+    """Yield the variables of a task and of each of its hooks, with their paths in the spec."""
+    yield "env", run.env
+    for name in ("pre_start", "post_start", "pre_stop"):
+        for index, hook in enumerate(getattr(run, name)):
+            yield f"{name}[{index}].env", hook.env
+
+
+def bind_secrets(run: RunSpec, find: Callable[[str, str], FileReference]) -> RunSpec:
+    """Return the spec with exactly the references that its variables need, sorted by key.
+
+    `find` returns the secret for a key that has no reference yet, given the key and the name of
+    the first variable that uses it.
+    """
+    existing, bound = variable_secrets(run), dict[str, FileReference]()
+    for _, variables in iter_environments(run):
+        for name, value in variables:
+            for key in list_secret_keys(value):
+                if key not in bound:
+                    use = existing.get(key) or find(key, name)
+                    bound[key] = FileReference(
+                        name=use.name, id=use.id, target=key, is_mounted=False
+                    )
+    secrets = (*mounted_secrets(run), *(bound[key] for key in sorted(bound)))
+    return run if secrets == run.secrets else replace(run, secrets=secrets)
+
+
+def rename_keys(run: RunSpec, keys: Mapping[str, str]) -> RunSpec:
+    """Return the spec with the keys in its variables replaced. `keys` is indexed by secret name."""
+    uses = variable_secrets(run)
+    renamed = {key: keys[use.name] for key, use in uses.items() if key != keys[use.name]}
+
+    def rename(match: re.Match[str]) -> str:
+        return f'{match[1]}"{renamed[match[2]]}"' if match[2] in renamed else match[0]
+
+    def change(text: str, path: str) -> str:
+        is_reference = VARIABLE_PATH.match(path) and list_secret_keys(text)
+        return _CALL.sub(rename, text) if is_reference else text
+
+    return map_strings(run, change) if renamed else run
