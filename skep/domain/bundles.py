@@ -18,7 +18,7 @@ import msgspec
 
 from skep.domain.base import Struct, replace
 from skep.domain.node_limits import file_cost_bytes
-from skep.domain.spec.storage import SECRET_LIMIT_BYTES, LocalPath, LocalPathState
+from skep.domain.spec.storage import SECRET_LIMIT_BYTES, LocalPath, LocalPathState, TrackedFiles
 from skep.errors import Rejected
 
 BUNDLE_LIMIT_BYTES = 8 * 1024**2
@@ -62,6 +62,10 @@ class Entry(Struct, frozen=True, kw_only=True):
     def is_private(self) -> bool:
         """Whether this is a file that only its owner or group can read, and not an executable."""
         return stat.S_ISREG(self.mode) and not self.mode & (stat.S_IROTH | 0o111)
+
+
+NO_TRACKED_FILES = Entry(path=b"", mode=stat.S_IFDIR | 0o755, is_tracked=True)
+"""The tracked part of a path in which Git tracks nothing."""
 
 
 def compute_digest(entries: Sequence[Entry]) -> bytes:
@@ -153,6 +157,16 @@ def describe(path: str, entries: Sequence[Entry]) -> LocalPath:
         )
         return replace(local, problem=problem)
     return replace(local, bundle=bundle, expanded_bytes=read_expanded_bytes(bundle))
+
+
+def as_tracked(part: LocalPath) -> TrackedFiles:
+    """Convert the description of the files that Git tracks in a path."""
+    return TrackedFiles(
+        digest=part.digest,
+        expanded_bytes=part.expanded_bytes,
+        problem=part.problem,
+        bundle=part.bundle,
+    )
 
 
 def split(bundle: bytes) -> list[bytes]:

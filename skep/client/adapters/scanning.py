@@ -13,7 +13,7 @@ from skep.client.adapters.project import GIT, Project
 from skep.domain import bundles, shipping
 from skep.domain.base import replace
 from skep.domain.bundles import Entry
-from skep.domain.spec.storage import LocalPath, LocalPathState, TrackedFiles
+from skep.domain.spec.storage import LocalPath, LocalPathState
 from skep.errors import Rejected
 from skep.runtime.fileidentity import read_identity
 from skep.stackfile.project import ScanRequest
@@ -21,7 +21,6 @@ from skep.stackfile.project import ScanRequest
 _ID_LIMIT = 2**31
 # Each takes a Git command.
 _LOCKED_FILES_LIMIT = 32
-_NO_TRACKED_FILES = Entry(path=b"", mode=stat.S_IFDIR | 0o755, is_tracked=True)
 
 
 def scan(request: ScanRequest, confinement: Project | None = None) -> LocalPath:
@@ -67,24 +66,15 @@ def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
     elif selected and len(selected) == len(entries):
         part = local
     else:
-        part = bundles.describe(local.path, selected or [_NO_TRACKED_FILES])
+        part = bundles.describe(local.path, selected or [bundles.NO_TRACKED_FILES])
     manifest = shipping.mark_absent(local.manifest, absent) if absent else local.manifest
-    return replace(local, tracked=_as_tracked(part), manifest=manifest)
+    return replace(local, tracked=bundles.as_tracked(part), manifest=manifest)
 
 
 def _find_project_directory(request: ScanRequest) -> str:
     """Return the project directory or, for a path outside it, their nearest common ancestor."""
     depth = sum(name not in (".", "..") for name in request.path.split("/"))
     return os.path.normpath(os.path.join(request.source, *[os.pardir] * depth))
-
-
-def _as_tracked(part: LocalPath) -> TrackedFiles:
-    return TrackedFiles(
-        digest=part.digest,
-        expanded_bytes=part.expanded_bytes,
-        problem=part.problem,
-        bundle=part.bundle,
-    )
 
 
 def _is_allowed(source: Path, confinement: Project | None) -> bool:
@@ -143,7 +133,7 @@ class _Walker:
         if files is None:
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), self._locate(path))
         for parent in {at for name, _, _ in files for at in shipping.list_parents(name)} - {b""}:
-            yield replace(_NO_TRACKED_FILES, path=shipping.join(path, parent))
+            yield replace(bundles.NO_TRACKED_FILES, path=shipping.join(path, parent))
         for name, mode, data in files:
             yield Entry(path=shipping.join(path, name), mode=mode, data=data, is_tracked=True)
 
