@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from skep.domain.base import Struct
 from skep.domain.identity import current_caller
 from skep.domain.rows.users import User
+from skep.manager.cluster.delegation import Connect
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.store.store import Store
@@ -28,6 +29,7 @@ class ApiContext(NamedTuple):
     """Commits a mutation function for a request, and returns its response. Like any other write,
     it is authorized, audited and deduplicated by request ID.
     """
+    connect: Connect
 
     @property
     def user(self) -> User | None:

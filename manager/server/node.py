@@ -6,13 +6,15 @@ import dataclasses
 import logging
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from skep.api import codec
 from skep.domain.address import format_address, parse_address
 from skep.domain.base import replace
-from skep.domain.identity import Identity, current_caller
+from skep.domain.identity import Delegation, Identity, current_caller
 from skep.domain.messages.calls import METHOD as CALLS
 from skep.domain.messages.calls import ResponseBatch
+from skep.domain.principal import Principal
 from skep.errors import CallError, Code
 from skep.identity.certificates import read_caller
 from skep.manager.api.control import watch
@@ -45,6 +47,7 @@ from skep.manager.database.raft.node import RaftNode
 from skep.manager.database.raft.storage.keystore import KeyStore
 from skep.manager.database.rpc.calls import CallStream
 from skep.manager.database.rpc.shared import WithStreams
+from skep.manager.database.store.core.authors import delegate
 from skep.manager.database.store.store import Store
 from skep.manager.operations.upgrades.uploads import UpgradeProxy
 from skep.manager.orchestration.endpoints import service as endpoints
@@ -57,6 +60,9 @@ from skep.manager.server.optional import list_optional_children, serve_archive
 from skep.manager.server.tables import TableHandler
 from skep.runtime.env import DatagramSocket, Env, Listener, Service, Stream, Transport
 from skep.runtime.supervisor import Child, Supervisor
+
+if TYPE_CHECKING:
+    from skep.client import Cluster
 
 log = logging.getLogger(__name__)
 
@@ -130,7 +136,7 @@ class ManagerNode:
             env, self.store, self.leader, me.control_address, history, self._meter
         )
         self.components.list_optional_children = partial(
-            list_optional_children, self._execs, self._history
+            list_optional_children, self._execs, self._history, self.connect_for
         )
         self._sizes = sizes
         # These actors are created once, because they hold no state that a restart would fix.
@@ -195,6 +201,12 @@ class ManagerNode:
         attend = self._authorizer.run_while_authorized
         return WebUiContext(self._env, self.store, self._served, attend, identity)
 
+    def connect_for(self, author: str | Principal, delegation: Delegation) -> Cluster:
+        """Implement `skep.manager.controllers.delegation.Connect`."""
+        from skep.manager.api.webui.client import connect
+
+        return connect(self._env, self._served, delegate(author, delegation))
+
     async def _serve_manager(self, stream: Stream) -> None:
         """Serve another manager's calls over the Raft transport."""
         if stream.certificate:
@@ -243,7 +255,14 @@ class ManagerNode:
             env, store, self.raft, self.endpoints, leader, self._me.control_address
         )
         control = self.control = Control(
-            env, store, leader, note, release=config.release, meter=meter, execs=self._execs
+            env,
+            store,
+            leader,
+            note,
+            release=config.release,
+            meter=meter,
+            execs=self._execs,
+            connect=self.connect_for,
         )
         others = {
             **Managers(

@@ -14,6 +14,7 @@ from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.stacks import Stack
+from skep.manager.cluster.delegation import Connect
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.timeseries.service import TimeSeriesService
 from skep.manager.database.reconciler.loop import key_queue
@@ -41,7 +42,9 @@ _GROUP_FILTERS: RowFilters = {
 }
 
 
-def list_optional_children(execs: ExecProxy, history: TimeSeriesService, term: int) -> list[Child]:
+def list_optional_children(
+    execs: ExecProxy, history: TimeSeriesService, connect: Connect, term: int
+) -> list[Child]:
     """Return the supervisor entries for one term."""
 
     def defer(name: str, create: _Factory, filters: RowFilters) -> Child:

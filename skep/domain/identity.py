@@ -114,6 +114,16 @@ class IssuedIdentity(Struct, frozen=True, kw_only=True):
         return parse_uri(self.uri)
 
 
+class Delegation(Struct, frozen=True, kw_only=True):
+    """An unattended change to a stack, which the leader makes on behalf of a user."""
+
+    action: str
+    """The name in the audit log, such as "GitDeploy"."""
+    stack: str
+    is_privileged: bool = False
+    """Whether all of the user's permissions apply, and not only those of the stack's deployer."""
+
+
 class Caller(Struct, frozen=True, kw_only=True):
     """The caller of an RPC, as identified by its certificate."""
 
@@ -128,6 +138,14 @@ class Caller(Struct, frozen=True, kw_only=True):
     """Source address of the call."""
     forwarder: Caller | None = None
     """The manager that forwarded the call, if any."""
+    delegation: Delegation | None = None
+    """Set if the leader makes the call on behalf of the user. There is then no certificate."""
+
+    @property
+    def only_stack(self) -> str:
+        """The stack to which a delegation limits the caller, or "" if there is no such limit."""
+        delegation = self.delegation
+        return "" if delegation is None or delegation.is_privileged else delegation.stack
 
 
 current_caller: ContextVar[Caller | None] = ContextVar("current_caller", default=None)

@@ -25,6 +25,8 @@ class Principal(Struct, frozen=True, kw_only=True):
     """
     is_preview: bool = False
     """Whether a preview defined the work. A user's previews share a separate, smaller account."""
+    only_stack: str = ""
+    """If set, the user delegated the work with only the permissions of this stack's deployer."""
 
     def limited_by(self, other: Principal) -> Principal:
         """Return the principal of work that two principals have defined: the less privileged."""

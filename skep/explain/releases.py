@@ -36,7 +36,7 @@ def author_name(row: StackRevision | Release) -> str:
 
     A request on a manager's local socket has no user, and is attributed to that manager.
     """
-    role, _, name = row.author.rpartition(" ")
+    role, _, name = row.author.partition(" (")[0].rpartition(" ")
     return f"{role} {name[:12]}" if role == "manager" else name
 
 

@@ -152,9 +152,11 @@ class Control:
         release: str = "",
         meter: UserMeter | None = None,
         execs: Any = None,
+        connect: Any = None,
     ) -> None:
         self._env = env
         self._execs = execs
+        self._connect = connect
         self._meter = meter or UserMeter(env)
         self._note = note
         self._store = store
@@ -199,7 +201,7 @@ class Control:
             return codec.decode(METHODS[method].response, response)
 
         parts = self._env, self._store, self._leader, self._note, self._execs
-        return FEATURES[method].load()(ApiContext(*parts, mutate), request)
+        return FEATURES[method].load()(ApiContext(*parts, mutate, self._connect), request)
 
     def _audit_denials(self, method: str, handler: CallHandler) -> dict[str, CallHandler]:
         """Return the leader's handlers for a call, wrapped to record denials in the audit log."""

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 from skep.domain.base import NodeId
-from skep.domain.identity import FORWARDED
+from skep.domain.identity import FORWARDED, current_caller
 from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.tasktext import error_text, reveal
 from skep.errors import CallError, Code, Retryable, StreamBroken
@@ -109,7 +109,10 @@ class LeaderClient:
         Raises:
             CallError: The call failed, or no other manager is known to be the leader.
         """
-        if self.address is None or self.is_leader:
+        caller = current_caller.get()
+        # The new leader makes its own decisions about unattended changes.
+        is_delegated = caller is not None and caller.delegation is not None
+        if self.address is None or self.is_leader or is_delegated:
             raise no_leader_error()
         return await self.call(self.address, FORWARDED + method, request, deadline_s=deadline_s)
 

@@ -24,7 +24,10 @@ from skep.manager.database.rpc.errors import duplicate_error
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity import permissions
-from skep.manager.orchestration.identity.core.authentication import authentication_error
+from skep.manager.orchestration.identity.core.authentication import (
+    authentication_error,
+    delegation_error,
+)
 from skep.manager.orchestration.identity.core.joining import raft_id_of
 from skep.runtime.env import Env, Stream, StreamHandler
 
@@ -200,6 +203,10 @@ class Authorizer:
         now_ns = self._env.wall()
         if self._valid_until.get(caller, 0) > now_ns:
             return
+        if caller.delegation is not None:
+            if reason := self._denial_reason(caller):
+                raise CallError(Code.PERMISSION_DENIED, reason)
+            return
         expires_at_ns = self._expires_ns(caller)
         reason = self._denial_reason(caller)
         if expires_at_ns <= now_ns:
@@ -238,6 +245,8 @@ class Authorizer:
         Expiry is not checked: streams outlive the certificate they were opened with, because nodes
         renew certificates without reconnecting.
         """
+        if caller.delegation is not None:
+            return delegation_error(self._store.tables, caller)
         identity = caller.identity
         subject = _describe_identity(identity)
         if identity.cluster_id != self._cluster_id:

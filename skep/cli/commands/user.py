@@ -114,8 +114,8 @@ def _expiry(at_s: float | None) -> str:
 
 
 def _quota(user: User, usages: Mapping[str, Usage]) -> dict[str, Any]:
-    """Return a user's limits and usage by resource name. Empty for admins."""
-    if user.role is UserRole.ADMIN:
+    """Return a user's limits and usage by resource name. Empty if no limit has applied."""
+    if user.role is UserRole.ADMIN and user.id not in usages and user.quota == Quota():
         return {}
     usage = usages.get(user.id, Usage(user=user.id))
     return {

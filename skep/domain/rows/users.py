@@ -84,7 +84,7 @@ class User(Object, frozen=True, kw_only=True):
     expires_at_ns: int = 0
     """Wall time at which the latest certificate expires."""
     quota: Quota = Quota()
-    """Does not apply to admins."""
+    """For an admin, it applies only to deploys from Git that have a deployer's permissions."""
     images: tuple[str, ...] = ()
     """Patterns such as "shop/*" that limit which images of these stacks the user may push. Empty
     allows all of them.

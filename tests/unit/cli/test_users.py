@@ -77,8 +77,8 @@ def test_an_admin_changes_a_quota(desk: Shell) -> None:
     assert "0/8000 tasks, 0/1000 objects, 0/256M data, 100 streams, 10G log" in desk.out
     assert desk.skep("user limit anna") == 2
     assert "specify a limit, such as --tasks 100" in desk.err
-    assert desk.skep("user limit admin --tasks 1") == 2
-    assert "is an admin, and admins have no quota" in desk.err
+    assert desk.skep("user limit admin --tasks 1") == 0  # For the admin's deploys from Git.
+    assert "admin: 0/1 tasks" in desk.out
     assert desk.skep("user limit bob --tasks 1") == 1
     assert "user 'bob' not found" in desk.err
 

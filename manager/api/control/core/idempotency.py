@@ -27,6 +27,8 @@ def run_once(
     """
     record = tx.get(IdempotencyRecord, request.request_id)
     digest = hashlib.sha256(encode(request)).hexdigest()
+    if tx.caller is not None:
+        method = audit.name_call(tx.caller, method)
     if record is not None:
         if _belongs_to_other_user(tx, record) or (record.method, record.digest) != (method, digest):
             raise Rejected(

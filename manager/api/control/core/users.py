@@ -81,13 +81,13 @@ def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
 def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
     """Replace a user's quota and update their allowed ports.
 
+    For an admin, they apply only to deploys from Git that have a deployer's permissions.
+
     Raises:
-        Rejected: The user is an admin, or the quota or port lists are invalid.
+        Rejected: The quota or port lists are invalid.
         CallError: The user does not exist.
     """
     user = find_user(tx, request.ref)
-    if user.role is UserRole.ADMIN:
-        raise Rejected(f"ref: user {user.id!r} is an admin, and admins have no quota", field="ref")
     for name in request.quota.__struct_fields__:
         if getattr(request.quota, name) < 0:
             raise Rejected(f"quota.{name}: must not be negative", field=f"quota.{name}")

@@ -1,15 +1,19 @@
 """Records which user caused a change, so that the leader can continue it on that user's behalf.
 
-An author is a role and a name, as in the audit log: "deployer anna". The store rejects a spec
-from a reconciler that has not called `act_for`.
+An author is a role and a name, as in the audit log: "deployer anna". An unattended change also
+has its delegation, as in "deployer anna (GitDeploy limited to shop)", so that the limit applies to
+all of its later steps. The store rejects a spec from a reconciler that has not called `act_for`.
 """
 
 from __future__ import annotations
 
-from skep.domain.base import ClusterId
-from skep.domain.identity import Caller, Identity, Role
+import re
+
+from skep.domain.base import ClusterId, replace
+from skep.domain.identity import Caller, Delegation, Identity, Role
 from skep.domain.principal import CLUSTER_PRINCIPAL, UNKNOWN_PRINCIPAL, Principal
-from skep.domain.rows.users import AuditEntry
+from skep.domain.rows.users import AuditEntry, User, UserRole
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
 LOCAL = "manager local"
@@ -21,6 +25,8 @@ SCHEDULE = "schedule"
 UNKNOWN_USER = UNKNOWN_PRINCIPAL.user
 """Placeholder name for a missing author. It is not a valid user name."""
 
+_DELEGATED = re.compile(r"(.+) \((\w+) (of|limited to) (\S+)\)")
+
 
 def author_of(tx: Transaction) -> str:
     """Return the author of a transaction's writes."""
@@ -28,7 +34,23 @@ def author_of(tx: Transaction) -> str:
 
 
 def _describe(caller: Caller | None) -> str:
-    return LOCAL if caller is None else f"{caller.identity.role.value} {caller.identity.name}"
+    if caller is None:
+        return LOCAL
+    author, delegation = f"{caller.identity.role.value} {caller.identity.name}", caller.delegation
+    if delegation is None:
+        return author
+    scope = "of" if delegation.is_privileged else "limited to"
+    return f"{author} ({delegation.action} {scope} {delegation.stack})"
+
+
+def split_author(author: str) -> tuple[str, str, Delegation | None]:
+    """Return the role, the name and the delegation of an author."""
+    delegation = None
+    if match := _DELEGATED.fullmatch(author):
+        author = match[1]
+        delegation = Delegation(action=match[2], stack=match[4], is_privileged=match[3] == "of")
+    role, _, name = author.partition(" ")
+    return role, name, delegation
 
 
 def principal_of(author: str) -> Principal:
@@ -36,10 +58,42 @@ def principal_of(author: str) -> Principal:
 
     Every principal originates here. An author that is missing or not recognized is not an admin.
     """
-    role, _, name = author.partition(" ")
+    role, name, delegation = split_author(author)
     if role == Role.MANAGER.value or author == SCHEDULE:
         return CLUSTER_PRINCIPAL
-    return Principal(user=name, is_admin=role == Role.ADMIN.value) if name else UNKNOWN_PRINCIPAL
+    if not name:
+        return UNKNOWN_PRINCIPAL
+    only_stack = "" if delegation is None or delegation.is_privileged else delegation.stack
+    return Principal(user=name, is_admin=role == Role.ADMIN.value, only_stack=only_stack)
+
+
+def find_user(view: View, name: str, only_stack: str = "") -> User | None:
+    """Return a user with their current permissions, or None if they have been removed.
+
+    With `only_stack`, the result is a deployer of that stack, or None if the user cannot change it.
+    """
+    user = view.get(User, name)
+    if user is None or not only_stack:
+        return user
+    if user.role is UserRole.VIEWER or not user.covers(only_stack):
+        return None
+    return replace(user, role=UserRole.DEPLOYER, stacks=(only_stack,))
+
+
+def delegate(author: str | Principal, delegation: Delegation) -> Caller:
+    """Return the caller of an unattended change. A limit that `author` already has is kept."""
+    principal = principal_of(author) if isinstance(author, str) else author
+    if principal.only_stack:
+        delegation = replace(delegation, stack=principal.only_stack, is_privileged=False)
+    role = Role.ADMIN if principal.is_admin and delegation.is_privileged else Role.DEPLOYER
+    if role is Role.ADMIN and not principal.user:
+        return _build_caller(*split_author(LOCAL)[:2], delegation)
+    return _build_caller(role.value, principal.user, delegation)
+
+
+def _build_caller(role: str, name: str, delegation: Delegation | None) -> Caller:
+    identity = Identity(cluster_id=ClusterId(""), role=Role(role), name=name)
+    return Caller(identity=identity, serial="", expires_at_ns=0, delegation=delegation)
 
 
 def caller_principal(caller: Caller | None) -> Principal:
@@ -57,9 +111,7 @@ def act_for(tx: Transaction, author: str) -> Caller:
 
     If the row that names the author no longer exists, pass "", which has the fewest permissions.
     """
-    role, _, name = (author or f"{Role.DEPLOYER.value} {UNKNOWN_USER}").partition(" ")
-    identity = Identity(cluster_id=ClusterId(""), role=Role(role), name=name)
-    tx.caller = Caller(identity=identity, serial="", expires_at_ns=0)
+    tx.caller = _build_caller(*split_author(author or f"{Role.DEPLOYER.value} {UNKNOWN_USER}"))
     return tx.caller
 
 

@@ -14,6 +14,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.users import User
 from skep.identity.certificates import read_caller
 from skep.manager.database.raft.core.members import Members
+from skep.manager.database.store.core.authors import find_user
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.identity.core import rotation
 from skep.manager.orchestration.identity.core.joining import raft_id_of
@@ -55,6 +56,17 @@ def authentication_error(view: View, caller: Caller, members: Members, *, is_loc
             f"{hint}"
         )
     return reason
+
+
+def delegation_error(view: View, caller: Caller) -> str:
+    """Return why the leader may no longer act on behalf of a user, or "" if it may."""
+    role, name = caller.identity.role, caller.identity.name
+    if role is Role.MANAGER:
+        return ""
+    user = find_user(view, name, caller.only_stack)
+    if user is not None and user.role.certificate_role is role:
+        return ""
+    return f"user {name!r} has been removed, or no longer has the same permissions"
 
 
 _INVALID_TOKEN = "this join token is no longer valid; use the current token"

@@ -52,11 +52,18 @@ def build_entry(caller: Caller, method: str, subject: str = "", refusal: str = "
     return AuditEntry(
         id="",
         caller=f"{identity.role.value} {identity.name}",
-        call=method.removeprefix(FORWARDED),
+        call=name_call(caller, method),
         subject=subject[:TEXT_LIMIT],
         address=peer_host(caller.address),
         denial_reason=refusal[:TEXT_LIMIT],
     )
+
+
+def name_call(caller: Caller, method: str) -> str:
+    """Return the name of a call in the audit log, such as "deferred/GitDeploy/DeployStack"."""
+    if caller.delegation is None:
+        return method.removeprefix(FORWARDED)
+    return f"deferred/{caller.delegation.action}/{method.rpartition('/')[2]}"
 
 
 def subject_of(request: object) -> str:

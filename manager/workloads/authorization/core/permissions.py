@@ -33,7 +33,7 @@ from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError
 from skep.explain.text import short_id
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import UNKNOWN_USER
+from skep.manager.database.store.core.authors import UNKNOWN_USER, find_user
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity import permissions
@@ -69,7 +69,7 @@ def limited_user(view: View, caller: Caller | None) -> User | None:
     """
     if caller is None or not caller.identity.role.is_limited:
         return None
-    user = view.get(User, caller.identity.name)
+    user = find_user(view, caller.identity.name, caller.only_stack)
     if user is None:
         raise denied(f"user {caller.identity.name!r} no longer exists")
     return user

@@ -16,7 +16,7 @@ from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import UNKNOWN_USER
+from skep.manager.database.store.core.authors import UNKNOWN_USER, find_user
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
@@ -158,7 +158,8 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
             rollbacks.check_restored(step, previous, new, row.spec_author)
     if caller.identity.role.is_limited:
         # Deployers can make an update fail, and its rollback may restore a higher replica count.
-        user = before.get(User, caller.identity.name) or permissions.stack_deployer(stack.name)
+        user = find_user(before, caller.identity.name, caller.only_stack)
+        user = user or permissions.stack_deployer(stack.name)
         starts.check_writes(step, user, Owners(step))
 
 
@@ -167,7 +168,7 @@ def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
     role, name = caller.identity.role, caller.identity.name
     if name == UNKNOWN_USER:
         return permissions.stack_deployer(stack.name)
-    user = view.get(User, name)
+    user = find_user(view, name, caller.only_stack)
     if role.is_user and (user is None or user.role.certificate_role is not role):
         raise CallError(Code.PERMISSION_DENIED, f"{role.value} {name} has been removed")
     return user if role.is_limited else None

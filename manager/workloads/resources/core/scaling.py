@@ -77,8 +77,6 @@ def _fit_quota(tx: Transaction, service: Service, replicas: int, check: Check) -
         # Removing a user must neither lift the quota nor keep a sleeping service from waking.
         reason = f"its deployer, {service.owner}, has been removed; deploy it as another user"
         return max(current, 1), reason if replicas > 1 else ""
-    if not user.role.certificate_role.is_limited:
-        return replicas, ""
     usage = quotas.count_usage(tx, user)
 
     releasable = [row for row in tx.all(Service) if row.owner == user.id and _may_release(row)]
