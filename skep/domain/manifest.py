@@ -7,7 +7,8 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from skep.domain.digest import Digest
+from skep.domain.base import Pairs, pairs
+from skep.domain.digest import Digest, compute_digest, is_digest
 from skep.domain.download_limits import (
     DESCRIPTORS_LIMIT,
     DOCUMENT_LIMIT_BYTES,
@@ -17,11 +18,13 @@ from skep.domain.download_limits import (
 from skep.domain.messages.images import Layer
 from skep.domain.options.constraints import FALLBACK_ARCHITECTURES, normalize_architecture
 from skep.domain.rows.images import BLOB_LIMIT_BYTES, Blob
+from skep.domain.spec.service import architectures_of
 from skep.errors import Rejected
 
 # The architectures of manifests that an engine may fetch on any node, such as attestations.
 _NEUTRAL = ("", "unknown")
 _ARCHITECTURE = re.compile("[a-z0-9_]{1,32}")
+_PLATFORM = re.compile("([a-z0-9_]{1,32}(/[a-z0-9_.]{1,16})?)?")
 _ARCHITECTURES_LIMIT = 32
 
 
@@ -30,6 +33,7 @@ class ImagePlatform(msgspec.Struct, frozen=True):
 
     architecture: str = ""
     os: str = ""
+    variant: str = ""
 
 
 class _Descriptor(msgspec.Struct, frozen=True):
@@ -101,18 +105,47 @@ def _select(
 
 def parse_architectures(document: bytes) -> tuple[str, ...]:
     """Return the Linux architectures of an index or of an image configuration, or () if unknown."""
+    return architectures_of(parse_platforms(document))
+
+
+def parse_platforms(document: bytes, manifest_digest: str = "") -> Pairs:
+    """Return an image's `RunSpec.image_platforms`, or () if they are unknown.
+
+    Args:
+        document: An index, or the configuration of an image that has no index.
+        manifest_digest: For a configuration, the digest of its manifest.
+    """
     try:
         entries = msgspec.json.decode(document, type=_Index).manifests
-        platforms = [entry.platform or ImagePlatform() for entry in entries]
-        return linux_architectures(platforms or [msgspec.json.decode(document, type=ImagePlatform)])
+        if entries:
+            return linux_platforms((e.platform or ImagePlatform(), e.digest) for e in entries)
+        platform = msgspec.json.decode(document, type=ImagePlatform)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return ()
+    return linux_platforms([(platform, manifest_digest)])
 
 
-def linux_architectures(platforms: Iterable[ImagePlatform]) -> tuple[str, ...]:
-    """Return the architectures of an image's platforms, or () if one may run on any node."""
-    names = [item.architecture for item in platforms if item.os in ("linux", "")]
-    return valid_architectures(name for name in names if name != "unknown")
+def linux_platforms(manifests: Iterable[tuple[ImagePlatform, str]]) -> Pairs:
+    """Return the name and digest of each Linux platform, without attestations."""
+    digests: dict[str, str] = {}
+    for platform, digest in manifests:
+        if platform.os in ("linux", "") and platform.architecture != "unknown":
+            parts = normalize_architecture(platform.architecture), platform.variant.lower()
+            name = "/".join(parts) if all(parts) else parts[0]
+            if digests.get(name, digest) != digest:
+                # Engines differ in which one they choose, for example by compression.
+                digest = compute_digest(f"{digests[name]} {digest}".encode())
+            digests[name] = digest
+    return valid_platforms(pairs(digests))
+
+
+def valid_platforms(platforms: Pairs) -> Pairs:
+    """Return untrusted platforms in canonical order, or () if any is invalid."""
+    is_valid = len(platforms) <= _ARCHITECTURES_LIMIT and all(
+        _PLATFORM.fullmatch(name) and (not digest or is_digest(digest))
+        for name, digest in platforms
+    )
+    return pairs(platforms) if is_valid else ()
 
 
 def valid_architectures(names: Iterable[str]) -> tuple[str, ...]:

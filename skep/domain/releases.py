@@ -248,7 +248,7 @@ def step_run(service_run: RunSpec, step: Hook) -> RunSpec:
     if step.image not in ("", service_run.image):
         # These settings are specific to the service's image.
         service_run = replace(
-            service_run, user="", working_dir="", image_digest="", image_architectures=()
+            service_run, user="", working_dir="", image_digest="", image_platforms=()
         )
     is_privileged = step.is_privileged or service_run.container.is_privileged
     return replace(

@@ -181,7 +181,7 @@ def _describe_spec(old: ServiceSpec, new: ServiceSpec) -> list[str]:
 
 
 def _without_image_and_force(spec: ServiceSpec) -> TaskSpec:
-    run = replace(spec.task.run, image="", image_digest="", image_architectures=())
+    run = replace(spec.task.run, image="", image_digest="", image_platforms=())
     return replace(spec.task, run=run, force_update=0)
 
 

@@ -110,7 +110,7 @@ def test_deploy_builds_image_and_uploads_only_changed_layers(shop: Shop) -> None
     (row,) = shop.cluster.rows("image", "ls")[:1]
     assert row["services"] == ["shop_web"]
     inspected = shop.cluster.run("service", "inspect", "shop_web").stdout
-    assert re.search(r'"image_architectures": \[\s*"\w+"\s*\]', inspected)
+    assert re.search(r'"image_platforms": [\[{\s]+"\w+"', inspected)
 
 
 def test_new_build_machine_does_not_upload_existing_layers(shop: Shop) -> None:

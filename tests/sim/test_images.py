@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 import pytest
@@ -46,7 +46,7 @@ class Resolver:
     registry: Registry
 
     async def resolve(
-        self, image: str, login: RegistryCredentials | None, **_: bool
+        self, image: str, login: RegistryCredentials | None, known_digests: Sequence[str] = ()
     ) -> ResolvedImage:
         self.registry.asked_by.append(self.node)
         await self.registry.is_responding.wait()

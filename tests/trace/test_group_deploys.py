@@ -298,7 +298,7 @@ def test_global_group_leaves_the_nodes_that_a_working_dependent_cannot_use(
     stage.store.commit(write)
     mode = ServiceMode.GLOBAL
     release(stage, stack(vpn(mode=mode), *((app(mode=mode),) if exists else ())))
-    narrow = app(2, mode=mode, image_architectures=(architecture,))
+    narrow = app(2, mode=mode, image_platforms=((architecture, ""),))
     release(stage, stack(vpn(mode=mode), narrow), state)
     assert sorted(t.node_id or "" for t in stage.tasks("shop_vpn") if t.is_wanted) == nodes
     assert all(task.is_available for task in stage.store.tables.all(Task) if task.is_wanted)

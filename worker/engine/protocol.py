@@ -202,19 +202,19 @@ class LogReader(Protocol):
 
 
 class ResolvedImage(NamedTuple):
-    """What a registry has for an image name."""
+    """What a registry has for an image name; see `ImageResponse`."""
 
     digest: str
     """Has the form "sha256:..."."""
-    architectures: tuple[str, ...] = ()
-    """Empty if unknown."""
+    platforms: Pairs = ()
+    deleted_digests: tuple[str, ...] = ()
 
 
 class ImageResolver(Protocol):
     """Resolves image names to digests using their registries."""
 
     async def resolve(
-        self, image: str, login: RegistryCredentials | None, *, needs_architectures: bool = False
+        self, image: str, login: RegistryCredentials | None, known_digests: Sequence[str] = ()
     ) -> ResolvedImage:
         """Resolve an image within a few seconds; see `ImageRequest`.
 
@@ -257,10 +257,14 @@ class NodeOffers(Protocol):
     async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         """Return the registry's digest for a tag, or "" if the agent cannot resolve it."""
 
-    async def architectures(
-        self, name: ImageName, login: RegistryCredentials | None
-    ) -> tuple[str, ...]:
-        """Return the architectures of an image with a digest, or () if they cannot be read."""
+    async def platforms(self, name: ImageName, login: RegistryCredentials | None) -> Pairs:
+        """Return the platforms of an image with a digest, or () if they cannot be read.
+
+        The result may be cached, so the registry must have just confirmed the digest for `login`.
+        """
+
+    async def is_deleted(self, name: ImageName, login: RegistryCredentials | None) -> bool:
+        """Return whether the registry reports that it does not have an image."""
 
     async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether an image that was pulled with `login` can also be pulled anonymously."""

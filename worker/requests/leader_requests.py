@@ -116,12 +116,15 @@ async def resolve_image(resolver: ImageResolver | None, request: ImageRequest) -
     try:
         if resolver is None:
             raise Rejected("cannot query the registry: this node has no Docker engine")
-        digest, architectures = await resolver.resolve(
-            request.image, request.credentials, needs_architectures=request.needs_architectures
-        )
+        image = await resolver.resolve(request.image, request.credentials, request.known_digests)
     except (Rejected, Retryable) as error:
         log.info("image=%s digest=unknown why=%s", request.image, error)
         is_local = isinstance(error, Retryable)
         return ImageResponse(request_id=request.request_id, error=str(error), is_local=is_local)
-    log.info("image=%s digest=%s", request.image, digest)
-    return ImageResponse(request_id=request.request_id, digest=digest, architectures=architectures)
+    log.info("image=%s digest=%s", request.image, image.digest)
+    return ImageResponse(
+        request_id=request.request_id,
+        digest=image.digest,
+        platforms=image.platforms,
+        deleted_digests=image.deleted_digests,
+    )

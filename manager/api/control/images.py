@@ -31,7 +31,6 @@ from skep.manager.workloads.images.core.digests import (
     pinned_image_of,
     specs_of,
 )
-from skep.manager.workloads.images.core.platforms import is_mixed
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -137,13 +136,12 @@ class ImageResolver:
                     principal=principal,
                     image=image,
                     credentials=Dependencies(self._store.tables).login(registry_of(image), stack),
-                    needs_architectures=is_mixed(self._store.tables),
                 )
                 try:
                     if sessions is not None:
                         response = await sessions.query_image(node.id, request)
                         if not response.is_local:
-                            return Pin(response.digest, response.error, response.architectures)
+                            return Pin(response.digest, response.error, response.platforms)
                         failed[node.id] = Pin(problem=response.error)
                         continue
                 except Retryable as error:

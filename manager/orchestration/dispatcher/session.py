@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from skep.api import codec
 from skep.domain.base import NodeId, SessionId, TaskId, replace
 from skep.domain.digest import is_digest
-from skep.domain.manifest import valid_architectures
+from skep.domain.manifest import valid_platforms
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
     MetricsResponse,
@@ -261,5 +261,5 @@ def _validated(response: ImageResponse) -> ImageResponse:
     if response.digest and not is_digest(response.digest):
         error = "a node responded with an invalid digest"
         return ImageResponse(request_id=response.request_id, error=error, is_local=True)
-    architectures = valid_architectures(response.architectures)
-    return replace(response, error=response.error[:TEXT_LIMIT], architectures=architectures)
+    platforms = valid_platforms(response.platforms)
+    return replace(response, error=response.error[:TEXT_LIMIT], platforms=platforms)

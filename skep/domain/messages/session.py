@@ -11,6 +11,7 @@ import enum
 from skep.domain.base import (
     ClusterId,
     NodeId,
+    Pairs,
     SessionId,
     Struct,
     TaskId,
@@ -120,8 +121,10 @@ class ImageRequest(Struct, frozen=True, kw_only=True):
     principal: Principal
     image: str
     credentials: RegistryCredentials | None = None
-    needs_architectures: bool = False
-    """Whether to report the architectures even if that takes requests that count as a pull."""
+    known_digests: tuple[str, ...] = ()
+    """Digests of this image for which the leader needs no platforms. Reading the platforms counts
+    as a pull, so the node skips it if the tag still points to one of these digests.
+    """
 
 
 class ImageResponse(Struct, frozen=True, kw_only=True):
@@ -134,8 +137,10 @@ class ImageResponse(Struct, frozen=True, kw_only=True):
     """The error is specific to this node. Another node may be able to reach or trust the
     registry.
     """
-    architectures: tuple[str, ...] = ()
-    """The architectures of the image, if they are known."""
+    platforms: Pairs = ()
+    """See `RunSpec.image_platforms`. Empty if `digest` is one of the request's `known_digests`."""
+    deleted_digests: tuple[str, ...] = ()
+    """The request's `known_digests` that the registry no longer has."""
 
 
 class VolumeDeleted(Struct, frozen=True, kw_only=True):

@@ -62,7 +62,7 @@ _MODES = {
 # Fields that are meaningful only together.
 _COUPLED_FIELDS = (
     ("mode", "replicas", "max_concurrent"),
-    ("task.run.image", "task.run.image_digest", "task.run.image_architectures"),
+    ("task.run.image", "task.run.image_digest", "task.run.image_platforms"),
 )
 # The top-level keys of a spec. dockerd ignores other keys, and some clients add their own.
 _KEYS = frozenset(

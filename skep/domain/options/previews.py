@@ -52,7 +52,7 @@ CONTAINED = frozenset[str]().union(
     ),
     _paths(
         _RUN,
-        """image image_digest image_architectures command args env working_dir
+        """image image_digest image_platforms command args env working_dir
          user stop_signal stop_grace_ns
         drain_timeout_ns health.* ready.* leader.* safe_to_stop.* log.*""",
     ),

@@ -256,7 +256,7 @@ _INTERNAL_OPTIONS = tuple(
     Option(field, TEXT).allow_deployers()
     for field in (
         *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
-        "task.run.image_architectures",
+        "task.run.image_platforms",
         *("written_defaults", "fencing"),
     )
 )

@@ -7,6 +7,7 @@ Defaults are Docker Swarm's unless a comment says otherwise.
 from __future__ import annotations
 
 import enum
+import functools
 from typing import Annotated
 
 from skep.domain.base import SECOND_NS, Pairs, Struct, replace
@@ -28,6 +29,8 @@ SCHEDULED_ATTEMPTS = 6
 # Engines: processes that run directly on the node, or containers.
 PROCESS = "process"
 DOCKER = "docker"
+ANY_PLATFORM = ("", "")
+"""An entry of `RunSpec.image_platforms` that lets tasks run on every node."""
 ENGINES = (PROCESS, DOCKER)
 SERVICE_LABELS = Conceal(keys=(BACKUP_LABEL,))
 """Labels are public, except for the backup hooks, which are commands."""
@@ -365,9 +368,9 @@ class RunSpec(Struct, frozen=True, kw_only=True):
     log: LogPolicy = LogPolicy()
     image_digest: str = ""
     """The digest ("sha256:...") that managers resolved `image` to at deploy time, if they could."""
-    image_architectures: tuple[str, ...] = ()
-    """The architectures of the image, such as "arm64", if managers could determine them. Tasks run
-    only on matching nodes, unless `Placement.platforms` is set.
+    image_platforms: Pairs = ()
+    """The Linux platforms of the image, such as "amd64" or "arm/v7", each with the digest of its
+    manifest. Empty where managers could not determine them. An empty platform matches any node.
     """
     mounts: tuple[Mount, ...] = ()
     configs: tuple[FileReference, ...] = ()
@@ -393,6 +396,14 @@ class RunSpec(Struct, frozen=True, kw_only=True):
     """A check that must pass just before each voluntary stop. Only its test, interval and timeout
     apply, and changing it does not replace tasks.
     """
+
+    @property
+    def image_architectures(self) -> tuple[str, ...]:
+        """The architectures of the image, such as "arm64", or () if it may run on any node.
+
+        Tasks run only on matching nodes, unless `Placement.platforms` is set.
+        """
+        return architectures_of(self.image_platforms)
 
     @property
     def ready_check(self) -> HealthCheck | None:
@@ -551,12 +562,19 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
         )
 
 
+@functools.lru_cache(maxsize=1024)
+def architectures_of(platforms: Pairs) -> tuple[str, ...]:
+    """Return the architectures of an image's platforms, or () if it may run on any node."""
+    names = sorted({platform.partition("/")[0] for platform, _ in platforms})
+    return () if "" in names else tuple(names)
+
+
 def with_digest_of(spec: ServiceSpec, source: RunSpec) -> ServiceSpec:
     """Return a spec with what managers have resolved about the image of `source`."""
     run = replace(
         spec.task.run,
         image_digest=source.image_digest,
-        image_architectures=source.image_architectures,
+        image_platforms=source.image_platforms,
     )
     return replace(spec, task=replace(spec.task, run=run))
 

@@ -104,7 +104,7 @@ FULL = ServiceSpec(
             user="me",
             health=HealthCheck(test=("CMD-SHELL", "probe me")),
             image_digest="sha256:1",
-            image_architectures=("amd64",),
+            image_platforms=(("amd64", ""),),
             mounts=(
                 Mount(
                     kind=MountKind.VOLUME,
@@ -181,9 +181,9 @@ def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 # Fields that a diff omits: the name is immutable, there is only one protocol so far, and fields
-# that the client left unset have their defaults.
+# that the client left unset have their defaults. The image digest covers those of its platforms.
 IGNORED_FIELDS = (
-    *(".name", "protocol", ".written_defaults"),
+    *(".name", "protocol", ".written_defaults", ".task.run.image_platforms[0][1]"),
     *(f".task.run.{check}.unset" for check in ("health", "ready", "leader")),
     *(
         f".task.run.safe_to_stop.{name}"

@@ -84,7 +84,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
         B.MEMORY: "configs secrets",
         B.CHECKS: "health ready leader safe_to_stop",
         B.PACED: "pre_start post_start pre_stop",
-        B.PULL: "image image_digest image_architectures",
+        B.PULL: "image image_digest image_platforms",
         B.SPEC: "command args env working_dir user stop_signal stop_grace_ns drain_timeout_ns",
     },
     "HealthCheck": {

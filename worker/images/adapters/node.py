@@ -168,10 +168,11 @@ class NodeImages(ReadOnly):
     async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         return await self.pull_cache.digest(name, login)
 
-    async def architectures(
-        self, name: ImageName, login: RegistryCredentials | None
-    ) -> tuple[str, ...]:
-        return await self.pull_cache.architectures(name, login)
+    async def platforms(self, name: ImageName, login: RegistryCredentials | None) -> Pairs:
+        return await self.pull_cache.platforms(name, login)
+
+    async def is_deleted(self, name: ImageName, login: RegistryCredentials | None) -> bool:
+        return await self.pull_cache.is_deleted(name, login)
 
     async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         return await self.pull_cache.is_public(name, login)

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from skep.domain.base import replace
+from skep.domain.base import Pairs, replace
 from skep.domain.digest import compute_digest, is_digest
 from skep.domain.download_limits import (
     DOCUMENT_LIMIT_BYTES,
@@ -158,15 +158,21 @@ class PullCache(ReadOnly):
                 )
         return ""
 
-    async def architectures(
-        self, name: ImageName, login: RegistryCredentials | None
-    ) -> tuple[str, ...]:
-        """Return the architectures of an image with a digest, or () if they cannot be read."""
+    async def platforms(self, name: ImageName, login: RegistryCredentials | None) -> Pairs:
+        """Return the platforms of an image with a digest; see `NodeOffers.platforms`."""
         with contextlib.suppress(Rejected, Retryable):
             if self.info is not None:
                 config = parse_registry_config(await self.info())
-                return await self._registries.architectures(config, name, login)
+                return await self._registries.platforms(config, name, login)
         return ()
+
+    async def is_deleted(self, name: ImageName, login: RegistryCredentials | None) -> bool:
+        """Return whether the registry reports that it does not have an image."""
+        with contextlib.suppress(Rejected, Retryable):
+            if self.info is not None:
+                config = parse_registry_config(await self.info())
+                return await self._registries.is_deleted(config, name, login)
+        return False
 
     async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether an image can be pulled without credentials; see `NodeOffers.is_public`."""

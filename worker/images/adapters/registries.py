@@ -9,8 +9,10 @@ import ssl
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TypeVar
 
+from skep.domain.base import Pairs
+from skep.domain.digest import compute_digest
 from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, LimitExceeded
-from skep.domain.manifest import config_of, parse_architectures
+from skep.domain.manifest import config_of, parse_platforms
 from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.imagename import ImageName
 from skep.errors import Rejected, Retryable
@@ -24,7 +26,7 @@ V = TypeVar("V")
 
 # The caches are bounded because users choose server and repository names. A TLS context takes about
 # 1 MB.
-TOKENS_LIMIT, CONTEXTS_LIMIT = 256, 32
+TOKENS_LIMIT, CONTEXTS_LIMIT, PLATFORMS_LIMIT = 256, 32, 256
 _DIGEST = re.compile("sha256:[0-9a-f]{64}")
 _PATH = re.compile(r"(manifests|blobs)/[A-Za-z0-9_][A-Za-z0-9_.:+-]*")
 _MANIFESTS = ", ".join(
@@ -44,6 +46,7 @@ class RegistryClient:
         self._tls_contexts: dict[str, ssl.SSLContext] = {}
         # The most recently accepted `Authorization` headers.
         self._tokens: dict[tuple[str, str, str], str] = {}
+        self._platforms: dict[tuple[str, str], Pairs] = {}
 
     async def read(  # noqa: PLR0913 - all are request parameters
         self,
@@ -100,17 +103,42 @@ class RegistryClient:
                     return digest if response.status == 200 and _DIGEST.fullmatch(digest) else ""
         return ""
 
-    async def architectures(
+    async def is_deleted(
         self, config: RegistryConfig, name: ImageName, login: RegistryCredentials | None
-    ) -> tuple[str, ...]:
-        """Return the architectures of an image with a digest. Raises the same errors as `read`."""
+    ) -> bool:
+        """Return whether the registry responds that it has no image with the digest of `name`."""
+        path = f"manifests/{name.digest}"
+        for address in config.addresses(name.server):
+            with contextlib.suppress(Retryable, LimitExceeded, ValueError):
+                async with self._request(
+                    address, config, name, login, path, method="HEAD"
+                ) as response:
+                    return response.status == 404
+        return False
 
-        async def fetch(path: str) -> bytes:
-            return b"".join([data async for data in self.read(config, name, login, path)])
+    async def platforms(
+        self, config: RegistryConfig, name: ImageName, login: RegistryCredentials | None
+    ) -> Pairs:
+        """Return the platforms of an image with a digest. Raises the same errors as `read`.
 
-        manifest = await fetch(f"manifests/{name.digest}")
-        digest = config_of(manifest)
-        return parse_architectures(await fetch(f"blobs/{digest}") if digest else manifest)
+        Registries count this as a pull, so the result is cached.
+        """
+
+        async def fetch(kind: str, digest: str) -> bytes:
+            chunks = self.read(config, name, login, f"{kind}/{digest}")
+            document = b"".join([data async for data in chunks])
+            if compute_digest(document) != digest:
+                raise Rejected(f"the registry's response does not match digest {digest}")
+            return document
+
+        key = name.name, name.digest
+        if (platforms := self._platforms.get(key)) is None:
+            document = await fetch("manifests", name.digest)
+            if config_digest := config_of(document):
+                document = await fetch("blobs", config_digest)
+            platforms = parse_platforms(document, name.digest)
+        _remember(self._platforms, key, platforms, PLATFORMS_LIMIT)
+        return platforms
 
     async def has_blob(
         self,

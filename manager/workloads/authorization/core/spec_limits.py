@@ -55,7 +55,7 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.networks.driver_options": _NOT_READ,
     "task.run.command": _NOT_READ,
     "task.run.args": _NOT_READ,
-    "task.run.image_architectures": "managers overwrite it",
+    "task.run.image_platforms": "managers overwrite it",
     "task.run.health.test": _NOT_READ,
     "task.run.health.unset": _NOT_READ,
     "task.run.ready.*": _NOT_READ,

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from skep.domain.base import Struct, pairs, replace
+from skep.domain.base import Pairs, Struct, pairs, replace
 from skep.domain.messages.control import (
     CreateServiceRequest,
     DeployStackRequest,
@@ -32,7 +32,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.images.core import promotion, running
-from skep.manager.workloads.images.core.platforms import is_mixed, record_architectures
+from skep.manager.workloads.images.core.platforms import is_mixed, record_platforms
 from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
@@ -49,7 +49,7 @@ class Pin:
 
     digest: str = ""
     problem: str = ""
-    architectures: tuple[str, ...] = ()
+    platforms: Pairs = ()
     is_fresh: bool = False
     """Whether the registry has just returned the digest."""
 
@@ -74,9 +74,9 @@ class ImageLookup:
             return self.current
         result = results[self.image, self.stack]
         if "@" in self.image:
-            return Pin(architectures=result.architectures)
+            return Pin(platforms=result.platforms)
         digest = result.digest or self.current.digest
-        return Pin(digest, result.problem, result.architectures, bool(result.digest))
+        return Pin(digest, result.problem, result.platforms, bool(result.digest))
 
 
 def has_specs(kind: type[Struct]) -> bool:
@@ -179,9 +179,7 @@ def apply_pins(
         return request
     specs = tuple(_with_pin(spec, pins[spec.name]) for spec in specs_of(request))
     if not isinstance(request, DeployStackRequest):
-        return replace(
-            request, spec=record_architectures(view, with_digest(view, specs[0], "spec"))
-        )
+        return replace(request, spec=record_platforms(view, with_digest(view, specs[0], "spec")))
     deploy: DeployStackRequest = request
     is_restored = _restores_revision(view, deploy)
     if not is_restored:
@@ -195,7 +193,7 @@ def apply_pins(
         for index, spec in enumerate(deploy.spec.services)
     )
     if not is_restored:
-        resolved = tuple(record_architectures(view, spec) for spec in resolved)
+        resolved = tuple(record_platforms(view, spec) for spec in resolved)
     return cast("Q", replace(deploy, spec=replace(deploy.spec, services=resolved)))
 
 
@@ -240,5 +238,5 @@ def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin])
 
 
 def _with_pin(spec: ServiceSpec, pin: Pin) -> ServiceSpec:
-    resolved = RunSpec(image_digest=pin.digest, image_architectures=pin.architectures)
+    resolved = RunSpec(image_digest=pin.digest, image_platforms=pin.platforms)
     return with_digest_of(spec, resolved)

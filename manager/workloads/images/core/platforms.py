@@ -1,4 +1,4 @@
-"""Records the architectures of a service's image, so that its tasks get nodes that can run it.
+"""Records the platforms of a service's image, so that its tasks get nodes that can run it.
 
 They are recorded together with a digest and never change on their own, so they cause no update.
 """
@@ -11,7 +11,13 @@ from skep.domain.rows.images import Image, image_id
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.spec.imagename import parse_builtin_image
-from skep.domain.spec.service import DOCKER, ServiceSpec, with_digest_of
+from skep.domain.spec.service import (
+    ANY_PLATFORM,
+    DOCKER,
+    ServiceSpec,
+    architectures_of,
+    with_digest_of,
+)
 from skep.manager.database.store.core.tables import View
 
 
@@ -26,20 +32,22 @@ def _list_node_architectures(view: View) -> set[str]:
     return {normalize_architecture(node.arch) for node in descriptions if DOCKER in node.engines}
 
 
-def record_architectures(view: View, spec: ServiceSpec) -> ServiceSpec:
-    """Return a spec, whose images are pinned, with the architectures to store.
+def record_platforms(view: View, spec: ServiceSpec) -> ServiceSpec:
+    """Return a spec, whose images are pinned, with the platforms to store.
 
-    For an external image, `spec` has those that its registry reported. Nothing is recorded if no
-    node has one of them. A node may still emulate one, and otherwise rejects the task.
+    For an external image, `spec` has those that its registry reported. They do not restrict
+    placement if no node has one of them. A node may emulate one, and otherwise rejects the task.
     """
     run, existing = spec.task.run, view.named(Service, spec.name)
     old = None if existing is None else existing.spec.task.run
     if old is not None and (old.image, old.image_digest) == (run.image, run.image_digest):
         return with_digest_of(spec, old)
-    resolved = run.image_architectures
+    platforms = run.image_platforms
     if (name := parse_builtin_image(run.image)) is not None:
         row = view.get(Image, image_id(name.repository, name.digest))
-        resolved = () if row is None else row.architectures
-    nodes = _list_node_architectures(view) if resolved else ()
-    is_native = any(runs_natively(image, node) for image in resolved for node in nodes)
-    return with_digest_of(spec, replace(run, image_architectures=resolved if is_native else ()))
+        platforms = () if row is None else tuple((item, "") for item in row.architectures)
+    if offered := architectures_of(platforms):
+        nodes = _list_node_architectures(view)
+        if not any(runs_natively(image, node) for image in offered for node in nodes):
+            platforms = (ANY_PLATFORM, *platforms)
+    return with_digest_of(spec, replace(run, image_platforms=platforms))

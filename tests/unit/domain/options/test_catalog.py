@@ -34,7 +34,7 @@ from skep.domain.spec.storage import FileReference, Mount, MountKind
 # Fields that users do not set.
 INTERNAL_FIELDS = {
     *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
-    "task.run.image_architectures",
+    "task.run.image_platforms",
     *("written_defaults", "fencing"),
     "task.run.ready.unset",
     "task.run.leader.unset",

@@ -187,15 +187,21 @@ def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> N
     run(tmp_path, Registry(), 7, test)
 
 
-def test_architectures_are_read_from_the_configuration_or_the_index(tmp_path: Path) -> None:
+def test_platforms_are_read_from_the_configuration_or_the_index(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         image, images = make_image({"v": b"1"}), cluster.nodes[0].images
-        assert await images.architectures(cluster.put(image), None) == ("amd64",)
+        assert await images.platforms(cluster.put(image), None) == (("amd64", image.digest),)
         tagged = parse_image(cluster.registry.put_list("team/web", "2", image, "arm64"))
         index = parse_image(f"{tagged.name}@{await images.digest(tagged, None)}")
-        assert "arm64" in await images.architectures(index, None)
         cluster.registry.fail_status = 503
-        assert await images.architectures(index, None) == ()
+        assert await images.platforms(index, None) == ()
+        assert not await images.is_deleted(index, None)
+        cluster.registry.fail_status = 0
+        for _ in range(2):
+            assert await images.platforms(index, None) == (("arm64", image.digest),)
+        assert cluster.registry.count(f"GET /v2/team/web/manifests/{index.digest}") == 2
+        assert not await images.is_deleted(index, None)
+        assert await images.is_deleted(parse_image(f"{index.name}@{image.id}"), None)
 
     run(tmp_path, Registry(), 1, test)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.messages.session import (
@@ -27,7 +28,7 @@ class Resolver:
     """A fake resolver that resolves web:1 for any credentials and hangs for "slow"."""
 
     async def resolve(
-        self, image: str, login: RegistryCredentials | None, **_: bool
+        self, image: str, login: RegistryCredentials | None, known_digests: Sequence[str] = ()
     ) -> ResolvedImage:
         if image == "slow":
             await asyncio.Event().wait()

@@ -14,9 +14,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import itertools
 import logging
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -30,7 +31,7 @@ from skep.domain.download_limits import (
     StallDetector,
     TooSlow,
 )
-from skep.domain.manifest import ImagePlatform, linux_architectures
+from skep.domain.manifest import ImagePlatform, linux_platforms
 from skep.domain.messages.session import RegistryCredentials
 from skep.domain.rows.problems import ProblemCode
 from skep.domain.spec.container import PullPolicy
@@ -209,12 +210,10 @@ class Images:
             ) from error
 
     async def resolve(
-        self, image: str, login: RegistryCredentials | None, *, needs_architectures: bool = False
+        self, image: str, login: RegistryCredentials | None, known_digests: Sequence[str] = ()
     ) -> ResolvedImage:
         name = parse_image(image)
-        if name.digest and not needs_architectures:
-            return ResolvedImage(name.digest)
-        work = self._query_registry(name, login, needs_architectures=needs_architectures)
+        work = self._query_registry(name, login, known_digests)
         try:
             return await self._env.clock.within(RESOLVE_DEADLINE_S, work)
         except TimeoutError:
@@ -233,7 +232,7 @@ class Images:
         # The engine may be able to reach registries that the agent cannot.
         with contextlib.suppress(Rejected, Retryable):
             if (await self._api.get_capabilities()).can_resolve_digests:
-                return (await self._query_registry(name, login)).digest
+                return (await self._query_engine(name, login)).digest
         return ""
 
     async def close(self) -> None:
@@ -245,23 +244,35 @@ class Images:
             await asyncio.wait(tasks)
 
     async def _query_registry(
-        self,
-        name: ImageName,
-        login: RegistryCredentials | None,
-        *,
-        needs_architectures: bool = False,
+        self, name: ImageName, login: RegistryCredentials | None, known_digests: Sequence[str]
+    ) -> ResolvedImage:
+        """Resolve an image through the agent if possible, because the engine spends a pull."""
+        has_lookup = (await self._api.get_capabilities()).can_resolve_digests
+        local_image = None if has_lookup else await self.find(name)
+        if local_image is not None and local_image.reference != name.familiar:
+            raise Rejected(f'image "{name.familiar}" was built locally on a node')
+        offers = self.offers
+        digest = "" if offers is None else await offers.digest(name, login)
+        fallback = ResolvedImage(digest)
+        if not digest:
+            # The engine may have another route to the registry, and explains its errors.
+            fallback = await self._query_engine(name, login)
+        if offers is None or fallback.digest in known_digests:
+            return fallback
+        platforms = await offers.platforms(replace(name, digest=fallback.digest), login)
+        if digest and has_lookup and not platforms:
+            fallback = await self._query_engine(name, login)
+        checks = (offers.is_deleted(replace(name, digest=old), login) for old in known_digests)
+        deleted = tuple(itertools.compress(known_digests, await asyncio.gather(*checks)))
+        return ResolvedImage(fallback.digest, platforms or fallback.platforms, deleted)
+
+    async def _query_engine(
+        self, name: ImageName, login: RegistryCredentials | None
     ) -> ResolvedImage:
         if not (await self._api.get_capabilities()).can_resolve_digests:
-            local_image = await self.find(name)
-            if local_image is not None and local_image.reference != name.familiar:
-                raise Rejected(f'image "{name.familiar}" was built locally on a node')
-            if self.offers is not None and (digest := await self.offers.digest(name, login)):
-                if not needs_architectures:
-                    return ResolvedImage(digest)
-                pinned = replace(name, digest=digest)
-                return ResolvedImage(digest, await self.offers.architectures(pinned, login))
-            # The engine may have another route to the registry. An image pulled this way is not
-            # shared with other nodes.
+            if name.digest:
+                return ResolvedImage(name.digest)
+            # An image pulled this way is not shared with other nodes.
             return ResolvedImage((await self._shared_pull(name, login, ignore_report)).digest)
         path = ApiPath("distribution", ImageReference(name.text), "json")
         headers = _auth_header(login)
@@ -269,8 +280,8 @@ class Images:
             what = f'image "{name.familiar}": index'
             data = await self._api.read_limited(path, what, DOCUMENT_LIMIT_BYTES, headers=headers)
             result = msgspec.json.decode(data, type=_Distribution)
-            architectures = linux_architectures(result.platforms or ())
-            return ResolvedImage(result.descriptor.digest, architectures)
+            platforms = linux_platforms((platform, "") for platform in result.platforms or ())
+            return ResolvedImage(result.descriptor.digest, platforms)
         except ApiError as error:
             raise translate_pull_error(error.message, name, login) from error
         except msgspec.DecodeError as error:

@@ -70,7 +70,7 @@ class Nodes:
             request_id=request.request_id,
             digest=digest,
             error=error,
-            architectures=self.architectures,
+            platforms=tuple((name, "") for name in self.architectures),
         )
 
 

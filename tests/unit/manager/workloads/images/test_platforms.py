@@ -37,7 +37,7 @@ def test_tasks_follow_the_image_of_their_revision() -> None:
     async def body(setup: Setup) -> None:
         await set_architectures(setup, n1="x86_64", n2="aarch64")
         setup.nodes.architectures = ("arm", "s390x")
-        first = await setup.create(web(image_architectures=("amd64",)))
+        first = await setup.create(web(image_platforms=(("amd64", ""),)))
         assert eligible(setup, first.spec) == ["n2"]
         explicit = with_value(first.spec, "task.placement.platforms", (Platform(arch="amd64"),))
         assert eligible(setup, explicit) == ["n1"]

@@ -412,10 +412,9 @@ def test_a_digest_is_resolved_without_a_pull(engine: Dockerd, auth: str) -> None
         is_pulled = podman.IS_ENABLED
         assert is_pulled or registry.count("/blobs/") == registry.count(f"/blobs/{image.id}")
         pinned = f"{name}@{image.digest}"
-        assert await images.resolve(pinned, None) == (image.digest, ())
-        resolved = await images.resolve(pinned, login(registry), needs_architectures=True)
+        resolved = await images.resolve(pinned, login(registry))
         # Without the agent's registry client, Podman cannot tell.
-        assert resolved == (image.digest, () if is_pulled else ("amd64",))
+        assert resolved == (image.digest, () if is_pulled else (("amd64", ""),), ())
 
     with_registry(engine, Registry(auth=auth, users=dict([LOGIN])), body)
 
