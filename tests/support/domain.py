@@ -55,6 +55,7 @@ from skep.domain.rows import (
     git,
     handovers,
     holds,
+    image_checks,
     instances,
     listening,
     moves,
@@ -100,6 +101,7 @@ from skep.domain.spec import backups as backupspecs
 
 MODULES = (
     principal,
+    image_checks,
     git,
     netproxy_errors,
     rebootsrows,

@@ -128,6 +128,8 @@ class Cluster(Object, frozen=True, kw_only=True):
     """The latest epochs, oldest first."""
     unknown_nodes: tuple[UnknownNode, ...] = ()
     """The unknown workers that are trying to register."""
+    checks_images: bool = True
+    """Whether the leader checks registries for newer images."""
 
     def get_interval_ns(self, kind: str) -> int:
         """Return the interval of a kind of operation, or 0 if it has no schedule."""

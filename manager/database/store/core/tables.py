@@ -16,6 +16,7 @@ from skep.domain.groups import owners_of
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
 from skep.domain.rows.git import GitSource, StackKeys
+from skep.domain.rows.image_checks import ImageCheck, RegistryUsage
 from skep.domain.rows.images import CachedImage, Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import Incident, Notification, NotificationChannel
@@ -74,6 +75,8 @@ TABLES: Mapping[str, type[Object]] = {
     "incident": Incident,
     "notification": Notification,
     "cached_image": CachedImage,
+    "image_check": ImageCheck,
+    "registry_usage": RegistryUsage,
     "git_source": GitSource,
     "stack_keys": StackKeys,
 }
