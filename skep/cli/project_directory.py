@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import os
 
-# In Compose's order of preference.
-NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
-OVERRIDES = (
-    *("compose.override.yml", "compose.override.yaml"),
-    *("docker-compose.override.yml", "docker-compose.override.yaml"),
-)
+from skep.domain.compose_files import NAMES
+
 _ENV_LIMIT_BYTES = 1 << 20
 
 

@@ -20,7 +20,7 @@ from skep.stackfile.errors import Mark, StackFileError, error_at, format_locatio
 from skep.stackfile.interpolate import Budget, InterpolationError, describe_unset, interpolate
 from skep.stackfile.paths import resolve_path
 from skep.stackfile.reader import Cursor
-from skep.stackfile.warnings import Impact, StackWarning, Warn
+from skep.stackfile.warnings import StackWarning, Warn, note_omitted, warn_unset
 
 _START = re.compile(r"[ \t]*(?:export[ \t]+)?(?P<name>[A-Za-z0-9_.\[\]-]+)[ \t]*")
 _BLANK = re.compile(r"[ \t]*(?:#[^\n]*)?(?:\n|\Z)")
@@ -110,6 +110,8 @@ class _DotenvParser:
             if blank:
                 if start["name"] in self._environ:
                     self.variables[start["name"]] = self._environ[start["name"]]
+                elif start["name"] not in self.variables:
+                    self._warn(note_omitted(start["name"], format_location(self._mark(position))))
                 return blank.end()
             raise self.error(position, "missing '=' after the variable name")
         position += 1
@@ -146,11 +148,12 @@ class _DotenvParser:
                 self._warned.add(name)
                 where = format_location(self._mark(position))
                 text = describe_unset(raw, name, dollar, is_confidential=True)
-                self._warn(StackWarning(text, where, Impact.BROKEN))
+                self._warn(warn_unset(text, where))
         return value
 
 
 _RAW = "raw"
+_BARE_NAME = re.compile(r"^[ \t]*(\w+)\r?$", re.MULTILINE)
 
 
 def read_env_files(cursor: Cursor) -> dict[str, str]:
@@ -195,7 +198,10 @@ def _read(cursor: Cursor, name: str, earlier: dict[str, str], *, raw: bool) -> d
     except UnicodeDecodeError:
         raise cursor.error(f"{path}: not valid UTF-8") from None
     if raw:
-        return read_raw(text, cursor.source.environ)
+        variables = read_raw(text, cursor.source.environ)
+        for bare in sorted(set(_BARE_NAME.findall(text)) - variables.keys()):
+            cursor.source.warn(note_omitted(bare, cursor.location()))
+        return variables
     try:
         scope = {**earlier, **cursor.source.environ}
         return read_dotenv(text, file=name, environ=scope, warn=cursor.source.warn)

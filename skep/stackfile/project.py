@@ -18,6 +18,7 @@ from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, ProjectMo
 from skep.domain.storage import normalize_path
 from skep.stackfile import nodes
 from skep.stackfile.reader import Cursor
+from skep.stackfile.warnings import StackWarning
 
 
 class ScanRequest(NamedTuple):
@@ -62,11 +63,16 @@ class ProjectPaths:
         directory = next((d for d in directories if contains(".", _relative(source, d))), "")
         path = _relative(source, main) if directory else ""
         if written.startswith("~") or "{{" in source or not is_project_path(path):
-            cursor.warn(
+            text = (
                 f"{source} is not shipped to the nodes, so it refers to that path on the node that "
                 "runs the task; to ship it, use a relative path inside the project directory or, "
                 "except in a preview, its Git checkout"
             )
+            error = (
+                f"{written} is not a fixed path in the repository, and the nodes have no checkout; "
+                "mount a path in the repository, or an absolute path on the node"
+            )
+            cursor.source.warn(StackWarning(text, cursor.location(), git_error=error))
             return mount
         self._paths.setdefault(path, (ScanRequest(path, source, directory), cursor))
         return replace(mount, project=ProjectMount(path=path))

@@ -26,7 +26,7 @@ from skep.stackfile.errors import (
     format_location,
 )
 from skep.stackfile.source import Source
-from skep.stackfile.warnings import Impact, StackWarning
+from skep.stackfile.warnings import Impact, StackWarning, note_omitted
 
 T = TypeVar("T")
 
@@ -346,6 +346,8 @@ class Cursor:
         for name, value in self._named_values():
             if value is None and name in fallback:
                 value = self._validate_text(fallback[name])
+            elif value is None:
+                self.source.warn(note_omitted(name, self.location()))
             variables[name] = value
         return variables
 

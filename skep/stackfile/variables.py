@@ -15,7 +15,7 @@ from skep.stackfile.interpolate import (
     describe_unset,
     interpolate,
 )
-from skep.stackfile.warnings import Impact, StackWarning
+from skep.stackfile.warnings import Impact, StackWarning, warn_unset
 
 # As in Compose, this holds the stack name and overrides the value from the environment.
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -89,7 +89,7 @@ class Variables:
             if marks is None or mark in marks:
                 warnings.setdefault(name, warning)
             else:
-                notes.setdefault(name, warning._replace(impact=Impact.NONE))
+                notes.setdefault(name, warning._replace(impact=Impact.NONE, git_error=""))
         return list((notes | warnings).values())
 
     def interpolate_tree(
@@ -143,7 +143,7 @@ class Variables:
         for name, position in result.unset.items():
             location = format_location(_dollar(node, position))
             problem = describe_unset(node.text, name, position, is_confidential=not is_public)
-            self._unset.append((name, node.mark, StackWarning(problem, location, Impact.BROKEN)))
+            self._unset.append((name, node.mark, warn_unset(problem, location)))
         is_relative = _PWD.match(node.text) is not None
         return replace(
             node, text=result.text, is_plain=False, dollars=(), is_pwd_relative=is_relative

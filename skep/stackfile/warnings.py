@@ -24,12 +24,28 @@ class StackWarning(NamedTuple):
     text: str
     location: str = ""
     impact: Impact = Impact.CHANGED
+    git_error: str = ""
+    """If the result depends on the machine that deploys, the error for a deploy from Git."""
 
     def __str__(self) -> str:
         return f"{self.location}: {self.text}" if self.location else self.text
 
 
 Warn = Callable[[StackWarning], None]
+
+
+def warn_unset(text: str, location: str, impact: Impact = Impact.BROKEN) -> StackWarning:
+    """Return a warning about an unset variable. `text` is the problem, "; " and its effect."""
+    error = (
+        f"{text.partition('; ')[0]}, and a deploy from Git has no environment; define it in a "
+        "committed .env file, give it a default as in ${NAME:-value}, or use '$$' for a dollar sign"
+    )
+    return StackWarning(text, location, impact, error)
+
+
+def note_omitted(name: str, location: str) -> StackWarning:
+    """Return the note about a name without a value that is not set in the environment either."""
+    return warn_unset(f"variable '{name[:60]}' is not set; omitting it", location, Impact.NONE)
 
 
 def summarize(warnings: Iterable[StackWarning], *, notes: bool = False) -> list[StackWarning]:

@@ -10,7 +10,8 @@ import os
 
 from skep.cli.context import connection_cache
 from skep.cli.options import ProjectOptions
-from skep.cli.project_directory import NAMES, OVERRIDES, is_in_project
+from skep.cli.project_directory import is_in_project
+from skep.domain.compose_files import NAMES, OVERRIDES
 
 FILE = "projects.json"
 # Shells change these from one command to the next.

@@ -17,11 +17,11 @@ from skep import stackfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.files.compose_settings import ComposeSettings, read_settings, select_env_files
 from skep.cli.options import ProjectOptions
-from skep.cli.project_directory import OVERRIDES
 from skep.cli.terminal.output import note, warn
 from skep.client.adapters.project import GIT
 from skep.client.adapters.project import Project as Confinement
-from skep.client.adapters.stackfiles import NAMES, STDIN, Sources, load, load_variables, read_file
+from skep.client.adapters.stackfiles import STDIN, Sources, load, load_variables, read_file
+from skep.domain.compose_files import NAMES, OVERRIDES
 from skep.errors import Rejected
 from skep.explain.text import printable
 from skep.stackfile.stack import list_profiles, name_of

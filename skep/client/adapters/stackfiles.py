@@ -13,6 +13,7 @@ from skep import stackfile
 from skep.client.adapters.git import find_project_checkout
 from skep.client.adapters.project import Project
 from skep.client.adapters.scanning import scan
+from skep.domain.compose_files import NAMES
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.errors import Rejected
@@ -20,8 +21,6 @@ from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 STDIN = "-"
-# In Compose's order of preference.
-NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 # These variables configure Skep itself, so previews inherit them without --env.
 _SETTINGS = (stackfile.NAME_VARIABLE, stackfile.PROFILES_VARIABLE)
 
