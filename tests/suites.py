@@ -171,6 +171,14 @@ SUITES: Mapping[str, Suite] = {
         needs_root=True,
         packages={**_DOCKERD, "restic": "restic", "rsync": "rsync", "sshd": "openssh-server"},
     ),
+    "gitops": Suite(
+        "encrypted secrets, image updates and deploys from Git, with sops, Gitea and a registry",
+        command=PYTEST,
+        paths=("gitops",),
+        environment={"SKEP_TEST_GITOPS": "1"},
+        needs_root=True,
+        packages={**_DOCKERD, **{name: name for name in ("docker-registry", "git", "restic")}},
+    ),
     "topologies": Suite(
         "real init and join behind NAT and firewalls, and with broken paths between nodes",
         command=PYTEST,

@@ -1,0 +1,1 @@
+"""Secrets, image updates and deploys from Git, with real sops, age, Gitea and a registry."""
