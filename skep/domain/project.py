@@ -80,6 +80,11 @@ def part_prefix(stack: str) -> str:
     return f"{stack[:36]}_mount-"
 
 
+def is_part_name(name: str) -> bool:
+    """Return whether a secret's name has the form of a `part_name`."""
+    return part_prefix("") in name and name.rpartition(".")[2].isdecimal()
+
+
 def needs_seeding(mount: Mount) -> bool:
     """Return whether the agent must write to the directory of a project mount's volume."""
     has_content = mount.project is not None and bool(content_of((mount,)) or mount.subpath)

@@ -6,6 +6,7 @@ contents and variables. Every error is a `StackFileError` with a file, line and 
 
 from skep.stackfile.build import ImageBuild, build_values, with_builds
 from skep.stackfile.dotenv import read_dotenv, read_raw
+from skep.stackfile.env_files import EnvFile, read_variables
 from skep.stackfile.errors import (
     ErrorCategory,
     NeedsContainerError,
@@ -15,6 +16,7 @@ from skep.stackfile.errors import (
 )
 from skep.stackfile.nodes import decode
 from skep.stackfile.preview import name_problem, read_preview
+from skep.stackfile.sops import Decryptor
 from skep.stackfile.stack import (
     ParsedStack,
     ReadOptions,
@@ -29,6 +31,8 @@ from skep.stackfile.writer import stack_values
 __all__ = [
     "NAME_VARIABLE",
     "PROFILES_VARIABLE",
+    "Decryptor",
+    "EnvFile",
     "ErrorCategory",
     "ImageBuild",
     "Impact",
@@ -48,6 +52,7 @@ __all__ = [
     "read_dotenv",
     "read_preview",
     "read_raw",
+    "read_variables",
     "stack_values",
     "summarize",
     "with_builds",

@@ -29,7 +29,7 @@ from skep.domain.options.service import SERVICE
 from skep.domain.options.types import amount
 from skep.domain.spec.container import BlockLimit, DeviceRequest, PullPolicy, Ulimit
 from skep.stackfile import keys
-from skep.stackfile.dotenv import read_env_files
+from skep.stackfile.env_files import read_label_files
 from skep.stackfile.paths import resolve_path
 from skep.stackfile.reader import Cursor, Fields, Readers
 
@@ -58,7 +58,7 @@ def container_values(fields: Fields, parsed: Mapping[str, Any]) -> dict[str, Any
     weight = block_io.read("weight", lambda child: child.value(amount(10, 1000)), None)
     settings[f"{_PATH}block_weight"] = weight
     # Labels in the stack file override those of label files.
-    from_files: dict[str, str] = fields.read("label_file", read_env_files, {})
+    from_files: dict[str, str] = fields.read("label_file", read_label_files, {})
     labels: Pairs = fields.read("labels", Cursor.labels, ())
     settings[f"{_PATH}labels"] = tuple(sorted((from_files | dict(labels)).items()))
     return settings | _refresh_settings(fields, parsed)

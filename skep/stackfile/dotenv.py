@@ -9,17 +9,15 @@ variable. Variables are interpolated everywhere except in single quotes.
 from __future__ import annotations
 
 import bisect
-import functools
 import re
 from collections import ChainMap
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
+from skep.domain.ciphertext import has_ciphertext
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
-from skep.stackfile import keys
 from skep.stackfile.errors import Mark, StackFileError, error_at, format_location
 from skep.stackfile.interpolate import Budget, InterpolationError, describe_unset, interpolate
-from skep.stackfile.paths import resolve_path
-from skep.stackfile.reader import Cursor
 from skep.stackfile.warnings import StackWarning, Warn, note_omitted, warn_unset
 
 _START = re.compile(r"[ \t]*(?:export[ \t]+)?(?P<name>[A-Za-z0-9_.\[\]-]+)[ \t]*")
@@ -32,6 +30,27 @@ _ESCAPES = {
     **{"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v"},
     **{"$": "$$", '"': '"', "\\": "\\"},
 }
+
+
+ENCRYPTED_NAME = "(encrypted)"
+"""Stands for a decrypted name without a value in messages, since it may be a stray password."""
+_UNSET_IN_DECRYPTED = (
+    "a variable in this encrypted value is not set; defaulting to an empty string; use '$$' for a "
+    "literal dollar sign"
+)
+_INVALID_IN_DECRYPTED = (
+    "this encrypted value has an invalid '${', or requires a variable that is not set; use '$$' "
+    "for a literal dollar sign"
+)
+
+
+class Definition(NamedTuple):
+    """A variable and the line where it starts."""
+
+    name: str
+    value: str
+    line: int
+    is_multiline: bool = False
 
 
 def read_dotenv(
@@ -53,10 +72,28 @@ def read_dotenv(
         skip_invalid_lines: Warn about invalid lines instead of raising an error.
 
     Raises:
-        StackFileError: The file is too large or contains an invalid line.
+        StackFileError: The file is too large or encrypted, or contains an invalid line.
     """
     parser = _DotenvParser(text.replace("\r\n", "\n"), file, environ, warn)
-    if len(text) > STACK_FILE_LIMIT_BYTES:
+    if has_ciphertext(text):
+        raise parser.error(0, "the file is encrypted with sops, and cannot be decrypted here")
+    return _parse(parser, warn if skip_invalid_lines else None)
+
+
+def read_decrypted(
+    text: str,
+    *,
+    file: str,
+    environ: Mapping[str, str],
+    warn: Warn,
+    define: Callable[[Definition], str],
+) -> dict[str, str]:
+    """Parse text like `read_dotenv`, but never quote it. `define` replaces each value."""
+    return _parse(_DotenvParser(text.replace("\r\n", "\n"), file, environ, warn, define), None)
+
+
+def _parse(parser: _DotenvParser, warn_invalid: Warn | None) -> dict[str, str]:
+    if len(parser.text) > STACK_FILE_LIMIT_BYTES:
         raise parser.error(
             0, f"file exceeds the limit of {STACK_FILE_LIMIT_BYTES} characters; use fewer variables"
         )
@@ -65,16 +102,24 @@ def read_dotenv(
         try:
             position = parser.parse_variable(position)
         except StackFileError as error:
-            if not skip_invalid_lines:
+            if warn_invalid is None:
                 raise
-            warn(StackWarning(f"{error}; skipping this line"))
+            warn_invalid(StackWarning(f"{error}; skipping this line"))
             position = parser.next_line(position)
     return parser.variables
 
 
 class _DotenvParser:
-    def __init__(self, text: str, file: str, environ: Mapping[str, str], warn: Warn) -> None:
+    def __init__(
+        self,
+        text: str,
+        file: str,
+        environ: Mapping[str, str],
+        warn: Warn,
+        define: Callable[[Definition], str] | None = None,
+    ) -> None:
         self.text = text
+        self._define = define
         self.variables: dict[str, str] = {}
         self._file = file
         self._budget = Budget()
@@ -111,15 +156,20 @@ class _DotenvParser:
                 if start["name"] in self._environ:
                     self.variables[start["name"]] = self._environ[start["name"]]
                 elif start["name"] not in self.variables:
-                    self._warn(note_omitted(start["name"], format_location(self._mark(position))))
+                    name = ENCRYPTED_NAME if self._define else start["name"]
+                    self._warn(note_omitted(name, format_location(self._mark(position))))
                 return blank.end()
             raise self.error(position, "missing '=' after the variable name")
         position += 1
         while self.text[position : position + 1] in (" ", "\t"):
             position += 1
-        value, position = self._value(position)
+        value, end = self._value(position)
+        if self._define is not None:
+            is_multiline = "\n" in self.text[position : end - 1]
+            line = self._mark(position).line
+            value = self._define(Definition(start["name"], value, line, is_multiline))
         self.variables[start["name"]] = value
-        return position
+        return end
 
     def _value(self, position: int) -> tuple[str, int]:
         text = self.text
@@ -142,72 +192,15 @@ class _DotenvParser:
         try:
             value, unset = interpolate(raw, self._scope, self._budget)
         except InterpolationError as error:
-            raise self.error(position, str(error)) from None
+            message = _INVALID_IN_DECRYPTED if self._define else str(error)
+            raise self.error(position, message) from None
         for name, dollar in unset.items():
             if name not in self._warned:
                 self._warned.add(name)
                 where = format_location(self._mark(position))
                 text = describe_unset(raw, name, dollar, is_confidential=True)
-                self._warn(warn_unset(text, where))
+                self._warn(warn_unset(_UNSET_IN_DECRYPTED if self._define else text, where))
         return value
-
-
-_RAW = "raw"
-_BARE_NAME = re.compile(r"^[ \t]*(\w+)\r?$", re.MULTILINE)
-
-
-def read_env_files(cursor: Cursor) -> dict[str, str]:
-    """Read the variables from one or more files. Later files take precedence."""
-    variables: dict[str, str] = {}
-    for item in cursor.items() if cursor.is_list else [cursor]:
-        empty: dict[str, str] = {}
-        variables |= item.attempt(functools.partial(_read_env_file, dict(variables)), empty)
-    return variables
-
-
-def _read_env_file(earlier: dict[str, str], cursor: Cursor) -> dict[str, str]:
-    if cursor.is_scalar:
-        return _read(cursor, cursor.text(), earlier, raw=False)
-    fields = cursor.fields(keys.ENV_FILE)
-    if "path" not in fields:
-        raise cursor.error("an env file entry requires 'path'")
-    is_required = fields.read("required", Cursor.boolean, True)
-    file_format = fields.read("format", Cursor.text, "")
-    if file_format not in ("", _RAW):
-        raise fields["format"].error(f"format must be 'raw', got '{file_format[:40]}'")
-    path = fields["path"]
-    if not is_required and _is_missing(path, resolve_path(path, path.text())):
-        return {}
-    return _read(path, path.text(), earlier, raw=file_format == _RAW)
-
-
-def _is_missing(cursor: Cursor, path: str) -> bool:
-    try:
-        cursor.source.open(path)
-    except FileNotFoundError:
-        return True
-    except (OSError, ValueError):
-        pass
-    return False
-
-
-def _read(cursor: Cursor, name: str, earlier: dict[str, str], *, raw: bool) -> dict[str, str]:
-    path = resolve_path(cursor, name)
-    try:
-        text = cursor.read_file(path).decode("utf-8-sig")
-    except UnicodeDecodeError:
-        raise cursor.error(f"{path}: not valid UTF-8") from None
-    if raw:
-        variables = read_raw(text, cursor.source.environ)
-        for bare in sorted(set(_BARE_NAME.findall(text)) - variables.keys()):
-            cursor.source.warn(note_omitted(bare, cursor.location()))
-        return variables
-    try:
-        scope = {**earlier, **cursor.source.environ}
-        return read_dotenv(text, file=name, environ=scope, warn=cursor.source.warn)
-    except StackFileError as error:
-        # Prefix the stack file location. The message already includes the env file location.
-        raise cursor.error(str(error)) from None
 
 
 def read_raw(text: str, environ: Mapping[str, str]) -> dict[str, str]:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from skep.errors import Rejected
+from skep.stackfile.hidden import show_names
 from skep.stackfile.warnings import describe_repeats
 
 if TYPE_CHECKING:
@@ -126,6 +127,7 @@ def error_at(
     is_deploy_only: bool = False,
 ) -> StackFileError:
     """Return an error with its location prepended to the message."""
+    text, field = show_names(text), show_names(field)
     error = StackFileError(
         f"{format_location(mark)}: {text}",
         mark=mark,

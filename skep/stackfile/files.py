@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeVar
 
 from skep.domain.base import Pairs
 from skep.domain.checks.files import check_config, check_secret
+from skep.domain.ciphertext import STILL_ENCRYPTED, find_encrypted_text
 from skep.domain.options import values
 from skep.domain.options.items import CONFIGS
 from skep.domain.spec.storage import (
@@ -26,10 +27,12 @@ from skep.domain.spec.storage import (
 from skep.errors import Rejected
 from skep.stackfile import keys
 from skep.stackfile.errors import StackFileError
+from skep.stackfile.hidden import describe_misuse
 from skep.stackfile.networks import read_external, warn_ignored_external_keys
 from skep.stackfile.paths import resolve_path
 from skep.stackfile.plaintexts import warn_if_task_template
 from skep.stackfile.reader import Cursor
+from skep.stackfile.sops_format import SopsError
 
 F = TypeVar("F", ConfigSpec, SecretSpec)
 
@@ -190,7 +193,7 @@ def _file(
         )
     source_cursor = fields[sources[0]]
     fallback: tuple[Origin | None, bytes] = (None, UNKNOWN)
-    origin, data = source_cursor.attempt(functools.partial(_content, sources[0]), fallback)
+    origin, data = source_cursor.attempt(functools.partial(_content, section, sources[0]), fallback)
     if len(data) > limit:
         source_cursor.add_deploy_error(
             f"'{key[:60]}' is {len(data)} bytes, but {section.name} is limited to {limit} bytes "
@@ -231,21 +234,47 @@ def _check_template(section: keys.Section, data: bytes, cursor: Cursor) -> None:
         cursor.add_deploy_error(error.problem)
 
 
-def _content(source: str, cursor: Cursor) -> tuple[Origin | None, bytes]:
+def _content(section: keys.Section, source: str, cursor: Cursor) -> tuple[Origin | None, bytes]:
+    try:
+        origin, data = _read_source(section, source, cursor)
+    except SopsError as error:
+        raise cursor.error(str(error)) from None
+    if section is keys.SECRET and find_encrypted_text(data) is not None:
+        raise cursor.error(STILL_ENCRYPTED)
+    return origin, data
+
+
+def _read_source(section: keys.Section, source: str, cursor: Cursor) -> tuple[Origin, bytes]:
     text = cursor.text()
     if source == "file":
         path = resolve_path(cursor, text.strip())
-        return Origin(source, path), _file_content(cursor, path)
+        data = _file_content(cursor, path)
+        data = _decrypt(cursor, data, path) if section is keys.SECRET else data
+        return Origin(source, path), data
     if source == "content":
         return Origin(source, text), text.encode()
     variable = text.strip()
-    value = cursor.source.environ.get(variable)
+    value, decryptor = cursor.source.environ.get(variable), cursor.source.decryptor
     if value is None:
-        cursor.add_deploy_error(
-            f"variable '{variable[:60]}' is not set; set it in the environment or with --env-file"
-        )
-        return Origin(source, variable), UNKNOWN
-    return Origin(source, variable), value.encode("utf-8", "surrogateescape")
+        if not decryptor.has_unknown_names:
+            cursor.add_deploy_error(
+                f"variable '{variable[:60]}' is not set; set it in the environment or with "
+                "--env-file"
+            )
+    elif problem := describe_misuse(value, cursor.path):
+        if section is not keys.SECRET:
+            raise cursor.error(problem)
+        value = decryptor.reveal(value)
+    data = UNKNOWN if value is None else value.encode("utf-8", "surrogateescape")
+    return Origin(source, variable), data
+
+
+def _decrypt(cursor: Cursor, data: bytes, path: str) -> bytes:
+    try:
+        plaintext = cursor.source.decryptor.read_secret(data, path)
+    except SopsError as error:
+        raise cursor.error(f"{path}: {error}") from None
+    return UNKNOWN if plaintext is None else plaintext
 
 
 def _file_content(cursor: Cursor, path: str) -> bytes:

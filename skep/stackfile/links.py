@@ -11,14 +11,16 @@ import functools
 import posixpath
 from collections.abc import Mapping
 
+from skep.domain.ciphertext import find_encrypted_text, has_ciphertext
 from skep.stackfile import keys, nodes
-from skep.stackfile.dotenv import read_dotenv
-from skep.stackfile.errors import Mark, StackFileError
+from skep.stackfile.env_files import EnvFile, find_origin, read_variables
+from skep.stackfile.errors import Mark, StackFileError, error_at
 from skep.stackfile.merge import merge_all, merge_trees, strip_merge_tags, with_entries
 from skep.stackfile.paths import resolve_path
 from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.source import Source
 from skep.stackfile.variables import Variables
+from skep.stackfile.warnings import Warn
 
 # Without a limit, files that include each other repeatedly could load any number of files.
 LOADED_LIMIT = 500
@@ -91,26 +93,23 @@ class IncludeResolver:
         variables: dict[str, str] = {}
         for env_file in env_files:
             path = resolve_path(env_file, env_file.text())
-            text = env_file.read_file(path).decode("utf-8-sig", "replace")
-            variables |= self._read_variables(text, path)
+            variables |= self._read_variables(cursor, env_file.read_file(path), path)
         if not env_files:
             path = posixpath.join(directory, ".env")
             try:
-                text = cursor.read_file(path).decode("utf-8-sig", "replace")
+                data = cursor.read_file(path)
             except StackFileError:
                 # The .env file is optional.
                 return variables
-            variables = self._read_variables(text, path)
+            variables = self._read_variables(cursor, data, path)
         return variables
 
-    def _read_variables(self, text: str, path: str) -> dict[str, str]:
-        return read_dotenv(
-            text,
-            file=self._display_path(path),
-            environ=self._source.environ,
-            warn=self._source.warn,
-            skip_invalid_lines=True,
-        )
+    def _read_variables(self, cursor: Cursor, data: bytes, path: str) -> dict[str, str]:
+        if find_encrypted_text(data) is None:
+            data = data.decode("utf-8-sig", "replace").encode()
+        source, origin = self._source, find_origin(cursor, path)
+        file = EnvFile(self._display_path(path), data, origin, is_lenient=True)
+        return read_variables(file, source.environ, source.warn, source.decryptor)
 
     # ------------------------------------------------------------------------------ extends
 
@@ -193,12 +192,24 @@ class IncludeResolver:
         display_path = self._display_path(path)
         text = nodes.decode(cursor.read_file(path), file=display_path)
         self._source.directories_by_file[display_path] = directory
-        return nodes.compose(text, display_path, self._source.warn)
+        return parse_documents(text, display_path, self._source.warn)
 
     def _display_path(self, path: str) -> str:
         """Return a path for messages, relative to the working directory like the stack file's."""
         relative = posixpath.relpath(path, self._source.directory or "/")
         return posixpath.normpath(posixpath.join(self._display_dir, relative))
+
+
+def parse_documents(text: str, file: str, warn: Warn) -> list[nodes.Node]:
+    """Parse a stack file like `nodes.compose`, but reject it if sops has encrypted it."""
+    documents = nodes.compose(text, file, warn)
+    if has_ciphertext(text) and any(_has_key(tree, "sops") for tree in documents):
+        raise error_at(
+            Mark(1, 1, file),
+            "a stack file cannot be encrypted with sops; decrypt it, and move its passwords to an "
+            "encrypted '.env' or 'env_file'",
+        )
+    return documents
 
 
 def _items(cursor: Cursor | None) -> list[Cursor]:
@@ -209,8 +220,11 @@ def _items(cursor: Cursor | None) -> list[Cursor]:
 
 
 def _is_extended(service: nodes.Node) -> bool:
-    entries = service.entries if isinstance(service, nodes.Mapping) else ()
-    return any(key.text == "extends" for key, _ in entries)
+    return _has_key(service, "extends")
+
+
+def _has_key(node: nodes.Node, name: str) -> bool:
+    return isinstance(node, nodes.Mapping) and any(key.text == name for key, _ in node.entries)
 
 
 def _services(tree: nodes.Node) -> nodes.Mapping | None:

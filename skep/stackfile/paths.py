@@ -10,7 +10,7 @@ from skep.stackfile.reader import Cursor
 def resolve_path(cursor: Cursor, text: str) -> str:
     """Return an absolute path, expanding `~` and resolving against the stack file's directory."""
     if text == "~" or text.startswith("~/"):
-        home = cursor.source.environ.get("HOME", "")
+        home = cursor.check_text(cursor.source.environ.get("HOME", ""))
         if not home:
             raise cursor.error("cannot expand '~' because HOME is not set; use an absolute path")
         text = home + text[1:]

@@ -73,14 +73,25 @@ def escape_foreign_variables(run: RunSpec) -> RunSpec:
     """
 
     def change(text: str, path: str) -> str:
-        if VARIABLE_PATH.match(path) and _BRACES in text and not _SKEP_NAME.search(text):
-            try:
-                check_templates(RunSpec(env=(("NAME", text),)))
-            except Rejected:
-                return text.replace(_BRACES, _BRACES_AS_TEMPLATE)
-        return text
+        is_foreign = VARIABLE_PATH.match(path) and is_foreign_template(text)
+        return escape_text(text) if is_foreign else text
 
     return map_strings(run, change)
+
+
+def is_foreign_template(text: str) -> bool:
+    """Return whether the value of a variable has braces that are not meant for Skep."""
+    if _BRACES in text and not _SKEP_NAME.search(text):
+        try:
+            check_templates(RunSpec(env=(("NAME", text),)))
+        except Rejected:
+            return True
+    return False
+
+
+def escape_text(text: str) -> str:
+    """Return a template that expands to the text."""
+    return text.replace(_BRACES, _BRACES_AS_TEMPLATE)
 
 
 def unescape_braces(run: RunSpec) -> tuple[RunSpec, bool]:

@@ -25,6 +25,7 @@ from skep.stackfile.errors import (
     error_at,
     format_location,
 )
+from skep.stackfile.hidden import PLACEHOLDER, describe_misuse, show_names
 from skep.stackfile.source import Source
 from skep.stackfile.warnings import Impact, StackWarning, note_omitted
 
@@ -68,7 +69,7 @@ class Cursor:
 
     def warn(self, text: str, impact: Impact = Impact.CHANGED, mark: Mark | None = None) -> None:
         """Report a warning at this node, or at `mark`. Every plan and deploy prints it."""
-        self.source.warn(StackWarning(text, self.location(mark), impact))
+        self.source.warn(StackWarning(show_names(text), self.location(mark), impact))
 
     def note(self, text: str, mark: Mark | None = None) -> None:
         """Report something that needs no action. Only `skep stack config` prints it."""
@@ -224,16 +225,25 @@ class Cursor:
 
     def text(self) -> str:
         """Read a string."""
+        return self.check_text(self._scalar_text())
+
+    def _scalar_text(self) -> str:
         if not isinstance(self.node, nodes.Scalar) or self.is_null:
             raise self._type_error("a string")
         if self.node.error:
             # Aliases share a scalar, and each of their paths has the error.
             raise self.node.error.at_path(self.path)
-        return self._validate_text(self.node.text)
+        return self.node.text
 
-    def _validate_text(self, text: str) -> str:
-        match = _UNUSABLE.search(text)
+    def check_text(self, text: str, *, allow_hidden: bool = False) -> str:
+        """Return a text for this node. Raise StackFileError if it cannot be used.
+
+        With `allow_hidden`, it may have placeholders for encrypted variables.
+        """
+        match = _UNUSABLE.search(PLACEHOLDER.sub("", text) if allow_hidden else text)
         if match:
+            if not allow_hidden and (problem := describe_misuse(text, self.path)):
+                raise self.error(problem)
             description = "a NUL character" if match.group() == "\0" else "invalid UTF-8"
             raise self.error(
                 f"the value contains {description}, which cannot be passed to a process; remove it"
@@ -337,15 +347,18 @@ class Cursor:
         """Read a list of strings."""
         return tuple(item.attempt(Cursor.text, "") for item in self.items())
 
-    def variables(self, fallback: Mapping[str, str]) -> dict[str, str | None]:
+    def variables(
+        self, fallback: Mapping[str, str], *, allow_hidden: bool = False
+    ) -> dict[str, str | None]:
         """Read a map or a list of "name=value" items.
 
         A name without a value takes its value from `fallback`, or None if it is not set there.
+        For `allow_hidden`, see `check_text`.
         """
         variables: dict[str, str | None] = {}
-        for name, value in self._named_values():
+        for name, value in self._named_values(allow_hidden):
             if value is None and name in fallback:
-                value = self._validate_text(fallback[name])
+                value = self.check_text(fallback[name], allow_hidden=allow_hidden)
             elif value is None:
                 self.source.warn(note_omitted(name, self.location()))
             variables[name] = value
@@ -359,27 +372,34 @@ class Cursor:
             raise self.error(f"too many {key}: got {len(labels)}, but the limit is {LABEL_LIMIT}")
         return labels
 
-    def _named_values(self) -> list[tuple[str, str | None]]:
+    def _named_values(self, allow_hidden: bool = False) -> list[tuple[str, str | None]]:
         rows: list[tuple[str, str | None] | None] = []
         if self.is_list:
-            rows += [item.attempt(Cursor._named_text, None) for item in self.items()]
+            rows += [
+                item.attempt(lambda c: c._named_text(allow_hidden), None) for item in self.items()
+            ]
         else:
             for key, cursor in self.entries():
-                rows.append(cursor.attempt(functools.partial(_named_entry, key.text), None))
+                read = functools.partial(_named_entry, key.text, allow_hidden)
+                rows.append(cursor.attempt(read, None))
         return [row for row in rows if row is not None]
 
-    def _named_text(self) -> tuple[str, str | None]:
-        name, separator, value = self.text().partition("=")
+    def _named_text(self, allow_hidden: bool) -> tuple[str, str | None]:
+        text = self.check_text(self._scalar_text(), allow_hidden=allow_hidden)
+        name, separator, value = text.partition("=")
         return self._checked_name(name), value if separator else None
 
     def _checked_name(self, name: str) -> str:
         if not name or "=" in name:
             raise self.error("invalid variable or label name; use NAME=value")
-        return self._validate_text(name)
+        return self.check_text(name)
 
 
-def _named_entry(name: str, cursor: Cursor) -> tuple[str, str | None]:
-    return cursor._checked_name(name), None if cursor.is_null else cursor.text()
+def _named_entry(name: str, allow_hidden: bool, cursor: Cursor) -> tuple[str, str | None]:
+    name = cursor._checked_name(name)
+    if cursor.is_null:
+        return name, None
+    return name, cursor.check_text(cursor._scalar_text(), allow_hidden=allow_hidden)
 
 
 def _format_choices(choices: tuple[str, ...]) -> str:

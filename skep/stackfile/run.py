@@ -14,7 +14,7 @@ from skep.domain.options.routes import ROUTES
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import DOCKER, HttpRoute
 from skep.stackfile import keys
-from skep.stackfile.dotenv import read_env_files
+from skep.stackfile.env_files import read_env_files
 from skep.stackfile.reader import USE_DOCKER_HINT, Cursor, Fields, Readers
 
 _RUN_KEYS = ("image", "build", "command", "entrypoint")
@@ -78,8 +78,12 @@ def environment(cursor: Cursor, fields: Fields) -> Pairs:
     """
     from_files: dict[str, str] = fields.read("env_file", read_env_files, {})
     empty: dict[str, str | None] = {}
-    inline = fields.read("environment", lambda child: child.variables(cursor.source.environ), empty)
+    inline = fields.read("environment", _variables, empty)
     return _drop_unset(from_files | inline)
+
+
+def _variables(cursor: Cursor) -> dict[str, str | None]:
+    return cursor.variables(cursor.source.environ, allow_hidden=True)
 
 
 def _drop_unset(variables: Mapping[str, str | None]) -> Pairs:
@@ -115,7 +119,7 @@ def _routes(cursor: Cursor) -> tuple[HttpRoute, ...]:
 _HOOK_READERS: Readers = {
     "command": Cursor.words,
     "working_dir": _working_dir,
-    "env": lambda cursor: _drop_unset(cursor.variables(cursor.source.environ)),
+    "env": lambda cursor: _drop_unset(_variables(cursor)),
 }
 
 

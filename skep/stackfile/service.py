@@ -35,6 +35,7 @@ from skep.stackfile.duplicates import drop_duplicates
 from skep.stackfile.errors import StackFileError
 from skep.stackfile.files import Files
 from skep.stackfile.health import NO_TEST, read_health, read_ready, read_safe_to_stop
+from skep.stackfile.hidden_secrets import refer_to_secrets
 from skep.stackfile.logs import read_log
 from skep.stackfile.members import with_members
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
@@ -133,6 +134,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
         settings.pop("fencing", None)  # Only replicated services are fenced by default.
     spec = with_members(_build_spec(cursor, name, settings), fields, context.stack_name)
     spec = with_full_names(spec, context.stack_name)
+    spec = with_value(spec, "task.run", refer_to_secrets(cursor, spec.task.run, context.secrets))
     if not (spec.has_members or fields.by_key.keys() & _LONG_RUNNING_KEYS):
         # Compose restarts nothing by default, so this could be a one-shot service.
         one_shot = with_value(spec, "task.restart.may_complete", True)

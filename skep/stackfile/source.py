@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from skep.stackfile.errors import ErrorCollector
+from skep.stackfile.sops import Decryptor
 from skep.stackfile.warnings import Warn
 
 
@@ -25,6 +26,8 @@ class Source:
     directories_by_file: dict[str, str] = field(default_factory=dict)
     can_build: bool = False
     is_executable: Callable[[str], bool] = lambda _: False
+    decryptor: Decryptor = field(default_factory=Decryptor)
+    """See `ReadOptions.decrypt`."""
     created_paths: set[str] = field(default_factory=set)
     """Collects `StackSpec.created_paths`."""
     incomplete: set[str] = field(default_factory=set)

@@ -34,7 +34,7 @@ from skep.stackfile.budgets import check_groups
 from skep.stackfile.build import ImageBuild
 from skep.stackfile.errors import ErrorCollector, Mark, StackFileError, error_at
 from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
-from skep.stackfile.links import WHOLE_FILE, IncludeResolver
+from skep.stackfile.links import WHOLE_FILE, IncludeResolver, parse_documents
 from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_all
 from skep.stackfile.namespaces import inherit_counts, read_namespaces, share_ipc
@@ -53,6 +53,7 @@ from skep.stackfile.service import (
     with_engine,
 )
 from skep.stackfile.shared_images import link_images
+from skep.stackfile.sops import Decryptor
 from skep.stackfile.source import Source
 from skep.stackfile.variables import (
     ALL_PROFILES,
@@ -105,6 +106,8 @@ class ReadOptions:
     """Returns the content of a file, given its absolute path. May raise OSError."""
     is_executable: Callable[[str], bool] = lambda _: False
     """Returns whether a file that `open` has read is executable."""
+    decrypt: Decryptor = dataclasses.field(default_factory=Decryptor)
+    """Decrypts sops files. It must be the instance that `read_variables` used for `environ`."""
     scan: Scanner = scan_nothing
     """Inspects and packs a path that is mounted from the project directory."""
     default_engine: str = PROCESS
@@ -149,8 +152,8 @@ def raw_values(files: Sequence[StackText], options: ReadOptions) -> dict[str, An
         StackFileError: The files cannot be parsed or merged.
     """
     problems = ErrorCollector()
-    source = Source(options.directory, options.environ, options.warn, problems, options.open)
-    variables = Variables(options.environ, raw=True)
+    source = _make_source(options, options.environ, problems)
+    variables = Variables(options.environ, options.decrypt, raw=True)
     node = _merge_files(files, _trees(files), source, variables)
     problems.check([file.file for file in files])
     sections = {
@@ -168,8 +171,9 @@ def list_profiles(files: Sequence[StackText], options: ReadOptions) -> dict[str,
     """
     problems = ErrorCollector()
     environ = {**options.environ, NAME_VARIABLE: name_of(files, options)}
-    source = Source(options.directory, environ, options.warn, problems, options.open)
-    values = tree_values(_merge_files(files, _trees(files), source, Variables(environ)))
+    source = _make_source(options, environ, problems)
+    variables = Variables(environ, options.decrypt)
+    values = tree_values(_merge_files(files, _trees(files), source, variables))
     result = {}
     for key in ("services", "jobs"):
         section = values.get(key) if isinstance(values, dict) else None
@@ -177,6 +181,14 @@ def list_profiles(files: Sequence[StackText], options: ReadOptions) -> dict[str,
             profiles = service.get("profiles") if isinstance(service, dict) else None
             result[name] = tuple(map(str, profiles)) if isinstance(profiles, list) else ()
     return result
+
+
+def _make_source(
+    options: ReadOptions, environ: Mapping[str, str], problems: ErrorCollector
+) -> Source:
+    return Source(
+        options.directory, environ, options.warn, problems, options.open, decryptor=options.decrypt
+    )
 
 
 def _trees(files: Sequence[StackText], warn: Warn = _quiet) -> list[nodes.Node]:
@@ -188,7 +200,7 @@ def _trees(files: Sequence[StackText], warn: Warn = _quiet) -> list[nodes.Node]:
         )
     problems, trees = ErrorCollector(), list[nodes.Node]()
     for file in files:
-        compose = functools.partial(nodes.compose, file.text, file.file, warn)
+        compose = functools.partial(parse_documents, file.text, file.file, warn)
         trees += problems.attempt(compose, [])
     problems.check([file.file for file in files])
     return trees
@@ -227,11 +239,11 @@ def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
     explicit_name = options.name or find_stack_name(trees, options.environ)
     name = explicit_name or options.fallback_name
     environ = {**options.environ, **({NAME_VARIABLE: name} if name else {})}
-    source = Source(options.directory, environ, options.warn, problems, options.open)
+    source = _make_source(options, environ, problems)
     source = dataclasses.replace(
         source, can_build=options.can_build, is_executable=options.is_executable
     )
-    variables, used = Variables(environ), None
+    variables, used = Variables(environ, options.decrypt), None
     try:
         node = _merge_files(files, trees, source, variables)
         used = _list_used(Cursor(node, "", source))

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from skep.stackfile import keys, nodes
 from skep.stackfile.errors import ErrorCategory, Mark, error_at, format_location
+from skep.stackfile.hidden import PLACEHOLDER
 from skep.stackfile.interpolate import (
     Budget,
     InterpolationError,
@@ -15,6 +16,7 @@ from skep.stackfile.interpolate import (
     describe_unset,
     interpolate,
 )
+from skep.stackfile.sops import Decryptor
 from skep.stackfile.warnings import Impact, StackWarning, warn_unset
 
 # As in Compose, this holds the stack name and overrides the value from the environment.
@@ -38,6 +40,7 @@ _PUBLIC = frozenset(
     }
 )
 _PWD = re.compile(r"\$\{?PWD\b")
+_REQUIRED = re.compile(r"\$\{(\w+):?\?")
 
 
 def find_stack_name(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> str:
@@ -48,9 +51,10 @@ def find_stack_name(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> 
             if key.text == "name" and isinstance(value, nodes.Scalar) and not value.is_null:
                 name = value.text
     try:
-        return interpolate(name, environ).text
+        name = interpolate(name, environ).text
     except InterpolationError:
         return ""
+    return "" if PLACEHOLDER.search(name) else name
 
 
 class Variables:
@@ -59,7 +63,10 @@ class Variables:
     With `raw`, trees are returned unchanged.
     """
 
-    def __init__(self, environ: Mapping[str, str], *, raw: bool = False) -> None:
+    def __init__(
+        self, environ: Mapping[str, str], decryptor: Decryptor, *, raw: bool = False
+    ) -> None:
+        self._decryptor = decryptor
         self._is_raw = raw
         self.environ = environ
         self._budget = Budget()
@@ -72,7 +79,7 @@ class Variables:
 
     def with_defaults(self, defaults: Mapping[str, str]) -> Variables:
         """Return a copy that falls back to `defaults` for variables that are not set."""
-        merged = Variables({**defaults, **self.environ}, raw=self._is_raw)
+        merged = Variables({**defaults, **self.environ}, self._decryptor, raw=self._is_raw)
         merged._budget, merged._unset, merged._links = self._budget, self._unset, self._links
         return merged
 
@@ -129,8 +136,11 @@ class Variables:
         return replace(node, entries=tuple(entries))
 
     def _scalar(self, node: nodes.Scalar, is_public: bool) -> nodes.Scalar:
+        environ = self.environ
+        if self._decryptor.has_unknown_names and (names := _REQUIRED.findall(node.text)):
+            environ = {**{name: self._decryptor.hide(name, "", None) for name in names}, **environ}
         try:
-            result = interpolate(node.text, self.environ, self._budget)
+            result = interpolate(node.text, environ, self._budget)
         except MissingVariables as error:
             first, *rest = (
                 error_at(_dollar(node, position), text, category=ErrorCategory.MISSING)

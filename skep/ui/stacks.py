@@ -102,12 +102,8 @@ def read(
     files = _decode_uploads(params)
     warnings: list[stackfile.StackWarning] = []
     try:
-        variables = stackfile.read_dotenv(
-            stackfile.decode(files.get(ENV_FILE, b""), file=ENV_FILE),
-            file=ENV_FILE,
-            environ={},
-            warn=warnings.append,
-        )
+        env_file = stackfile.EnvFile(ENV_FILE, files.get(ENV_FILE, b""))
+        variables = stackfile.read_variables(env_file, {}, warnings.append, stackfile.Decryptor())
 
         def read_upload(path: str) -> bytes:
             name = path.removeprefix(f"{VIRTUAL_DIRECTORY}/")

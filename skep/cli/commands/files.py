@@ -18,6 +18,7 @@ from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
 from skep.domain.base import Pairs
+from skep.domain.ciphertext import find_encrypted_text
 from skep.domain.messages.files import ConfigView, SecretView
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES, SECRET_LIMIT_BYTES, ConfigSpec, SecretSpec
 from skep.explain.text import printable
@@ -41,7 +42,7 @@ def create_config(options: FileCreateOptions) -> None:
 
 def create_secret(options: FileCreateOptions) -> None:
     """Create a secret and print its ID."""
-    data, labels = _read_data(options.file, SECRET_LIMIT_BYTES), _labels(options)
+    data, labels = _read_secret(options.file), _labels(options)
     is_template = options.template_driver is not None
     spec = SecretSpec(name=options.name, data=data, labels=labels, is_template=is_template)
 
@@ -51,22 +52,37 @@ def create_secret(options: FileCreateOptions) -> None:
     session.run(options, script)
 
 
+def _read_secret(path: str) -> bytes:
+    """Read a secret's file or stdin, and decrypt it if sops has encrypted it."""
+    data = _read_data(path, SECRET_LIMIT_BYTES)
+    if find_encrypted_text(data) is None:
+        return data
+    from skep.client.adapters.sops import user_decryptor
+    from skep.stackfile.sops_format import SopsError
+
+    try:
+        return user_decryptor({}).read_secret(data, path) or b""
+    except SopsError as error:
+        raise Failure(f"{'stdin' if path == STDIN else path}: {error}", Exit.USAGE) from None
+
+
 def _read_data(path: str, limit: int) -> bytes:
     """Read a file or stdin.
 
-    From stdin, read at most one byte over the limit, so that the manager rejects oversized data.
+    The manager rejects oversized data from stdin, and from a file that is larger only because it is
+    encrypted.
     """
     if path == STDIN:
         if sys.stdin.isatty():
             output.note("reading from the terminal; press Ctrl-D to finish")
-        return sys.stdin.buffer.read(limit + 1)
+        return sys.stdin.buffer.read(CONFIG_LIMIT_BYTES + 1)
     try:
         with open(path, "rb") as file:
-            data = file.read(limit + 1)
+            data = file.read(CONFIG_LIMIT_BYTES + 1)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise Failure(f"{path}: {reason}", Exit.USAGE) from None
-    if len(data) > limit:
+    if len(data) > (limit if find_encrypted_text(data) is None else CONFIG_LIMIT_BYTES):
         raise Failure(
             f"{path}: file exceeds the limit of {limit} bytes ({limit // 1024} KiB)", Exit.USAGE
         )

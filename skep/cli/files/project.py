@@ -160,7 +160,7 @@ def _no_files(options: ProjectOptions) -> str:
 def _read_project(sources: Sources) -> Project:
     try:
         # Warnings are reported by the commands that read the files in full.
-        files, reading = load(sources, lambda _: None)
+        files, reading = load(sources, lambda _: None, decrypt=False)
         name, services = name_of(files, reading), list_profiles(files, reading)
     except Rejected as error:
         others = error.additional_errors if isinstance(error, stackfile.StackFileError) else ()
@@ -196,7 +196,10 @@ def _find_sources(
             Confinement(start).check_links(env_file)
         # Malformed lines are reported later, when the files are read for interpolation.
         inherited = {} if preview else os.environ
-        variables = {**load_variables(local, env_files, inherited, lambda _: None), **os.environ}
+        loaded = load_variables(
+            local, env_files, inherited, lambda _: None, stackfile.Decryptor(None)
+        )
+        variables = {**loaded, **os.environ}
         paths = _list_compose_files(variables, start, preview)
     if is_discovered := not paths:
         paths = _search(start, preview)

@@ -20,6 +20,7 @@ from skep.client.adapters.stackfiles import (
 )
 from skep.client.adapters.stackfiles import Sources as Sources
 from skep.client.adapters.stackfiles import read as read_loaded
+from skep.domain.ciphertext import has_ciphertext
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected
 from skep.stackfile import (
@@ -83,7 +84,7 @@ def read_for_display(sources: Sources, engine: str, *, strict: bool) -> ParsedSt
     """
     loading: list[StackWarning] = []
     try:
-        files, reading = load(sources, loading.append)
+        files, reading = load(sources, loading.append, decrypt=False)
     except Rejected as error:
         raise _failure(error, loading) from None
     reading = replace(reading, for_deploy=strict, can_build=True)
@@ -127,7 +128,7 @@ def raw_stack(sources: Sources) -> dict[str, Any]:
     """Return the merged files without interpolating variables. Raises Failure."""
     warnings: list[StackWarning] = []
     try:
-        files, reading = load(sources, warnings.append)
+        files, reading = load(sources, warnings.append, decrypt=False)
         values = stackfile.raw_values(files, replace(reading, environ={}))
     except Rejected as error:
         raise _failure(error, warnings) from None
@@ -177,5 +178,12 @@ def read_env_files(paths: Sequence[str]) -> Mapping[str, str]:
             text = stackfile.decode(read_file(path), file=path)
         except Rejected as error:
             raise _failure(error) from None
+        if has_ciphertext(text):
+            raise Failure(
+                f"{path}: the file is encrypted with sops, and only a stack can own the secrets "
+                "that its values become; use it as an 'env_file' with 'skep deploy', or store each "
+                "value with 'skep secret create' and use --env 'NAME={{secret \"KEY\"}}'",
+                Exit.USAGE,
+            )
         variables |= stackfile.read_raw(text, os.environ)
     return variables

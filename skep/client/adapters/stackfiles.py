@@ -13,11 +13,12 @@ from skep import stackfile
 from skep.client.adapters.git import find_project_checkout
 from skep.client.adapters.project import Project
 from skep.client.adapters.scanning import scan
+from skep.client.adapters.sops import KEY_VARIABLES, preview_decryptor, user_decryptor
 from skep.domain.compose_files import NAMES
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.errors import Rejected
-from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
+from skep.stackfile import Decryptor, EnvFile, ParsedStack, ReadOptions, StackText
 from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 STDIN = "-"
@@ -56,8 +57,12 @@ class Sources(NamedTuple):
     """Whether the files were found by their default names, so that an override file is too."""
 
 
-def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
+def load(
+    sources: Sources, warn: Warn, *, decrypt: bool = True
+) -> tuple[list[StackText], ReadOptions]:
     """Load the stack files and return their contents with the options for parsing them.
+
+    Without `decrypt`, sops files need no key, and the result must not be deployed.
 
     Raises:
         Rejected: A file cannot be read, or the preview name is invalid.
@@ -84,7 +89,9 @@ def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
     defaults = [Path(directory, ".env")] if sources.reads_default_env_file else []
     if sources.local_env_file and Path(sources.local_env_file) not in defaults:
         defaults.insert(0, Path(sources.local_env_file))
-    variables = load_variables(defaults, sources.env_files, {**inherited, **sources.environ}, warn)
+    decryptor = _choose_decryptor(sources) if decrypt else Decryptor(None)
+    inherited |= {key: value for key, value in sources.environ.items() if key not in KEY_VARIABLES}
+    variables = load_variables(defaults, sources.env_files, inherited, warn, decryptor)
     if project is not None:
         _warn_about_withheld_variables(files, variables, warn)
     profiles = (variables.get(stackfile.PROFILES_VARIABLE, ""), *sources.profiles)
@@ -97,9 +104,14 @@ def load(sources: Sources, warn: Warn) -> tuple[list[StackText], ReadOptions]:
         warn=warn,
         open=_read_referenced_file if project is None else project.read,
         is_executable=_is_executable,
+        decrypt=decryptor,
         scan=lambda request: scan(request, project),
     )
     return files, reading
+
+
+def _choose_decryptor(sources: Sources) -> Decryptor:
+    return (preview_decryptor if sources.preview else user_decryptor)(sources.environ)
 
 
 def _check_links(project: Project, directory: str, sources: Sources) -> None:
@@ -115,7 +127,9 @@ def _warn_about_withheld_variables(
     files: Sequence[StackText], variables: Mapping[str, str], warn: Warn
 ) -> None:
     used = {name for file in files for name in re.findall(r"(?<!\$)\$\{?(\w+)", file.text)}
-    for name in sorted((used & os.environ.keys()) - variables.keys() - {"SKEP_PREVIEW"}):
+    for name in sorted(
+        (used & os.environ.keys()) - variables.keys() - {"SKEP_PREVIEW", *KEY_VARIABLES}
+    ):
         text = f"previews do not inherit {name} from the environment; pass it with --env {name}"
         warn(StackWarning(text, impact=Impact.BROKEN))
 
@@ -181,39 +195,21 @@ def load_variables(
     env_files: Sequence[str],
     environ: Mapping[str, str],
     warn: Warn,
+    decryptor: Decryptor,
 ) -> Mapping[str, str]:
     """Return the variables for interpolation.
 
     `environ` overrides `env_files`, and later files override earlier files. Without `env_files`,
-    the `.env` files in `defaults` are used, of which the first takes precedence.
+    the `.env` files in `defaults` are used, of which the first takes precedence. Their invalid
+    lines are skipped, because they may be intended for another tool.
     """
     if not env_files:
-        for default in defaults:
-            environ = {**read_default_env_file(default, environ, warn), **environ}
+        for path in (os.path.relpath(default) for default in defaults if default.is_file()):
+            file = EnvFile(path, read_file(path), is_lenient=True)
+            environ = {**stackfile.read_variables(file, environ, warn, decryptor), **environ}
         return environ
     variables: dict[str, str] = {}
     for path in env_files:
-        text = stackfile.decode(read_file(path), file=path)
-        defined = {**variables, **environ}
-        variables |= stackfile.read_dotenv(text, file=path, environ=defined, warn=warn)
+        file = EnvFile(path, read_file(path))
+        variables |= stackfile.read_variables(file, {**variables, **environ}, warn, decryptor)
     return {**variables, **environ}
-
-
-def read_default_env_file(path: Path, environ: Mapping[str, str], warn: Warn) -> dict[str, str]:
-    """Return the variables in a `.env` file, if it exists.
-
-    Invalid lines are skipped, because the file may be intended for another tool.
-    """
-    if not path.is_file():
-        return {}
-    display_name = os.path.relpath(path)
-    try:
-        text = stackfile.decode(read_file(display_name), file=display_name)
-    except StackFileError as error:
-        warn(StackWarning(f"{error}; ignoring this file", impact=Impact.BROKEN))
-        return {}
-    return dict(
-        stackfile.read_dotenv(
-            text, file=display_name, environ=environ, warn=warn, skip_invalid_lines=True
-        )
-    )

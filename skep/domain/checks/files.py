@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 
 from skep.domain.checks import service
+from skep.domain.ciphertext import STILL_ENCRYPTED, find_encrypted_text
 from skep.domain.messages.files import SetRegistryRequest
 from skep.domain.options.templates import check_file
 from skep.domain.options.values import FILE_NAME as NAME
 from skep.domain.options.values import name_problem
+from skep.domain.project import is_part_name
 from skep.domain.rows.users import STACKS_PATTERN
 from skep.domain.spec.imagename import DOCKER_HUB
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES, SECRET_LIMIT_BYTES, ConfigSpec, SecretSpec
@@ -34,6 +36,9 @@ def check_config(spec: ConfigSpec, field: str = "spec", *, allow_empty: bool = F
 def check_secret(spec: SecretSpec, field: str = "spec", *, allow_empty: bool = False) -> None:
     """Validate a secret. Raise Rejected if it is invalid; the error never includes its data."""
     _check_file(spec, "secret", SECRET_LIMIT_BYTES, field, allow_empty)
+    # Mounted files are stored as secrets too, and are shipped unchanged.
+    if not is_part_name(spec.name) and find_encrypted_text(spec.data) is not None:
+        raise invalid_field(f"{field}.data", STILL_ENCRYPTED)
 
 
 def _check_file(

@@ -23,6 +23,7 @@ from skep.domain.checks.order import check_order
 from skep.domain.checks.project import check_local_paths, check_project_mounts
 from skep.domain.checks.secret_variables import check_references
 from skep.domain.checks.sleep import check_sleep
+from skep.domain.ciphertext import STILL_ENCRYPTED, has_ciphertext
 from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
 from skep.domain.options.dockerdefaults import REMEMBERED
 from skep.domain.options.option import check, iter_non_default
@@ -31,7 +32,7 @@ from skep.domain.options.templates import check_templates
 from skep.domain.options.values import name_problem
 from skep.domain.ports import find_reservation
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
-from skep.domain.secret_variables import mounted_secrets
+from skep.domain.secret_variables import iter_environments, mounted_secrets
 from skep.domain.spec.modes import check_mode
 from skep.domain.spec.preview import ALLOWANCES_LIMIT, allowance_problem
 from skep.domain.spec.service import (
@@ -357,6 +358,10 @@ def _check_run(run: RunSpec, field: str, engine: str, labels: Pairs) -> None:
         raise invalid_field(
             f"{field}.env", f"environment is too large: {size} bytes, the limit is {limit}"
         )
+    for path, variables in iter_environments(run):
+        for name, value in variables:
+            if has_ciphertext(value):
+                raise invalid_field(f"{field}.{path}.{name}", STILL_ENCRYPTED)
     check_hooks(run, field, engine)
     check_templates(run, field, labels)
 

@@ -18,7 +18,16 @@ from skep.errors import Rejected
 from skep.manager.controllers.git.core.checkout import MOUNT_POINT, ROOT, Checkout
 from skep.manager.controllers.git.core.repositories import CommitStack, ReadRequest
 from skep.manager.controllers.git.core.tree import Objects
-from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, StackWarning
+from skep.stackfile import (
+    Decryptor,
+    EnvFile,
+    ParsedStack,
+    ReadOptions,
+    StackFileError,
+    StackText,
+    StackWarning,
+)
+from skep.stackfile.sops import age_decryptor
 from skep.stackfile.warnings import Warn
 
 MESSAGES_LIMIT = 20
@@ -59,10 +68,13 @@ def _shorten(messages: Iterable[str]) -> tuple[str, ...]:
 
 def _parse(checkout: Checkout, request: ReadRequest, warn: Warn) -> ParsedStack:
     spec = request.remote.spec
-    paths = spec.files or _find_files(checkout, _read_variables(checkout, spec, ROOT, _ignore))
+    decryptor = age_decryptor(request.age_identity) if request.age_identity else Decryptor()
+    paths = spec.files or _find_files(
+        checkout, _read_variables(checkout, spec, ROOT, _ignore, decryptor)
+    )
     files = [StackText(path, _read_text(checkout, path)) for path in paths]
     directory = posixpath.dirname(_locate(paths[0]))
-    variables = _read_variables(checkout, spec, directory, warn)
+    variables = _read_variables(checkout, spec, directory, warn, decryptor)
     # As in Compose, selecting profiles replaces the variable.
     profiles = ",".join(spec.profiles) or variables.get(stackfile.PROFILES_VARIABLE, "")
     options = ReadOptions(
@@ -73,6 +85,7 @@ def _parse(checkout: Checkout, request: ReadRequest, warn: Warn) -> ParsedStack:
         warn=warn,
         open=checkout.read,
         is_executable=checkout.is_executable,
+        decrypt=decryptor,
         scan=checkout.scan,
         default_engine=request.default_engine,
         has_containers=request.has_containers,
@@ -97,29 +110,30 @@ def _find_files(checkout: Checkout, variables: Mapping[str, str]) -> Sequence[st
 
 
 def _read_variables(
-    checkout: Checkout, spec: GitSpec, directory: str, warn: Warn
+    checkout: Checkout, spec: GitSpec, directory: str, warn: Warn, decryptor: Decryptor
 ) -> Mapping[str, str]:
     """Return the variables for interpolation, for a project in this directory."""
     # In another directory, it would depend on where the user runs the command.
     environ = {"PWD": ROOT} if directory == ROOT else {}
     variables: dict[str, str] = {}
     for path in spec.env_files:
-        text, defined = _read_text(checkout, path), {**variables, **environ}
-        variables |= stackfile.read_dotenv(text, file=path, environ=defined, warn=warn)
+        file = EnvFile(path, _read_file(checkout, path))
+        variables |= stackfile.read_variables(file, {**variables, **environ}, warn, decryptor)
     directories = () if spec.env_files else (directory,) if spec.files else (ROOT, directory)
     for path in dict.fromkeys(posixpath.relpath(f"{at}/.env", ROOT) for at in directories):
         if checkout.is_file(_locate(path)):
-            text = _read_text(checkout, path)
-            defaults = stackfile.read_dotenv(
-                text, file=path, environ=environ, warn=warn, skip_invalid_lines=True
-            )
-            environ = {**defaults, **environ}
+            file = EnvFile(path, _read_file(checkout, path), is_lenient=True)
+            environ = {**stackfile.read_variables(file, environ, warn, decryptor), **environ}
     return {**variables, **environ}
 
 
 def _read_text(checkout: Checkout, path: str) -> str:
+    return stackfile.decode(_read_file(checkout, path), file=path)
+
+
+def _read_file(checkout: Checkout, path: str) -> bytes:
     try:
-        return stackfile.decode(checkout.read(_locate(path)), file=path)
+        return checkout.read(_locate(path))
     except OSError as error:
         raise Rejected(f"{path}: {error.strerror}") from None
 

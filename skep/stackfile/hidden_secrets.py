@@ -1,0 +1,78 @@
+"""Turns the placeholders in a service's variables into secrets and `{{secret "KEY"}}` references.
+
+Each encrypted variable becomes one secret, which all services share. Its key depends only on the
+names of the variable and its file, so a new value restarts only the services that use it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import re
+
+from skep.domain.options.templates import VARIABLE_PATH, map_strings
+from skep.domain.secret_variables import format_reference
+from skep.domain.spec.service import RunSpec
+from skep.stackfile.files import NAME_LIMIT, UNKNOWN, Files, Origin, ParsedFile
+from skep.stackfile.hidden import PLACEHOLDER, HiddenValue
+from skep.stackfile.plaintexts import escape_text, is_foreign_template
+from skep.stackfile.reader import Cursor
+from skep.stackfile.sops_format import SopsError
+
+_REFERENCE = re.compile(rf"(?P<brace>\{{)?(?P<placeholder>{PLACEHOLDER.pattern})")
+_DIGEST_LENGTH = 8
+
+
+def refer_to_secrets(cursor: Cursor, run: RunSpec, secrets: Files) -> RunSpec:
+    """Return the spec with references instead of placeholders, and add their secrets."""
+
+    def refer(match: re.Match[str]) -> str:
+        hidden = cursor.source.decryptor.look_up(match["placeholder"])
+        if "{{" in (hidden.value or "") and not is_foreign_template(hidden.value or ""):
+            raise SopsError(
+                f"the encrypted variable '{hidden.name[:60]}' contains a Skep template, which is "
+                "not expanded in a secret; move the template to 'environment'"
+            )
+        # A third brace would be read as a part of the reference.
+        prefix = '{{"{"}}' if match["brace"] else ""
+        return prefix + format_reference(_add_secret(cursor, hidden, secrets))
+
+    def change(text: str, path: str) -> str:
+        if not (VARIABLE_PATH.match(path) and PLACEHOLDER.search(text)):
+            return text
+        if is_foreign_template(PLACEHOLDER.sub("?", text)):
+            text = escape_text(text)
+        try:
+            return _REFERENCE.sub(refer, text)
+        except SopsError as error:
+            cursor.source.problems.add(cursor.error(str(error)))
+            return ""
+
+    return map_strings(run, change)
+
+
+def _add_secret(cursor: Cursor, hidden: HiddenValue, secrets: Files) -> str:
+    """Define the secret for a variable if necessary, and return its key."""
+    data = UNKNOWN if hidden.value is None else hidden.value.encode(errors="surrogateescape")
+    origin = Origin("environment", hidden.name)
+    names = {file.name for file in secrets.by_key.values()}
+    for number in itertools.count(1):
+        key = _make_key(hidden, number, NAME_LIMIT - len(secrets.stack_name) - 1)
+        name, existing = f"{secrets.stack_name}_{key}", secrets.by_key.get(key)
+        if existing is None and name not in names:
+            secrets.by_key[key] = ParsedFile(name, cursor, data, origin=origin)
+            break
+        if existing is not None and (existing.origin, existing.data) == (origin, data):
+            break
+    return key
+
+
+def _make_key(hidden: HiddenValue, number: int, limit: int) -> str:
+    """Return a key such as "prod.env.PASSWORD". `number` tells apart values of the same name."""
+    text = f"{hidden.origin or 'env'}.{hidden.name}" + (f".{number}" if number > 1 else "")
+    key = re.sub(r"[^A-Za-z0-9_.-]+", "-", text).lstrip("_.-")
+    if len(key) <= limit and key[-1:].isalnum():
+        return key
+    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGEST_LENGTH]
+    length = limit - _DIGEST_LENGTH - 1
+    return f"{key[-length:]}-{digest}".lstrip("_.-") if length > 0 else digest
