@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -37,10 +38,11 @@ class Shell:
         self.out = self.err = ""
         real_connect = client.connect
 
-        def connect(
-            addresses: Sequence[str], *, identity: str, deadline_s: float
-        ) -> client.Cluster:
-            return real_connect(addresses, deadline_s=deadline_s, env=cluster.env)
+        def connect(addresses: Sequence[str], **options: Any) -> client.Cluster:
+            # The leader's own clients already have an environment.
+            options.pop("identity", None)
+            options.setdefault("env", cluster.env)
+            return real_connect(addresses, **options)
 
         monkeypatch.setattr(client, "connect", connect)
         monkeypatch.setenv("SKEP_ADDRESS", ",".join(ADDRESSES))
