@@ -47,7 +47,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.partial_deploy import select_services
-from skep.domain.releases import with_release
+from skep.domain.releases import list_image_jobs, with_release
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.shipments import NO_CHOICES, FileChoices
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -132,7 +132,7 @@ class Stacks(StackLifecycle):
         configs: Sequence[ConfigSpec] = (),
         secrets: Sequence[SecretSpec] = (),
         prune: bool = False,
-        resolve_image: ResolveImage = ResolveImage.ALWAYS,
+        resolve_image: ResolveImage = ResolveImage.AUTO,
         keep_on_failure: bool = False,
         rollback: bool = False,
         lifetime_s: float | None = None,
@@ -464,7 +464,8 @@ class Stacks(StackLifecycle):
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
             spec: The service's new spec.
-            resolve_image: When to resolve image tags to digests by querying the registry.
+            resolve_image: When to resolve image tags to digests by querying the registry. `ALWAYS`
+                applies to this service and to the jobs that share its image.
 
         Returns:
             The stack, and which services were updated.
@@ -489,8 +490,13 @@ class Stacks(StackLifecycle):
         released = with_release(stack.spec, current_specs, spec)
         # Deploying the whole stack would start its stopped services.
         partial = any(view.service.is_stopped for view in stack_view.services)
+        names = [spec.name]
+        if resolve_image is ResolveImage.ALWAYS:
+            if stack.preview is not None:
+                raise FailedPrecondition("cannot update the image of only one service of a preview")
+            partial, names = True, [spec.name, *list_image_jobs(released.services, spec)]
         if partial:
-            released = select_services(released, [spec.name], no_deps=True)
+            released = select_services(released, names, no_deps=True)
         return await self.deploy(released, resolve_image=resolve_image, partial=partial)
 
     async def plan(  # noqa: PLR0913 - the arguments of `deploy`
@@ -500,7 +506,7 @@ class Stacks(StackLifecycle):
         configs: Sequence[ConfigSpec] = (),
         secrets: Sequence[SecretSpec] = (),
         prune: bool = False,
-        resolve_image: ResolveImage = ResolveImage.ALWAYS,
+        resolve_image: ResolveImage = ResolveImage.AUTO,
         rollback: bool = False,
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,

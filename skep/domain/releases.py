@@ -18,6 +18,7 @@ from skep.domain.options.templates import map_strings
 from skep.domain.rows.objects import Task
 from skep.domain.shipping import is_shipped
 from skep.domain.spec.hooks import Hook
+from skep.domain.spec.imagename import is_same_reference
 from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.routing import is_on_ingress
@@ -212,6 +213,20 @@ def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
     return bool(step_jobs(new)) and release_identity(
         with_preserved_fields(old, new)
     ) != release_identity(new)
+
+
+def list_image_jobs(specs: Iterable[ServiceSpec], service: ServiceSpec) -> list[str]:
+    """Return the jobs and steps that run a long-running service's image, and are updated with it.
+
+    The steps of other services follow those services.
+    """
+    jobs = (spec for spec in specs if spec.mode.is_job and not service.mode.is_job)
+    return [
+        job.name
+        for job in jobs
+        if step_parent(job.name) in ("", service.name)
+        and is_same_reference(job.task.run.image, service.task.run.image)
+    ]
 
 
 def with_release(stack: StackSpec, current: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:

@@ -1,4 +1,4 @@
-"""Warnings about images that could not be resolved to a digest, or have lost a copy."""
+"""Warnings about images that were not resolved or not updated, or have lost a copy."""
 
 from __future__ import annotations
 
@@ -7,6 +7,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from skep.domain.rows.images import CachedImageStatus, Image, image_users, split_holders
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import ServiceSpec
+
+_DELETED = (
+    "the registry has deleted the digest that it uses, so its tasks can start only while a node "
+    "still has a copy"
+)
 
 
 def warnings(specs: Iterable[ServiceSpec], problems: Mapping[str, str]) -> list[str]:
@@ -28,6 +33,54 @@ def warnings(specs: Iterable[ServiceSpec], problems: Mapping[str, str]) -> list[
             )
         lines.append(f"skep: warning: {problem}; {outcome}")
     return list(dict.fromkeys(lines))
+
+
+def describe_held(
+    spec: ServiceSpec, reason: str, *, is_deleted: bool = False, is_deployed: bool = True
+) -> str:
+    """Return the warning for a service that does not take the newer image of its tag."""
+    image = spec.task.run.image
+    state = f"a newer image exists for {image}"
+    if not spec.task.run.image_digest:
+        state = f"{image} may have changed, and its digest was never recorded"
+    text = f"{state}, but {spec.name} keeps its image because {reason}"
+    if is_deleted:
+        text += f"; {_DELETED}"
+    when = "" if is_deployed else " after this deploy"
+    return f"{text}; to update it{when}: {_update_command(image, spec.name)}"
+
+
+def describe_deleted(spec: ServiceSpec) -> str:
+    """Return the warning for a service that keeps a deleted digest of an unchanged image."""
+    command = _update_command(spec.task.run.image, spec.name)
+    return f"{spec.name}: {_DELETED}; to restart it with a new digest of the same image: {command}"
+
+
+def describe_repinned(spec: ServiceSpec) -> str:
+    """Return the warning for a service that is updated only because its digest was deleted."""
+    return (
+        f"{spec.name} is updated although its image is the same, because the registry has deleted "
+        f"the previous digest of {spec.task.run.image}"
+    )
+
+
+def describe_follower(job: ServiceSpec, service: str) -> str:
+    """Return the warning for a job that stays on the image of a service outside the deploy."""
+    image = job.task.run.image
+    return (
+        f"a newer image exists for {image}, but {job.name} runs the same image as {service}; to "
+        f"update both: {_update_command(image, service)}"
+    )
+
+
+def describe_skipped(job: ServiceSpec, service: str) -> str:
+    """Return the warning for a job that a deploy leaves on the previous image of a service."""
+    command = _update_command(job.task.run.image, service)
+    return f"{job.name} still has the previous image of {service}; to update it too: {command}"
+
+
+def _update_command(image: str, service: str) -> str:
+    return f"skep service update --image {image} service/{service}"
 
 
 def describe_copies(image: Image, nodes: Sequence[Node]) -> str:

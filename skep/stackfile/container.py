@@ -70,7 +70,7 @@ def _refresh_settings(fields: Fields, parsed: Mapping[str, Any]) -> dict[str, An
     if policy is None:
         return {}
     interval_ns = refresh_interval_ns(fields["pull_policy"].text().strip())
-    if interval_ns is None and policy is PullPolicy.MISSING:
+    if interval_ns is None and policy is PullPolicy.AUTO:
         return {}
     if "pull_refresh_after" in fields:
         fields["pull_refresh_after"].warn(

@@ -10,7 +10,7 @@ import logging
 import weakref
 from collections.abc import Callable, Mapping
 
-from skep.domain.base import NodeId, Struct
+from skep.domain.base import NodeId, Pairs, Struct
 from skep.domain.fairness import current_account
 from skep.domain.identity import current_caller
 from skep.domain.messages.session import ImageRequest
@@ -25,12 +25,15 @@ from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.images.core.digests import (
-    Pin,
-    image_lookups,
+    Resolution,
+    Resolutions,
     image_of,
+    list_lookups,
+    list_queries,
     pinned_image_of,
     specs_of,
 )
+from skep.manager.workloads.images.core.previous import PreviousImages
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -59,9 +62,7 @@ class ImageResolver:
         self._shares = weakref.WeakValueDictionary[str, asyncio.Semaphore]()
         self._next_node = 0
 
-    async def resolve(
-        self, request: Struct, authorize: Callable[[], None]
-    ) -> Mapping[str, Pin] | None:
+    async def resolve(self, request: Struct, authorize: Callable[[], None]) -> Resolutions | None:
         """Resolve a request's distinct images concurrently, with a `RESOLVE_DEADLINE_S` timeout.
 
         Args:
@@ -70,7 +71,7 @@ class ImageResolver:
                 propagate.
 
         Returns:
-            The digest or problem for each service, by name. None if the request ID was used before,
+            The digest or problem for each image. None if the request ID was used before,
                 in which case the request must not run again.
 
         Raises:
@@ -78,7 +79,7 @@ class ImageResolver:
         """
         tables = self._store.tables
         if not any(image_of(spec) or pinned_image_of(tables, spec) for spec in specs_of(request)):
-            return {spec.name: Pin() for spec in specs_of(request)}
+            return {}
         # A new leader may not have applied the latest service changes yet.
         await catch_up(self._store)
         if (
@@ -87,14 +88,15 @@ class ImageResolver:
         ):
             return None
         authorize()
-        lookups = image_lookups(self._store.tables, request, self._store.wall_ns)
-        images = dict.fromkeys((item.image, item.stack) for item in lookups if item.needs_query)
+        tables = self._store.tables
+        history = PreviousImages(tables, request)
+        queries = list_queries(list_lookups(tables, request, history, self._store.wall_ns))
         principal = caller_principal(current_caller.get())
         tasks = {
             (image, stack): self._env.spawn(
-                f"image/{image}", self._resolve_with_deadline(image, stack, principal)
+                f"image/{image}", self._resolve_with_deadline(image, stack, principal, known)
             )
-            for image, stack in images
+            for (image, stack), known in queries.items()
         }
         try:
             if tasks:
@@ -102,23 +104,29 @@ class ImageResolver:
         finally:
             for task in tasks.values():
                 task.cancel()
-        results = {item: task.result() for item, task in tasks.items()}
-        return {lookup.spec.name: lookup.pin(results) for lookup in lookups}
+        return {query: task.result() for query, task in tasks.items()}
 
-    async def _resolve_with_deadline(self, image: str, stack: str, principal: Principal) -> Pin:
-        failed: dict[NodeId, Pin] = {}
+    async def _resolve_with_deadline(
+        self, image: str, stack: str, principal: Principal, known: Mapping[str, Pairs]
+    ) -> Resolution:
+        failed: dict[NodeId, Resolution] = {}
         try:
-            work = self._query_nodes(image, stack, principal, failed)
-            pin = await self._env.clock.within(RESOLVE_DEADLINE_S, work)
+            work = self._query_nodes(image, stack, principal, known, failed)
+            result = await self._env.clock.within(RESOLVE_DEADLINE_S, work)
         except TimeoutError:
             problem = f'image "{image}": no node responded within {RESOLVE_DEADLINE_S:g} s'
-            pin = next(iter(failed.values()), Pin(problem=problem))
-        log.info("image=%s digest=%s why=%s", image, pin.digest or "unknown", pin.problem)
-        return pin
+            result = next(iter(failed.values()), Resolution(problem=problem))
+        log.info("image=%s digest=%s why=%s", image, result.digest or "unknown", result.problem)
+        return result
 
     async def _query_nodes(
-        self, image: str, stack: str, principal: Principal, failed: dict[NodeId, Pin]
-    ) -> Pin:
+        self,
+        image: str,
+        stack: str,
+        principal: Principal,
+        known: Mapping[str, Pairs],
+        failed: dict[NodeId, Resolution],
+    ) -> Resolution:
         """Query nodes until one reaches the registry. If none does, return the first failure."""
         account = current_account()
         limit = LOOKUPS_PER_USER if account else MAX_CONCURRENT_LOOKUPS
@@ -136,18 +144,22 @@ class ImageResolver:
                     principal=principal,
                     image=image,
                     credentials=Dependencies(self._store.tables).login(registry_of(image), stack),
+                    known_digests=tuple(known),
                 )
                 try:
                     if sessions is not None:
                         response = await sessions.query_image(node.id, request)
                         if not response.is_local:
-                            return Pin(response.digest, response.error, response.platforms)
-                        failed[node.id] = Pin(problem=response.error)
+                            platforms = known.get(response.digest) or response.platforms
+                            return Resolution(
+                                response.digest, response.error, platforms, response.deleted_digests
+                            )
+                        failed[node.id] = Resolution(problem=response.error)
                         continue
                 except Retryable as error:
                     log.info("image=%s node=%s did not respond why=%s", image, node.name, error)
                 await self._env.clock.sleep(RETRY_INTERVAL_S)
-        return Pin(
+        return Resolution(
             problem=f'image "{image}": no node with a Docker engine is available to resolve it'
         )
 

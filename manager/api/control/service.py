@@ -56,7 +56,8 @@ from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.identity.responses import RESPONSES, Shape
 from skep.manager.workloads.authorization.core import audit, permissions, writes
 from skep.manager.workloads.authorization.core.targets import check_targets
-from skep.manager.workloads.images.core import digests, registry
+from skep.manager.workloads.images.core import digests, pinning, registry
+from skep.manager.workloads.images.core.pins import choose_pins
 from skep.manager.workloads.nodes.core import cluster, nodes
 from skep.manager.workloads.resources.core import (
     autolock,
@@ -238,7 +239,9 @@ class Control:
                 self._check_early(caller, method, request)
 
             # This can take seconds, so it must happen outside the transaction.
-            pins, survey = await self._query_nodes(request, authorize) if is_probed else ({}, None)
+            images, survey = (
+                await self._query_nodes(request, authorize) if is_probed else ({}, None)
+            )
             inputs: Mapping[str, object] = (
                 {**generators, "survey": survey} if "survey" in hints else generators
             )
@@ -249,18 +252,19 @@ class Control:
 
             def run(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Any:
                 def write() -> Any:
-                    if pins is None:
+                    if images is None:
                         # The request's images were not resolved or checked.
                         raise CallError(Code.UNAVAILABLE, "the request ID has expired")
                     # The stored values may have changed while the nodes were queried.
                     latest = (
                         sent if request is sent else resolve_placeholders(tx, caller, method, sent)
                     )
-                    response = change(tx, digests.apply_pins(tx, latest, pins, user), **inputs)
+                    pins = choose_pins(tx, latest, images, tx.now_ns)
+                    response = change(tx, pinning.apply_pins(tx, latest, pins, user), **inputs)
                     response = with_disk_alerts(
-                        tx, digests.record_image_problems(tx, response, pins)
+                        tx, pinning.record_image_problems(tx, response, pins)
                     )
-                    response = digests.with_image_notes(tx, request, response)
+                    response = pinning.with_image_notes(tx, request, response, pins)
                     if change is not users.renew_user:
                         writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
@@ -300,7 +304,7 @@ class Control:
 
     async def _query_nodes(
         self, request: Struct, authorize: Callable[[], None]
-    ) -> tuple[Mapping[str, digests.Pin] | None, PathSurvey]:
+    ) -> tuple[digests.Resolutions | None, PathSurvey]:
         """Resolve a request's images and probe for its paths and volumes, concurrently."""
         resolution = self._images.resolve(request, authorize)
         return await self._paths.survey_during(resolution, request, current_caller.get())
@@ -360,16 +364,18 @@ class Control:
         request = self._resolve(caller, PLAN, request, data)
         # A plan is never a retry.
         deploy = replace(request.deploy, request_id="")
-        pins, survey = await self._query_nodes(deploy, authorize=lambda: None)
+        images, survey = await self._query_nodes(deploy, authorize=lambda: None)
 
         def plan(
             tx: Transaction, user: User | None, usage: quotas.Count | None
         ) -> PlanStackResponse:
             def run() -> PlanStackResponse:
                 registry.assume_pushed(tx, user, deploy.spec.services)
-                pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins or {}, user))
+                pins = choose_pins(tx, deploy, images or {}, tx.now_ns)
+                pinned = replace(request, deploy=pinning.apply_pins(tx, deploy, pins, user))
                 authorize = functools.partial(writes.check_writes, tx, user, usage)
-                return plan_stack(tx, pinned, self._env.ids.new_id, authorize, survey)
+                planned = plan_stack(tx, pinned, self._env.ids.new_id, authorize, survey)
+                return replace(planned, image_notes=pinning.list_warnings(pins))
 
             return with_all_errors(tx, run) if request.all_errors else run()
 

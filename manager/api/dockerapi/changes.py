@@ -140,7 +140,12 @@ class WriteHandlers:
             return ()
         await self._store_credentials(request, spec)
         current_stack = stack_name(self._context.tables, service)
+        # A client that wants the tag resolved again omits the digest that it has read.
+        is_unpinned = service.spec.task.run.image_digest and not spec.task.run.image_digest
         update = control.UpdateServiceRequest(
+            resolve_image=control.ResolveImage.AUTO
+            if is_unpinned
+            else control.ResolveImage.CHANGED,
             request_id=self._new_id(),
             ref=service.id,
             spec=spec,

@@ -66,6 +66,7 @@ from skep.manager.orchestration.services.revisions import (
     spec_of,
 )
 from skep.manager.orchestration.volumes.member_data import record_writer
+from skep.manager.orchestration.volumes.writer_images import record_image
 from skep.runtime.actor import Mailbox
 from skep.runtime.env import Env
 
@@ -364,6 +365,7 @@ class Reaper(ServiceReconciler):
         remaining = tuple(tx.tasks_of_service(service_id, include_extra=True))
         if service is not None and service.is_removing and not remaining:
             record_writer(tx, service)
+            record_image(tx, service)
             retire_numbers(tx, service)
             released.record_deletion(tx, service)
             tx.remove(Service, service_id)

@@ -130,6 +130,7 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
     yield from (f"skep: {note}" for note in (*response.path_notes, *response.data_notes))
     yield from (f"skep: {note}" for note in response.spec_notes)
     yield from (f"skep: warning: {note}" for note in response.backup_notes)
+    yield from (f"skep: warning: {note}" for note in response.image_notes)
     yield from (f"skep: warning: {note}" for note in response.evidence_notes)
     for name in response.retained:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"

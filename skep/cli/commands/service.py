@@ -111,8 +111,9 @@ def create(options: ServiceCreateOptions) -> None:
                 Exit.USAGE,
             )
         spec = flags.build_spec(options, engine)
+        resolve_image = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.AUTO
         with _map_errors_to_flags(is_new=True):
-            service = await cluster.services.create(spec, resolve_image=_resolve_policy(options))
+            service = await cluster.services.create(spec, resolve_image=resolve_image)
         _warn_of_image_problems(service)
         await _warn_of_conflicts(cluster, service)
         print(service.id, flush=True)
@@ -132,7 +133,7 @@ def create(options: ServiceCreateOptions) -> None:
 
 
 def _resolve_policy(options: ServiceSpecOptions) -> ResolveImage:
-    """Return the image resolution policy.
+    """Return the image resolution policy of an update.
 
     As in Docker, specifying an image always queries the registry, even if the image is unchanged.
     """
@@ -354,7 +355,12 @@ async def _deploy_through_stack(
     """
     from skep.domain.releases import needs_steps
 
-    if before.stack_id is None or not needs_steps(before.spec, spec):
+    if before.stack_id is None:
+        return False
+    resolve_image = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.CHANGED
+    if _resolve_policy(options) is ResolveImage.ALWAYS and await _shares_tag(cluster, before, spec):
+        resolve_image = ResolveImage.ALWAYS
+    elif not needs_steps(before.spec, spec):
         return False
     if spec.autoscale is not None and options.replicas is not None:
         raise Failure(
@@ -364,17 +370,30 @@ async def _deploy_through_stack(
         )
     from skep.cli.commands.stack import report_and_wait
 
-    resolve_image = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.CHANGED
     response = await cluster.stacks.release(before.stack_id, spec, resolve_image)
     print(before.name, flush=True)
     await report_and_wait(cluster, response, options)
     return True
 
 
+async def _shares_tag(cluster: Cluster, before: Service, spec: ServiceSpec) -> bool:
+    """Return whether an update keeps a service's tag, and steps or jobs must follow its digest."""
+    from skep.domain.releases import list_image_jobs, step_jobs
+    from skep.domain.spec.imagename import is_same_reference
+
+    image = spec.task.run.image
+    if "@" in image or not is_same_reference(before.spec.task.run.image, image):
+        return False
+    stack = (await cluster.stacks.status(before.stack_id or "")).stack
+    is_declared = any(item.name == spec.name for item in stack.spec.services)
+    has_jobs = bool(step_jobs(spec) or list_image_jobs(stack.spec.services, spec))
+    return is_declared and has_jobs and stack.preview is None
+
+
 def _warn_of_steps(before: Service, after: Service) -> None:
     """Warn if an update skipped the service's pre-start steps.
 
-    This happens if the image tag is unchanged but the registry resolves it to a new digest.
+    This happens in a preview if the image tag is unchanged but resolves to a new digest.
     """
     from skep.domain.releases import needs_steps
 

@@ -167,7 +167,7 @@ async def deploy_and_wait(
         raise stack_errors.describe_rejection(error, stack, sources, options) from None
     runs = ((item.name, item.task.run) for item in response.stack.spec.services if reuses_images)
     _note(f"image for {name}: {run.image}" for name, run in runs if run.image)
-    _note(f"skep: warning: {note}" for note in (*response.image_notes, *response.backup_notes))
+    _note(f"skep: warning: {note}" for note in response.backup_notes)
     _note(f"skep: warning: {note}" for note in response.evidence_notes)
     _note(f"preview: {note}" for note in response.preview_notes)
     _note(f"skep: {note}" for note in response.path_notes)
@@ -255,6 +255,7 @@ async def _print_plan(cluster: Cluster, response: DeployStackResponse) -> None:
             "stack file; omit 'replicas' to keep the current count"
         )
     _note(f"skep: {note}" for note in (*response.data_notes, *response.spec_notes))
+    _note(f"skep: warning: {note}" for note in response.image_notes)
     _note(images.warnings(response.stack.spec.services, dict(response.image_problems)))
     _note(await conflicts.route_warnings(cluster, response.stack.spec.services))
     _note([f"skep: warning: {node}: {alert}" for node, alert in response.disk_alerts])

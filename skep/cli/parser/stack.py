@@ -37,7 +37,7 @@ class StackChangeOptions(ClusterOptions, ProjectOptions):
 
     prune: bool = False
     ignore_orphans: bool = False
-    resolve_image: str = "always"
+    resolve_image: str = "auto"
     preview: str = ""
     allow: Sequence[str] = ()
     preview_env: Sequence[str] = ()
@@ -246,8 +246,8 @@ def _add_apply_flags(command: Parser) -> None:
     add_file_choices(command)
     text = "remove services that are no longer in the stack file"
     command.switch("--prune --remove-orphans", text)
-    text = "when to query the registry to resolve image digests (default: always)"
-    command.choice("--resolve-image", "always|changed|never", text, default="always")
+    text = "when to take new images of tags (default: auto, unless a service has storage)"
+    command.choice("--resolve-image", "auto|always|changed|never", text, default="auto")
 
 
 class _File(argparse.Action):

@@ -16,7 +16,7 @@ _NOT_FOR_UP = {
     "--force-recreate --always-recreate-deps": "run 'skep restart' to replace unchanged services",
     "--no-recreate": "only changed services are replaced; name the services to deploy",
     "--scale": "set 'replicas' in the file, or run 'skep scale SERVICE=N' afterward",
-    "--pull": "tags are resolved on every deploy; see --resolve-image, or set 'pull_policy'",
+    "--pull": "use --resolve-image always, changed or never, or set 'pull_policy'",
     "--no-start": "use --build-only to build, or 'skep plan' to preview",
     "-V --renew-anon-volumes": "run 'skep down --volumes SERVICE' to delete a service's data",
     "-w --watch": "run 'skep up' again after a change",

@@ -221,13 +221,16 @@ class RemoveResponse(Struct, frozen=True, kw_only=True):
 class ResolveImage(enum.Enum):
     """When to resolve an image name to a digest at its registry.
 
-    CHANGED resolves only images that are new to the service. An image keeps its digest if it is not
-    resolved or its registry does not respond.
+    AUTO resolves every tag, but a service with storage keeps its digest unless its pull policy asks
+    for new images. ALWAYS also updates those services. CHANGED resolves only images that are new to
+    the service. An image keeps its digest if it is not resolved, its registry does not respond, or
+    the new digest is the same image for the service's nodes.
     """
 
     ALWAYS = "always"
     CHANGED = "changed"
     NEVER = "never"
+    AUTO = "auto"
 
 
 class CreateServiceRequest(Struct, frozen=True, kw_only=True):
@@ -587,7 +590,7 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     spec: StackSpec
     prune: bool = False
     """Remove services that are no longer in the spec."""
-    resolve_image: ResolveImage = ResolveImage.ALWAYS
+    resolve_image: ResolveImage = ResolveImage.AUTO
     keep_on_failure: bool = False
     """Do not roll back on failure. By default, a failure rolls all services back to the last
     complete revision.
@@ -711,7 +714,7 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     mounts: tuple[MountOutcome, ...] = ()
     """What each of the request's `local_paths` became."""
     image_notes: tuple[str, ...] = ()
-    """Warnings about kept or promoted images."""
+    """Warnings about kept or promoted images, and about newer images that were not deployed."""
     backup_notes: tuple[str, ...] = ()
     """Warnings about the backups of the stack's volumes."""
     data_notes: tuple[str, ...] = ()

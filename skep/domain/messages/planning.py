@@ -97,5 +97,7 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about automatic releases that will pause because they can have no evidence."""
     spec_notes: tuple[str, ...] = ()
     """Warnings and notes about settings that work differently than on a single machine."""
+    image_notes: tuple[str, ...] = ()
+    """Warnings about newer images that would not be deployed."""
     errors: tuple[PlanError, ...] = ()
     """With `all_errors`, the errors in the order of the checks. Only `spec_notes` is then set."""

@@ -127,9 +127,11 @@ def _pull_policy(text: str) -> PullPolicy:
         raise values.BadValue(
             "pull policy 'build' is not supported; use the 'build' key to build the image"
         )
-    if text in ("if_not_present", "refresh") or refresh_interval_ns(text) is not None:
-        # Managers apply the interval when they resolve the tag. Nodes pull what they are missing.
+    if text == "if_not_present":
         return PullPolicy.MISSING
+    if text == "refresh" or refresh_interval_ns(text) is not None:
+        # Managers apply the interval when they resolve the tag. Nodes pull what they are missing.
+        return PullPolicy.AUTO
     try:
         return PullPolicy(text)
     except ValueError:

@@ -881,6 +881,26 @@ class VolumeWriter(Struct, frozen=True, kw_only=True):
     has_members: bool = False
 
 
+class RecordedImage(Struct, frozen=True, kw_only=True):
+    """The image that a removed service had. A successor on its storage keeps the digest."""
+
+    service_name: str
+    image: str
+    digest: str
+    platforms: Pairs = ()
+
+    @classmethod
+    def from_spec(cls, spec: ServiceSpec) -> RecordedImage:
+        """Return the record of a service's image."""
+        run = spec.task.run
+        return cls(
+            service_name=spec.name,
+            image=run.image,
+            digest=run.image_digest,
+            platforms=run.image_platforms,
+        )
+
+
 class Volume(Object, frozen=True, kw_only=True):
     """A named volume, which outlives services and stacks."""
 
@@ -929,6 +949,8 @@ class Volume(Object, frozen=True, kw_only=True):
     """The last removed service that wrote to the volume, if it had a hostname or members."""
     writers: tuple[WriterRecord, ...] = ()
     """How removed services have used the volume; see `skep.domain.writers`."""
+    images: tuple[RecordedImage, ...] = ()
+    """The images of the removed services that wrote to the volume, latest first."""
     lock: VolumeLock | None = None
     """Set while the volume is being backed up, restored from such a backup, or moved."""
     copies: tuple[RecordedCopy, ...] = ()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import NodeId, ServiceId, StackId, Struct
 from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
-from skep.domain.rows.objects import Object
+from skep.domain.rows.objects import Object, RecordedImage
 from skep.domain.rows.updates import PartialRollback, RevisionOutcome, ServiceChange, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -96,6 +96,8 @@ class Stack(Object, frozen=True, kw_only=True):
     """The services that are being taken down, and wait for their dependents to stop."""
     down_revision: int = 0
     """The revision at which all services were last taken down, or 0."""
+    removed_images: tuple[RecordedImage, ...] = ()
+    """The images of removed services that keep their digest, if no `Volume` may record it."""
 
     @property
     def is_down(self) -> bool:

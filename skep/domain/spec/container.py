@@ -17,11 +17,15 @@ FILE_LOG_DRIVERS = ("json-file", "local")
 
 
 class PullPolicy(enum.Enum):
-    """When a node pulls an image: if it is missing, before each task, or never."""
+    """When a node pulls an image: if it is missing, before each task, or never.
+
+    Nodes treat AUTO as MISSING. The difference is that deploys follow the tag with AUTO.
+    """
 
     MISSING = "missing"
     ALWAYS = "always"
     NEVER = "never"
+    AUTO = "auto"
 
 
 class Ulimit(Struct, frozen=True, kw_only=True):
@@ -135,7 +139,7 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     isolation: str = ""
     runtime: str = ""
     storage_options: Pairs = ()
-    pull_policy: PullPolicy = PullPolicy.MISSING
+    pull_policy: PullPolicy = PullPolicy.AUTO
     pull_refresh_ns: int = 0
     """How long deploys keep the image's digest before they resolve its tag again."""
     log_driver: str = ""

@@ -52,7 +52,7 @@ def test_create_resolves_the_image_unless_disabled(
     assert shell.err == f"{WARNING}\n"
     assert shell.skep(f"{create} --name b --no-resolve-image serve") == 0
     assert shell.err == ""
-    assert resolve_modes == [ALWAYS, NEVER]
+    assert resolve_modes == [ResolveImage.AUTO, NEVER]
 
 
 def test_update_always_resolves_an_explicit_image(
@@ -83,7 +83,7 @@ def test_deploy_resolves_images_by_default_and_honors_the_flag(
     assert shell.skep(f"{line} --resolve-image changed") == 0
     assert shell.skep(f"{line} --resolve-image never") == 0
     assert "warning" not in shell.err
-    assert resolve_modes == [ALWAYS, CHANGED, NEVER]
+    assert resolve_modes == [ResolveImage.AUTO, CHANGED, NEVER]
     assert shell.skep(f"{line} --resolve-image often") == 2
 
 

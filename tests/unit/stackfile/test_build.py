@@ -59,7 +59,7 @@ def test_image_key_sets_tag_and_nodes_pull_only_from_builtin_registry() -> None:
     )
     run = stack.spec.services[0].task.run
     assert run.image == "skep.internal/shop/web:7"
-    assert run.container.pull_policy.value == "missing"
+    assert run.container.pull_policy.value == "auto"
     assert stack.builds[0].image == "ghcr.io/acme/web:7"
     assert load("services: {web: {build: ., pull_policy: build}}").builds
 

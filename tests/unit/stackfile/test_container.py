@@ -162,7 +162,7 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("storage_opt: {size: 1G}", {"storage_options": (("size", "1G"),)}),
     ("pull_policy: always", {"pull_policy": PullPolicy.ALWAYS}),
     ("pull_refresh_after: 1s", {"pull_refresh_ns": 10**9}),
-    ("pull_policy: if_not_present", {}),
+    ("pull_policy: if_not_present", {"pull_policy": PullPolicy.MISSING}),
     (
         "logging: {driver: syslog, options: {syslog-address: 'udp://a:1'}}",
         {"log_driver": "syslog", "log_options": (("syslog-address", "udp://a:1"),)},

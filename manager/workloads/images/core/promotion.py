@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from skep.domain.base import replace
+from skep.domain.image_platforms import is_same_image
 from skep.domain.messages.control import DeployStackRequest, Promotion
+from skep.domain.options.option import with_value
 from skep.domain.releases import step_jobs, with_release
 from skep.domain.rows.images import Image, image_id, map_images
 from skep.domain.rows.nodes import Node
@@ -18,14 +20,16 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import User
+from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import parse_builtin_image
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_digest_of
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.images.core import running
 from skep.manager.workloads.images.core.copies import stack_of
+from skep.manager.workloads.images.core.previous import PreviousImages
 from skep.manager.workloads.images.core.registry import address_of, store_image
 from skep.manager.workloads.resources.core.status import service_view
 
@@ -59,10 +63,14 @@ def promote(tx: Transaction, request: DeployStackRequest, user: User | None) -> 
     spec = request.spec if request.spec.services else _current_spec(tx, target, request.spec.name)
     sources = _match(spec, promotion, running.running_specs(tx, source))
     current = {} if target is None else running.running_specs(tx, target)
+    history = PreviousImages(tx, request)
     for service in running.main_services(spec):
         if _key(spec, service) in promotion.skip:
             sources.pop(service.name, None)
             sources |= {service.name: current[service.name]} if service.name in current else {}
+        elif service.name in sources:
+            counterpart = sources[service.name]
+            sources[service.name] = _check_moved_tag(tx, request, history, service, counterpart)
         name = parse_builtin_image(service.task.run.image)
         if service.name not in sources and name and stack_of(name.repository) == spec.name:
             raise failed_precondition(
@@ -155,6 +163,39 @@ def _match(
             f"{promotion.source!r}; pair the services with --map SERVICE=SOURCE_SERVICE"
         )
     return running.match_services(spec, sources)
+
+
+def _check_moved_tag(
+    view: View,
+    request: DeployStackRequest,
+    history: PreviousImages,
+    service: ServiceSpec,
+    counterpart: ServiceSpec,
+) -> ServiceSpec:
+    """Return the counterpart, with the target's digest if both have the same tag and image.
+
+    Raises:
+        CallError: Only the digest would change for a service with storage, and nothing asks for it.
+    """
+    theirs, stack = counterpart.task.run, request.spec
+    spec = with_value(service, "task.run.image", theirs.image)
+    previous = history.find(spec, stack.name) if theirs.image_digest else None
+    if previous is None or request.promotion is None:
+        return counterpart
+    ours = RunSpec(image_digest=previous.digest, image_platforms=previous.platforms)
+    old, key = with_digest_of(spec, ours), _key(stack, service)
+    if is_same_image(old, theirs.image_digest, theirs.image_platforms, view.all(Node)):
+        return with_digest_of(counterpart, ours)
+    is_requested = key in dict(request.promotion.services) or (
+        service.task.run.container.pull_policy is PullPolicy.ALWAYS
+    )
+    if not (is_requested or service.mode.is_job) and history.has_storage(spec, previous):
+        raise failed_precondition(
+            f"service {service.name!r} has storage, and {counterpart.name!r} runs another image "
+            f"for the same tag {theirs.image}; to keep the image, pass --skip {key}; to replace "
+            f"it, pass --map {key}={counterpart.name.removeprefix(f'{request.promotion.source}_')}"
+        )
+    return counterpart
 
 
 def _adopt(

@@ -257,13 +257,16 @@ class Images:
         if not digest:
             # The engine may have another route to the registry, and explains its errors.
             fallback = await self._query_engine(name, login)
-        if offers is None or fallback.digest in known_digests:
+        if offers is None:
             return fallback
-        platforms = await offers.platforms(replace(name, digest=fallback.digest), login)
-        if digest and has_lookup and not platforms:
-            fallback = await self._query_engine(name, login)
-        checks = (offers.is_deleted(replace(name, digest=old), login) for old in known_digests)
-        deleted = tuple(itertools.compress(known_digests, await asyncio.gather(*checks)))
+        platforms: Pairs = ()
+        if fallback.digest not in known_digests:
+            platforms = await offers.platforms(replace(name, digest=fallback.digest), login)
+            if digest and has_lookup and not platforms:
+                fallback = await self._query_engine(name, login)
+        others = [old for old in known_digests if old != fallback.digest]
+        checks = (offers.is_deleted(replace(name, digest=old), login) for old in others)
+        deleted = tuple(itertools.compress(others, await asyncio.gather(*checks)))
         return ResolvedImage(fallback.digest, platforms or fallback.platforms, deleted)
 
     async def _query_engine(

@@ -1,0 +1,104 @@
+"""Writes the chosen digests into a request, and their warnings into its response."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar, cast
+
+from skep.domain.base import Struct, pairs, replace
+from skep.domain.messages.control import DeployStackRequest, DeployStackResponse
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.images.core import promotion, running
+from skep.manager.workloads.images.core.digests import specs_of
+from skep.manager.workloads.images.core.pins import Pin
+from skep.manager.workloads.images.core.platforms import record_platforms
+from skep.manager.workloads.images.core.registry import with_digest
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+Q = TypeVar("Q", bound=Struct)
+A = TypeVar("A", bound=Struct)
+
+
+def apply_pins(
+    view: Transaction, request: Q, pins: Mapping[str, Pin], user: User | None = None
+) -> Q:
+    """Return the request with the digests from `pins`, keyed by service name, in its specs.
+
+    Digests sent by the client are overwritten, because they may belong to a different image. Only a
+    rollback to a stored revision keeps its digests. A deploy may also ask for running images, which
+    are selected on behalf of `user`.
+
+    Raises:
+        CallError: An image is missing from the built-in registry, or cannot be kept or promoted.
+    """
+    if not pins and getattr(request, "promotion", None) is None:
+        return request
+    specs = tuple(pins[spec.name].apply(spec) for spec in specs_of(request))
+    if not isinstance(request, DeployStackRequest):
+        return replace(request, spec=record_platforms(view, with_digest(view, specs[0], "spec")))
+    deploy: DeployStackRequest = request
+    is_restored = _restores_revision(view, deploy)
+    if not is_restored:
+        deploy = replace(deploy, spec=replace(deploy.spec, services=specs))
+    if deploy.promotion is not None:
+        deploy = promotion.promote(view, deploy, user)
+    elif deploy.keep_images:
+        deploy = replace(deploy, spec=running.keep_images(view, deploy.spec))
+    resolved = tuple(
+        with_digest(view, spec, f"spec.services[{index}]")
+        for index, spec in enumerate(deploy.spec.services)
+    )
+    if not is_restored:
+        resolved = tuple(record_platforms(view, spec) for spec in resolved)
+    return cast("Q", replace(deploy, spec=replace(deploy.spec, services=resolved)))
+
+
+def _restores_revision(view: View, request: DeployStackRequest) -> bool:
+    stack = view.named(Stack, request.spec.name) if request.rollback else None
+    return stack is not None and any(row.spec == request.spec for row in revisions_of(view, stack))
+
+
+def list_warnings(pins: Mapping[str, Pin]) -> tuple[str, ...]:
+    """Return the warnings about the chosen digests, such as newer images that were not taken."""
+    return tuple(pin.warning for pin in pins.values() if pin.warning)
+
+
+def with_image_notes(view: View, request: Struct, response: A, pins: Mapping[str, Pin]) -> A:
+    """Add warnings about the images of a change to its response."""
+    notes = list_warnings(pins)
+    if isinstance(response, Service) and notes:
+        return replace(response, notes=(*response.notes, *(f"warning: {note}" for note in notes)))
+    if not isinstance(request, DeployStackRequest) or not isinstance(response, DeployStackResponse):
+        return response
+    if request.promotion is not None:
+        notes += promotion.list_notes(view, request.promotion, response.stack.spec)
+    elif request.keep_images:
+        notes += tuple(
+            f"{spec.name} has no recorded digest, so {spec.task.run.image} was kept only by name"
+            for spec in running.find_unpinned(running.main_services(response.stack.spec))
+        )
+    return replace(response, image_notes=notes)
+
+
+def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin]) -> A:
+    """Store the results of lookups on the services, and add the errors to the response."""
+    if not pins:
+        return response
+    for name, pin in pins.items():
+        service = tx.named(Service, name)
+        if service is not None and service.image_problem != pin.problem:
+            tx.update(replace(service, image_problem=pin.problem))
+    if isinstance(response, DeployStackResponse):
+        for spec in response.stack.spec.services:
+            pin, service = pins.get(spec.name, Pin()), tx.named(Service, spec.name)
+            if service is not None and pin.is_fresh and spec.task.run.container.pull_refresh_ns:
+                tx.update(replace(service, resolved_digest=pin.digest, resolved_at_ns=tx.now_ns))
+        problems = {name: pin.problem for name, pin in pins.items() if pin.problem}
+        return replace(response, image_problems=pairs(problems))
+    if isinstance(response, Service):
+        return replace(response, image_problem=pins[response.name].problem)
+    return response
