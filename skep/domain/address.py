@@ -106,6 +106,20 @@ def is_loopback(host: str) -> bool:
     return ipaddress.ip_address(host).is_loopback
 
 
+def is_unrestricted(address: str) -> bool:
+    """Return whether an address is safe to connect to on behalf of any user.
+
+    Restricted addresses include loopback, where services may trust every local client, and
+    link-local addresses, where metadata services expose secrets.
+    """
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    if isinstance(ip, ipaddress.IPv6Address):
+        ip = ip.ipv4_mapped or ip.sixtofour or ip
+    return not (
+        ip.is_loopback or ip.is_link_local or ip.is_multicast or ip.is_unspecified or ip.is_reserved
+    )
+
+
 def web_ui_url(host: str) -> str:
     """Return the URL of the web UI on the manager at `host`."""
     return endpoint_url((host, WEB_UI_PORT))

@@ -7,13 +7,13 @@ import contextlib
 import socket
 from typing import Any
 
+from skep.domain.address import is_unrestricted
 from skep.domain.download_limits import LimitExceeded
 from skep.errors import Retryable
 from skep.manager.api.dockerapi.core.registries import (
     LoginResult,
     RegistryCredentials,
     is_localhost,
-    is_unrestricted,
 )
 from skep.rpc.boundedhttp import BoundedHttp, Route
 from skep.rpc.registries import create_registry_tls_context, get_authorization_header

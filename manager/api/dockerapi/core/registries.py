@@ -1,4 +1,4 @@
-"""Registry credential checks for `docker login`: server names and allowed addresses."""
+"""Registry credential checks for `docker login`: server names and results."""
 
 from __future__ import annotations
 
@@ -58,20 +58,6 @@ def parse_credentials(body: Mapping[str, Any]) -> RegistryCredentials:
     if not username or ":" in username:
         raise invalid_field("username", "must not be empty or contain ':'")
     return RegistryCredentials(server, username, get_str(body, "password"))
-
-
-def is_unrestricted(address: str) -> bool:
-    """Return whether an address is safe to connect to on behalf of any user.
-
-    Restricted addresses include loopback, where services may trust every local client, and
-    link-local addresses, where metadata services expose secrets.
-    """
-    ip = ipaddress.ip_address(address.partition("%")[0])
-    if isinstance(ip, ipaddress.IPv6Address):
-        ip = ip.ipv4_mapped or ip.sixtofour or ip
-    return not (
-        ip.is_loopback or ip.is_link_local or ip.is_multicast or ip.is_unspecified or ip.is_reserved
-    )
 
 
 def is_localhost(server: str) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from skep.domain.address import is_unrestricted
 from skep.domain.base import ClusterId
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.rows.users import User, UserRole
@@ -18,7 +19,6 @@ from skep.manager.api.dockerapi.adapters.registry import attempt_login
 from skep.manager.api.dockerapi.core.registries import (
     LoginResult,
     RegistryCredentials,
-    is_unrestricted,
     parse_credentials,
 )
 from skep.manager.api.dockerapi.logins import ATTEMPTS_LIMIT, REJECTION_DELAY_S
