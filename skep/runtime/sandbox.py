@@ -7,20 +7,17 @@ else can run in a child process, which this module also implements (`python -m`)
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
 import pickle
-import resource
 import signal
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import msgspec
 
 from skep.errors import BudgetExceeded
+from skep.runtime.confinement.resources import limit_resources
 
 T = TypeVar("T")
 
@@ -131,17 +128,7 @@ async def _run_child(job: bytes, cpu_limit_s: int) -> tuple[bytes, int]:
 
 def _serve_job(cpu_limit_s: int) -> int:
     """Run the job from stdin, write its result or exception to stdout, and return the exit code."""
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_CPU, (cpu_limit_s, cpu_limit_s + 1))
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
-    os.nice(NICENESS)
-    with contextlib.suppress(OSError):
-        # With autogroups, a nice value counts only within its session; see sched(7).
-        os.setsid()
-        Path("/proc/self/autogroup").write_text(str(NICENESS))
-    with contextlib.suppress(OSError):
-        # Otherwise the child would inherit the manager's protection from the OOM killer.
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    limit_resources(cpu_limit_s, MEMORY_LIMIT_BYTES, NICENESS)
     function, arguments = pickle.load(sys.stdin.buffer)
     outcome: tuple[Any, Exception | None]
     try:

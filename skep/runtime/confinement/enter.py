@@ -24,6 +24,7 @@ from skep.runtime.confinement.grant import (
     EXIT_NOT_CONFINED,
     EXIT_UNSUPPORTED,
     FILES,
+    NETWORK_FILES,
     PATH,
     SCRATCH,
     SOURCE,
@@ -41,10 +42,6 @@ _BINARIES = ("/usr", "/bin", "/sbin", "/lib", "/lib64")
 # These may hold configuration and keys.
 _HIDDEN = ("/usr/local", "/usr/etc", "/usr/lib/ssl")
 _DEVICES = ("/dev/null", "/dev/urandom")
-_NETWORK_FILES = (
-    *("/etc/hosts", "/etc/resolv.conf", "/etc/ssl/certs/ca-certificates.crt"),
-    *("/etc/ssl/ca-bundle.pem", "/etc/pki/tls/certs/ca-bundle.crt"),
-)
 # tar stores the users and groups of ACLs by name.
 _NAME_FILES = ("/etc/passwd", "/etc/group")
 _NSSWITCH = "passwd: files\ngroup: files\nhosts: files dns\n"
@@ -148,7 +145,7 @@ def _list_mounts(grant: Grant, command: list[str]) -> list[tuple[int, str, int]]
 
 
 def _list_readable(grant: Grant) -> list[str]:
-    paths = ("/etc/ld.so.cache", *(_NETWORK_FILES if grant.network else _NAME_FILES))
+    paths = ("/etc/ld.so.cache", *(NETWORK_FILES if grant.network else _NAME_FILES))
     return list(filter(os.path.exists, (*paths, *grant.readable)))
 
 

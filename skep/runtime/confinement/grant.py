@@ -18,6 +18,13 @@ FILES = "/run/skep-files"
 SCRATCH = "/run/skep-scratch"
 """In a command's arguments, the path of `Grant.scratch`, which is also its TMPDIR."""
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+CA_BUNDLES = (
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+)
+"""Where distributions keep their trusted root certificates."""
+NETWORK_FILES = ("/etc/hosts", "/etc/resolv.conf", *CA_BUNDLES)
 
 EXIT_UNSUPPORTED, EXIT_NOT_CONFINED = 122, 125
 OPT_OUT = "SKEP_ALLOW_UNCONFINED_TOOLS"

@@ -9,7 +9,7 @@ import os
 ALL_BITS = 0xFFFFFFFF
 _ALLOW, _ERRNO = 0x7FFF0000, 0x00050000
 _MASKED_EQUAL = 7
-_NAMESPACE_FLAGS = 0x7E020000
+_NAMESPACE_FLAGS, _CLONE_THREAD = 0x7E020000, 0x10000
 _PR_SET_NAME = 15
 # madvise values of 32 and above are privileged.
 _PRIVILEGED_ADVICE = 0xFFFFFFE0
@@ -31,15 +31,17 @@ class SyscallFilter:
     """An allowlist that starts with the unprivileged forms of clone, madvise and prctl.
 
     Create it while the host's libraries are still visible. System calls that do not exist on an
-    architecture are skipped. All methods raise OSError on failure.
+    architecture are skipped. With `threads_only`, clone cannot create processes. All methods raise
+    OSError on failure.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, threads_only: bool = False) -> None:
         self._library = ctypes.CDLL("libseccomp.so.2")
         self._library.seccomp_init.restype = ctypes.c_void_p
         # With ENOSYS, libraries fall back to older calls, such as from clone3 to clone.
         self._context = ctypes.c_void_p(self._library.seccomp_init(_ERRNO | errno.ENOSYS))
-        self.allow("clone", (0, _NAMESPACE_FLAGS, 0))
+        required = _CLONE_THREAD if threads_only else 0
+        self.allow("clone", (0, _NAMESPACE_FLAGS | required, required))
         self.allow("madvise", (2, _PRIVILEGED_ADVICE, 0))
         self.allow("prctl", (0, ALL_BITS, _PR_SET_NAME))
 

@@ -17,18 +17,21 @@ from skep.runtime.confinement.seccomp import ALL_BITS, SyscallFilter
 
 _BASIC = """
     access alarm arch_prctl brk capget chdir clock_getres clock_gettime clock_nanosleep close
-    close_range copy_file_range creat dup dup2 dup3 epoll_create epoll_create1 epoll_ctl epoll_pwait
-    epoll_pwait2 epoll_wait eventfd2 execve exit exit_group faccessat faccessat2 fadvise64 fallocate
-    fchdir fdatasync flock fork fstat fstatfs fsync ftruncate futex getcpu getcwd getdents
-    getdents64 getegid geteuid getgid getgroups getpeername getpgrp getpid getppid getrandom
-    getresgid getresuid getrlimit getrusage getsockname getsockopt gettid gettimeofday getuid lseek
-    lstat mkdir mkdirat mmap mprotect mremap msync munmap nanosleep newfstatat pause pipe pipe2 poll
-    ppoll pread64 preadv pselect6 pwrite64 pwritev read readlink readlinkat readv recvfrom recvmsg
-    rename renameat renameat2 restart_syscall rmdir rseq rt_sigaction rt_sigpending rt_sigprocmask
+    close_range dup dup2 dup3 epoll_create epoll_create1 epoll_ctl epoll_pwait epoll_pwait2
+    epoll_wait eventfd2 exit exit_group faccessat faccessat2 fadvise64 fchdir fdatasync fstat
+    fstatfs fsync futex getcpu getcwd getdents getdents64 getegid geteuid getgid getgroups
+    getpeername getpgrp getpid getppid getrandom getresgid getresuid getrlimit getrusage getsockname
+    getsockopt gettid gettimeofday getuid lseek lstat mmap mprotect mremap msync munmap nanosleep
+    newfstatat pause pipe pipe2 poll ppoll pread64 preadv pselect6 pwrite64 pwritev read readlink
+    readlinkat readv recvfrom recvmsg restart_syscall rseq rt_sigaction rt_sigpending rt_sigprocmask
     rt_sigreturn rt_sigsuspend rt_sigtimedwait sched_getaffinity sched_yield select sendfile sendto
     set_robust_list set_tid_address setitimer setrlimit setsockopt shutdown sigaltstack splice stat
     statfs statx sysinfo time timer_create timer_delete timer_settime timerfd_create timerfd_settime
-    times umask uname unlink unlinkat vfork wait4 waitid write writev
+    times umask uname wait4 waitid write writev
+"""
+_PROCESSES_AND_FILES = """
+    copy_file_range creat execve fallocate flock fork ftruncate mkdir mkdirat rename renameat
+    renameat2 rmdir unlink unlinkat vfork
 """
 _READING = "fgetxattr flistxattr getxattr lgetxattr listxattr llistxattr"
 _TIMES = "futimesat utime utimensat utimes"
@@ -52,18 +55,12 @@ def allow_syscalls(syscalls: SyscallFilter, grant: Grant, *, is_alone: bool) -> 
 
     `is_alone` means that it has separate mount, PID and network namespaces.
     """
-    syscalls.allow(_BASIC)
-    syscalls.allow("prlimit64", (0, ALL_BITS, 0))
-    for request in _IOCTLS:
-        syscalls.allow("ioctl", (1, ALL_BITS, request))
-    for command in _FCNTLS:
-        syscalls.allow("fcntl", (1, ALL_BITS, command))
+    _allow_basic(syscalls)
+    syscalls.allow(_PROCESSES_AND_FILES)
     # A fourth access mode needs no rights from Landlock, but can truncate a file before Linux 6.2.
     for mode in (os.O_RDONLY, os.O_WRONLY, os.O_RDWR):
         syscalls.allow("open", (1, os.O_ACCMODE, mode))
         syscalls.allow("openat", (2, os.O_ACCMODE, mode))
-    # A datagram socket can send to any address, even if it is part of a pair.
-    syscalls.allow("socketpair", (0, ALL_BITS, _AF_UNIX), (1, _TYPE_BITS, _SOCK_STREAM))
     if is_alone:
         syscalls.allow("getpgid getsid kill openat2 setpgid setsid tgkill")
     else:
@@ -78,6 +75,28 @@ def allow_syscalls(syscalls: SyscallFilter, grant: Grant, *, is_alone: bool) -> 
         syscalls.skip(_TIMES, 0)
     if grant.network:
         _allow_connections(syscalls)
+
+
+def allow_interpreter_syscalls(syscalls: SyscallFilter) -> None:
+    """Add the system calls with which Python imports modules and connects to servers."""
+    _allow_basic(syscalls)
+    changes = os.O_ACCMODE | os.O_CREAT | os.O_TRUNC
+    syscalls.allow("open", (1, changes, os.O_RDONLY))
+    syscalls.allow("openat", (2, changes, os.O_RDONLY))
+    # abort(3) signals its own thread.
+    syscalls.allow("tgkill", (0, ALL_BITS, os.getpid()))
+    _allow_connections(syscalls)
+
+
+def _allow_basic(syscalls: SyscallFilter) -> None:
+    syscalls.allow(_BASIC)
+    syscalls.allow("prlimit64", (0, ALL_BITS, 0))
+    for request in _IOCTLS:
+        syscalls.allow("ioctl", (1, ALL_BITS, request))
+    for command in _FCNTLS:
+        syscalls.allow("fcntl", (1, ALL_BITS, command))
+    # A datagram socket can send to any address, even if it is part of a pair.
+    syscalls.allow("socketpair", (0, ALL_BITS, _AF_UNIX), (1, _TYPE_BITS, _SOCK_STREAM))
 
 
 def _allow_connections(syscalls: SyscallFilter) -> None:
