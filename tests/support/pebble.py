@@ -44,7 +44,7 @@ class Pebble:
     """Stops Pebble for the duration of a block. It then has a new root, and no accounts."""
 
 
-def _free_ports(host: str, number: int) -> list[int]:
+def find_free_ports(host: str, number: int) -> list[int]:
     sockets = [socket.create_server((host, 0)) for _ in range(number)]
     ports = [sock.getsockname()[1] for sock in sockets]
     for sock in sockets:
@@ -52,10 +52,10 @@ def _free_ports(host: str, number: int) -> list[int]:
     return ports
 
 
-def _write_identity(directory: Path, host: str) -> tuple[Path, Path]:
-    """Write a self-signed certificate and key for Pebble's address, and return their paths."""
+def write_identity(directory: Path, host: str, server: str) -> tuple[Path, Path]:
+    """Write a self-signed certificate and key for a server's address, and return their paths."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "pebble")])
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, server)])
     now = datetime.datetime.now(datetime.UTC)
     address = x509.IPAddress(ipaddress.ip_address(host))
     certificate = (
@@ -70,7 +70,7 @@ def _write_identity(directory: Path, host: str) -> tuple[Path, Path]:
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(key, hashes.SHA256())
     )
-    chain, private = directory / "pebble.pem", directory / "pebble-key.pem"
+    chain, private = directory / f"{server}.pem", directory / f"{server}-key.pem"
     pem = serialization.Encoding.PEM
     chain.write_bytes(certificate.public_bytes(pem))
     plain = serialization.NoEncryption()
@@ -87,8 +87,8 @@ def pebble(
     host: str = HOST,
 ) -> Iterator[Pebble]:
     """Run a CA at `host` that validates the challenges for every name at `address`."""
-    chain, private = _write_identity(directory, host)
-    api, management, dns, control = _free_ports(host, 4)
+    chain, private = write_identity(directory, host, "pebble")
+    api, management, dns, control = find_free_ports(host, 4)
     config = {
         "listenAddress": f"{host}:{api}",
         "managementListenAddress": f"{host}:{management}",
