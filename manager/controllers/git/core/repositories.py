@@ -17,7 +17,9 @@ class Remote(Struct, frozen=True, kw_only=True):
     spec: GitSpec
     credentials: GitCredentials = GitCredentials()
     is_admin: bool = False
-    """Whether an admin chose the URL."""
+    """Whether an admin chose the URL, which may then lead to a loopback or link-local address."""
+    owner: str = ""
+    """The user for whom it is read. Users have separate shares of the child processes."""
 
 
 class Head(Struct, frozen=True, kw_only=True):
