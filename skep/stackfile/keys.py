@@ -132,6 +132,7 @@ BUILD = Section(
     ),
 )
 BUILD_SECRET = Section("a secret", supported=_set("source target uid gid mode"))
+AUTO_UPDATE = _options("x-auto-update")
 AUTOSCALE = _options("x-autoscale")
 QUEUE = _options("x-autoscale.queue")
 BACKUP = _options("x-backup", "before after")

@@ -27,7 +27,17 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
-from skep.stackfile import autoscale, backups, budgets, container, jobs, keys, nodes, run
+from skep.stackfile import (
+    auto_update,
+    autoscale,
+    backups,
+    budgets,
+    container,
+    jobs,
+    keys,
+    nodes,
+    run,
+)
 from skep.stackfile.affinity import with_full_names
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
@@ -221,6 +231,7 @@ def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
         settings["task.run.ready"] = fields.read("x-ready", read_ready, None)
     if "x-safe-to-stop" in fields:
         settings["task.run.safe_to_stop"] = fields.read("x-safe-to-stop", read_safe_to_stop, None)
+    settings["auto_update"] = fields.read(auto_update.KEY, auto_update.read_auto_update, None)
     settings["autoscale"] = fields.read(autoscale.KEY, autoscale.read_autoscale, None)
     if budgets.KEY in fields:
         settings["disruption_budget"] = fields.read(budgets.KEY, budgets.read_budget, None)

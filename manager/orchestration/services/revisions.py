@@ -526,14 +526,15 @@ def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus |
 
 
 def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Return whether two specs differ only in scaling, restart policy and stop policy.
+    """Return whether two specs differ only in scaling, automatic updates, restarts and stops.
 
     Such a change does not resume a paused update.
     """
     run = with_stop_policy(old.task.run, stop_policy(new.task.run))
     run = replace(run, safe_to_stop=new.task.run.safe_to_stop)
     same = replace(old.task, run=run, restart=new.task.restart)
-    return replace(old, task=same, replicas=new.replicas, autoscale=new.autoscale) == new
+    old = replace(old, autoscale=new.autoscale, auto_update=new.auto_update)
+    return replace(old, task=same, replicas=new.replicas) == new
 
 
 def _new_update_status(

@@ -11,6 +11,7 @@ import re
 from skep.domain.base import Pairs, Struct, encode, replace
 from skep.domain.checks import groups
 from skep.domain.checks.affinity import check_affinity
+from skep.domain.checks.auto_update import check_auto_update
 from skep.domain.checks.autoscale import check_autoscale
 from skep.domain.checks.backups import check_backup
 from skep.domain.checks.budgets import check_budget, find_group_conflicts
@@ -140,6 +141,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
     check_affinity(spec, field)
     check_budget(spec, field)
     check_backup(spec, field)
+    check_auto_update(spec, field)
     check_autoscale(spec, field)
     check_sleep(spec, field)
     check_members(spec, field)

@@ -33,7 +33,7 @@ CONTAINED = frozenset[str]().union(
         "services.",
         """mode replicas update.* rollback.* endpoint_mode exposed.* max_concurrent
         time_limit_ns written_defaults fencing routes.path routes.port routes.tls has_members
-        disruption_budget.* backup.* autoscale.*""",
+        disruption_budget.* backup.* autoscale.* auto_update.*""",
     ),
     _paths(
         "services.canary.",

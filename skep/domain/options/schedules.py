@@ -24,7 +24,7 @@ def _parse_missed_fires(text: str) -> int | None:
     raise values.BadValue(f"must be 'one', 'skip' or a duration such as 10m, got '{text[:40]}'")
 
 
-_MISSED_FIRES = Type(
+MISSED_FIRES = Type(
     metavar="one|skip|DURATION",
     parse=_parse_missed_fires,
     write=lambda ns: "skip" if ns == SKIP_DEADLINE_NS else values.duration_text(ns),
@@ -46,7 +46,7 @@ SCHEDULE = (
         "schedule-concurrency", help="action when a run is due while an earlier one is still active"
     )
     .allow_deployers(),
-    Option("deadline_ns", _MISSED_FIRES, "missed_fires")
+    Option("deadline_ns", MISSED_FIRES, "missed_fires")
     .with_flag(
         "schedule-missed-fires",
         help="catch up on one missed run, on none, or on all that were due within DURATION",

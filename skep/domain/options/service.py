@@ -18,6 +18,7 @@ from collections.abc import Iterator
 
 from skep.domain.options import confinement
 from skep.domain.options.affinity import AFFINITY
+from skep.domain.options.auto_update import AUTO_UPDATE
 from skep.domain.options.autoscale import AUTOSCALE, AUTOSCALE_DEFAULTS
 from skep.domain.options.backups import BACKUP, BACKUP_DEFAULTS
 from skep.domain.options.budgets import BUDGET
@@ -64,6 +65,7 @@ from skep.domain.options.types import (
     memory,
     number,
 )
+from skep.domain.spec.auto_update import AutoUpdateSpec
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.modes import REPLICAS_LIMIT
 from skep.domain.spec.service import (
@@ -250,6 +252,7 @@ DEFAULT_SPEC = ServiceSpec(
     schedule=Schedule(cron=""),
     backup=BACKUP_DEFAULTS,
     autoscale=AUTOSCALE_DEFAULTS,
+    auto_update=AutoUpdateSpec(),
 )
 # Fields that are set by Skep or outside this table.
 _INTERNAL_OPTIONS = tuple(
@@ -392,6 +395,7 @@ SERVICE = (
     *TRIGGERS,
     *within("disruption_budget", "x-disruption-budget.", "", BUDGET),
     *within("backup", "x-backup.", "", BACKUP),
+    *within("auto_update", "x-auto-update.", "", AUTO_UPDATE),
     *within("autoscale", "x-autoscale.", "", AUTOSCALE, "autoscale-"),
     Option("task.stop_after_disconnect_ns", ON_DISCONNECT, "x-on-disconnect")
     .with_flag(

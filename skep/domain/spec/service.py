@@ -12,6 +12,7 @@ from typing import Annotated
 
 from skep.domain.base import SECOND_NS, Pairs, Struct, replace
 from skep.domain.confidential import Conceal, Confidential
+from skep.domain.spec.auto_update import AutoUpdateSpec
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.canary import NO_CANARY, CanaryPolicy
@@ -503,6 +504,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     """If set, the leader adjusts `replicas`, and deploys and rollbacks preserve it."""
     canary: CanaryPolicy = NO_CANARY
     """The update strategy, and the settings of canary and blue-green releases."""
+    auto_update: AutoUpdateSpec | None = None
+    """If set, the leader releases the new images of the service's tag on a schedule."""
 
     @property
     def can_sleep(self) -> bool:

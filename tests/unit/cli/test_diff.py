@@ -11,6 +11,7 @@ import msgspec
 from skep.domain.base import replace
 from skep.domain.options.autoscale import AUTOSCALE_DEFAULTS
 from skep.domain.options.backups import BACKUP_DEFAULTS
+from skep.domain.spec.auto_update import AutoUpdateSpec
 from skep.domain.spec.autoscale import QueueSpec
 from skep.domain.spec.canary import DEFAULT_STEPS, CanaryPolicy, CanaryPromotion
 from skep.domain.spec.container import (
@@ -82,6 +83,7 @@ FULL = ServiceSpec(
     canary=CanaryPolicy(promote=CanaryPromotion.AUTO, steps=DEFAULT_STEPS),
     backup=replace(BACKUP_DEFAULTS, volumes=("/data",)),
     autoscale=replace(AUTOSCALE_DEFAULTS, queue=QueueSpec(command=("length",))),
+    auto_update=AutoUpdateSpec(schedule="@daily", deadline_ns=10**9),
     name="web",
     disruption_budget=DisruptionBudget(group="db"),
     update=POLICY,

@@ -70,7 +70,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     },
     "ServiceSpec": {
         B.PARTS: """task ports update rollback exposed schedule routes disruption_budget backup
-            autoscale canary""",
+            autoscale canary auto_update""",
         B.TASKS: "mode replicas max_concurrent",
         B.SPEC: "name labels endpoint_mode written_defaults fencing time_limit_ns has_members",
     },
@@ -168,6 +168,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
         B.RECLAIMED: "history",
         B.SPEC: "zone deadline_ns manual",
     },
+    "AutoUpdateSpec": {B.SPEC: "schedule timezone deadline_ns stable_for_ns accept_risk"},
     "DisruptionBudget": {B.SPEC: "max_unavailable group"},
     "Dependency": {B.SPEC: "service on condition is_required is_restarted"},
     "BackupSpec": {

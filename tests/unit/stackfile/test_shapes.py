@@ -131,7 +131,7 @@ def test_every_key_is_covered() -> None:
     # Networks, containers, jobs, routes, hooks, backups, dependencies and env files have separate
     # tests.
     covered |= {"env_file", "depends_on", "x-max-concurrent", "x-time-limit", "x-http", "x-backup"}
-    covered |= {"x-disruption-budget", "x-autoscale", "x-affinity", "triggers"}
+    covered |= {"x-disruption-budget", "x-autoscale", "x-auto-update", "x-affinity", "triggers"}
     covered |= {"steps", "test_host", "keep_old", "latency"}
     covered |= {"pre_start", "post_start", "pre_stop"}
     covered |= {"x-members", "x-ready", "x-safe-to-stop", "x-probe"}
