@@ -59,6 +59,7 @@ def list_optional_children(
         defer("routes", partial(_create_route_monitor, history), {Service: _needs_route_monitor}),
         defer("notifications", _create_notifier, {NotificationChannel: bool}),
         defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
+        defer("auto-update", partial(_create_auto_updater, connect), {Service: _follows_tag}),
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
         defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
         defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
@@ -119,6 +120,16 @@ def _create_autoscaler(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.controllers.autoscaler.actor import Autoscaler
 
     return Autoscaler(execs, keys, term)
+
+
+def _follows_tag(service: Service) -> bool:
+    return service.spec.auto_update is not None or service.auto_update is not None
+
+
+def _create_auto_updater(connect: Connect, execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.controllers.auto_update.actor import AutoUpdater
+
+    return AutoUpdater(execs.env, keys, execs.store, term, connect=connect)
 
 
 def _create_sleep_controller(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -48,6 +48,7 @@ from skep.domain.messages import (
 )
 from skep.domain.rows import (
     analysis,
+    auto_updates,
     busy_stops,
     copies,
     datapaths,
@@ -86,6 +87,7 @@ from skep.domain.rows import reboots as rebootsrows
 from skep.domain.rows import restores as restorerows
 from skep.domain.rows import sleep as sleeprows
 from skep.domain.spec import (
+    auto_update,
     autoscale,
     canary,
     container,
@@ -173,6 +175,8 @@ MODULES = (
     peers,
     recovery,
     paths,
+    auto_update,
+    auto_updates,
     autoscale,
     autoscalerows,
     canary,

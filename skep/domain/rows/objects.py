@@ -29,6 +29,7 @@ from skep.domain.base import (
 from skep.domain.confidential import Confidential
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.principal import UNKNOWN_PRINCIPAL, DataRestriction, Principal
+from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.busy_stops import BusyStops
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
@@ -292,6 +293,8 @@ class Service(Object, frozen=True, kw_only=True):
     """The hostnames on which a substantial share of the service's requests is failing."""
     busy_stops: BusyStops | None = None
     """The tasks that were stopped with busy connections, if there have been any."""
+    auto_update: AutoUpdateStatus | None = None
+    """The pending automatic update. Absent if the service runs the latest image of its tag."""
 
     @property
     def is_sleeping(self) -> bool:

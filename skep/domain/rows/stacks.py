@@ -5,6 +5,8 @@ from __future__ import annotations
 from skep.domain.base import NodeId, ServiceId, StackId, Struct
 from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.domain.rows.objects import Object, RecordedImage
+from skep.domain.rows.auto_updates import FailedImage
+from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import PartialRollback, RevisionOutcome, ServiceChange, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -98,6 +100,8 @@ class Stack(Object, frozen=True, kw_only=True):
     """The revision at which all services were last taken down, or 0."""
     removed_images: tuple[RecordedImage, ...] = ()
     """The images of removed services that keep their digest, if no `Volume` may record it."""
+    failed_images: tuple[FailedImage, ...] = ()
+    """The images that automatic updates skip, oldest first."""
 
     @property
     def is_down(self) -> bool:

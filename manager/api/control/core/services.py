@@ -30,7 +30,7 @@ from skep.errors import CallError, Code, Rejected, invalid_field, port_details
 from skep.explain.mounts import mount_notes
 from skep.explain.port_override import can_override, is_http
 from skep.explain.text import join_names
-from skep.manager.api.control.core import autoscale
+from skep.manager.api.control.core import auto_updates, autoscale
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
@@ -156,11 +156,13 @@ def _check_neighbors(
     tx: Transaction, service: Service, old: ServiceSpec | None, *, is_rollback: bool = False
 ) -> Service:
     """Check a written service against others, update its group, and return it with all notes."""
+    auto_updates.check_in_stack(service)
     notes = check_other_writers(
         tx, {service.name: old}, adoption.authorize, is_rollback=is_rollback
     )
     if old is None or replace(old, replicas=service.spec.replicas) != service.spec:
         notes += list_consequences(tx, {service.name: old})
+        notes += auto_updates.list_notes(tx, service.stack_id, {service.name: old})
     if scaled := groups.scale_partners(tx, service):
         notes += (f"note: also scaled the rest of its group: {join_names(scaled)}",)
     start_owners(tx, service)

@@ -23,6 +23,7 @@ from skep.domain.releases import (
     with_releases_of,
 )
 from skep.domain.revisions import is_same_release
+from skep.domain.rows.auto_updates import is_image_update
 from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -30,6 +31,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain.stacks import describe_kept
+from skep.manager.api.control.core import auto_updates
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.api.control.core.services import (
     NewId,
@@ -104,6 +106,7 @@ def deploy_stack(
 
     With `is_plan`, the content of the project directory does not have to be uploaded yet.
     """
+    request = auto_updates.complete_request(tx, request)
     scope = find_scope(tx, request)
     renumber = partial(partial_deploy.renumber, whole=scope.spec, part=request.spec)
     with rejections.rewriting(tx, renumber) if request.partial else nullcontext():
@@ -156,7 +159,7 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
     is_changed = stack is not old
     _mark_abandoned_images(tx, old if request.rollback else None, request.spec, scope)
     stack = previews.extend_lifetime(tx, stack, request)
-    networks_created = deploy_networks(tx, request.spec, stack, new_id)
+    created = [] if is_image_update(tx.caller) else deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs, {network.name for network in request.spec.networks})
     data_notes = list_abandoned_data(tx, written.values(), removed, files.released)
     mounts = _ship_files(tx, request, files, scope, survey, new_id, is_plan=is_plan)
@@ -187,13 +190,14 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
         backup_notes=backup_notes,
         evidence_notes=evidence_notes,
         data_notes=data_notes,
-        spec_notes=list_consequences(tx, writer.old),
+        spec_notes=list_consequences(tx, writer.old)
+        + auto_updates.list_notes(tx, stack.id, writer.old),
         created=tuple(writer.created),
         updated=tuple(writer.updated),
         unchanged=tuple(writer.unchanged),
         removed=removed,
         retained=tuple(sorted({*names} - {*removed, *request.spec.omitted})),
-        networks_created=tuple(networks_created),
+        networks_created=tuple(created),
         scaled_down=tuple(writer.scaled_down),
         retained_jobs=tuple(writer.retained_jobs),
         preview_notes=preview_notes,

@@ -302,9 +302,12 @@ def _hide_output(value: Any) -> Any:
             value = replace(value, problems=tuple(dict.fromkeys(problems)))
         case StackRevision():
             value = replace(value, message="")
-        case Service(autoscale=autoscale, sleep=sleep) if autoscale or sleep:
+        case Service(autoscale=autoscale, sleep=sleep, auto_update=update) if (
+            autoscale or sleep or update
+        ):
             # These fields describe the owner's quota.
             autoscale = autoscale and replace(autoscale, limit=autoscale.limit and PLACEHOLDER)
             sleep = sleep and replace(sleep, wake_blocker=sleep.wake_blocker and PLACEHOLDER)
-            value = replace(value, autoscale=autoscale, sleep=sleep)
+            update = update and replace(update, error=update.error and PLACEHOLDER)
+            value = replace(value, autoscale=autoscale, sleep=sleep, auto_update=update)
     return drop_task_text(value)

@@ -16,6 +16,8 @@ from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.images.core.digests import image_of
 
 CHECK_INTERVAL_NS = 6 * 3600 * SECOND_NS
+# An automatic update must not release a digest that the tag has long since left.
+AUTO_UPDATE_INTERVAL_NS = 900 * SECOND_NS
 # A list of tags can take a hundred requests, and nothing is deployed from it.
 TAGS_INTERVAL_NS = 24 * 3600 * SECOND_NS
 # A result expires this long after the next check was due, which may have to wait for its turn.
@@ -26,7 +28,7 @@ NOT_CHECKED = "not checked yet"
 
 def get_check_interval_ns(spec: ServiceSpec) -> int:
     """Return how often a service's tag must be checked. A shared tag gets the shortest interval."""
-    return CHECK_INTERVAL_NS
+    return CHECK_INTERVAL_NS if spec.auto_update is None else AUTO_UPDATE_INTERVAL_NS
 
 
 def are_checks_enabled(view: View) -> bool:

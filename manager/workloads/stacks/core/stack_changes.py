@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.releases import with_preserved_fields
+from skep.domain.rows.auto_updates import is_image_update
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
@@ -62,7 +63,8 @@ def apply_change(
         return ""
     spec = specs[change.name]
     if service is not None:
-        spec = with_preserved_fields(spec, service.spec, stack.spec.preserve_replicas)
+        kept = (spec.name,) if is_image_update(tx.caller) else stack.spec.preserve_replicas
+        spec = with_preserved_fields(spec, service.spec, kept)
     elif any(existing.name == spec.name for existing in tx.all(Service)):
         return "a service with this name already exists outside this stack; choose another name"
     if problem := find_conflict(tx, spec):

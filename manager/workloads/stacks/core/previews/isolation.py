@@ -55,15 +55,17 @@ def isolate(view: View, request: DeployStackRequest) -> tuple[DeployStackRequest
     if request.preview is None:
         return request, ()
     check_request(request)
-    spec = replace(request.spec, preview_allow=())
+    services = tuple(replace(service, auto_update=None) for service in request.spec.services)
+    notes = () if services == request.spec.services else ("x-auto-update is ignored",)
+    spec = replace(request.spec, services=services, preview_allow=())
     boundary = Boundary(view, spec.name, request.preview)
     if boundary.allows(ALL):
-        return replace(request, spec=spec), ()
+        return replace(request, spec=spec), notes
     isolator = _Isolator(boundary, spec)
     services = tuple(map(isolator.isolate_service, spec.services))
     spec = replace(spec, services=services, networks=tuple(isolator.networks.values()))
     check_stack(spec)
-    return replace(request, spec=spec), tuple(isolator.notes)
+    return replace(request, spec=spec), (*isolator.notes, *notes)
 
 
 class _Isolator:

@@ -1,0 +1,1 @@
+"""Automatic image updates for services with `x-auto-update`."""
