@@ -18,14 +18,15 @@ from skep.domain.rows.image_checks import ImageCheck
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.users import User
-from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
+from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, UpdateStrategy
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.order import Condition
 from skep.domain.spec.preview import PreviewSpec
-from skep.domain.spec.service import FailureAction, HttpRoute, ServiceMode, StackSpec, UpdatePolicy
+from skep.domain.spec.service import FailureAction, ServiceMode, StackSpec, UpdatePolicy
 from skep.errors import CallError, Rejected
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack, take_down_stack
+from skep.manager.controllers.notifications.core.workloads import Workloads
 from skep.manager.database.store.core.authors import LOCAL, delegate
 from skep.manager.operations.core.claims import on_service
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
@@ -56,6 +57,11 @@ def roll_back_stack(stage: UpdateStage, to: int = 0) -> None:
     rows = {row.number: row for row in revisions_of(stage.store.tables, stack)}
     options = {"rollback_to": to} if to else {"undo_from": stack.revision}
     stage.deploy(rows[to or stack.revision].spec, rollback=True, prune=True, **options)
+
+
+def list_alerts(stage: UpdateStage) -> list[str]:
+    conditions = Workloads(stage.store.tables, stage.store.wall_ns).observe()
+    return [item.title for item in conditions if item.state.value == "failing"]
 
 
 def update_to(stage: UpdateStage, number: int, index: int = 0) -> None:
@@ -232,6 +238,7 @@ def test_check_must_be_current(stage: UpdateStage, problem: str) -> None:
     stage.elapse(7200, 300)
     assert stage.image() != 2
     assert stage.pending().reason == "the latest image for web is unknown"
+    assert list_alerts(stage) == ["Automatic update of service web has been waiting for a day"]
 
 
 _Unblock = Callable[[], object]
@@ -264,9 +271,8 @@ def change_other(**changes: Any) -> Callable[[UpdateStage], _Unblock]:
     return run
 
 
-ROUTES = (HttpRoute(host="a.example.org"),)
 PAUSE = UpdatePolicy(failure_action=FailureAction.PAUSE)
-CANARY = CanaryPolicy(strategy=UpdateStrategy.CANARY)
+CANARY = CanaryPolicy(strategy=UpdateStrategy.CANARY, promote=CanaryPromotion.MANUAL)
 
 
 @pytest.mark.parametrize(
@@ -276,7 +282,7 @@ CANARY = CanaryPolicy(strategy=UpdateStrategy.CANARY)
         (claim_service, "an operation is in progress: backup"),
         (stop_dependency, "its dependency db is stopped"),
         (change_other(image_number=BAD, update=PAUSE), "the release of revision 2 is paused"),
-        (change_other(canary=CANARY, routes=ROUTES), "the release of other is awaiting approval"),
+        (change_other(canary=CANARY), "the release of other is awaiting approval"),
     ],
 )
 def test_update_waits_and_is_made_up(
@@ -284,7 +290,6 @@ def test_update_waits_and_is_made_up(
 ) -> None:
     others = [app(name, image=f"{name}:1", auto_update=None) for name in ("db", "other")]
     order = (after("web", "db", Condition.HEALTHY),)
-    others[1] = replace(others[1], routes=ROUTES)
     stage.release(shop(app(auto_update=NIGHTLY), *others, dependencies=order))
     unblock = block(stage)
     stage.push(2)
@@ -321,7 +326,7 @@ def test_group_without_rollback_is_updated_only_at_accepted_risk(
     stage: UpdateStage, changes: dict[str, Any], risk: str
 ) -> None:
     [warning] = stage.release(shop(app(), app("db", **changes)))
-    assert warning.startswith(f"warning: x-auto-update only notifies for db and web: db {risk}")
+    assert warning.startswith(f"warning: x-auto-update only notifies for db, web: db {risk}")
     update_to(stage, 2)
     assert (stage.stack().revision, stage.pending().state) == (1, State.NOTIFY_ONLY)
     assert stage.release(shop(app(), app("db", auto_update=RISKY, **changes))) == ()
@@ -358,9 +363,11 @@ def test_error_stays_until_another_user_takes_over(stage: UpdateStage) -> None:
     status = stage.pending()
     assert (stage.image(), status.error) == (1, "user 'anna' no longer exists")
     assert status.due_at_ns > status.failed_at_ns + 1400 * MINUTE_NS
+    title = "Automatic update of service web failed"
+    assert list_alerts(stage) == [title]
     stage.release(shop(app()), ROOT)
     stage.elapse()
-    assert (stage.image(), stage.service().auto_update) == (2, None)
+    assert (stage.image(), stage.service().auto_update, list_alerts(stage)) == (2, None, [])
 
 
 def test_transaction_rejects_an_update_that_a_deploy_has_overtaken(stage: UpdateStage) -> None:

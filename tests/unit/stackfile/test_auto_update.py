@@ -7,6 +7,7 @@ import pytest
 from skep.domain.base import SECOND_NS
 from skep.domain.spec.auto_update import AutoUpdateSpec
 from tests.unit.stackfile.files import container, load, load_errors
+from tests.unit.stackfile.test_build import load_error
 
 DAILY = "x-auto-update: {schedule: '@daily'}"
 
@@ -36,7 +37,6 @@ def test_all_keys() -> None:
         ("image: a, x-autoupdate: {}", "did you mean 'x-auto-update'?"),
         (f"image: 'a:1@sha256:{'0' * 64}', {DAILY}", "pinned to a digest"),
         (f"image: a, pull_policy: never, {DAILY}", "pull_policy is 'never'"),
-        (f"build: ., {DAILY}", "built or pushed through Skep"),
         (f"command: a, x-engine: process, {DAILY}", "runs as a process"),
     ],
 )
@@ -44,3 +44,8 @@ def test_key_that_cannot_work_is_rejected(definition: str, message: str) -> None
     [error] = load_errors(f"x-engine: docker\nservices:\n  web: {{{definition}}}\n")
     assert message in error
     assert "x-auto" in error or "schedule" in error
+
+
+def test_built_image_is_rejected() -> None:
+    error = load_error(f"services:\n  web: {{build: ., {DAILY}}}\n")
+    assert "x-auto-update: has no tag to follow, because the image is built" in error

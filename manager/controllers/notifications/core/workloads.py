@@ -7,6 +7,7 @@ from functools import partial
 
 from skep.domain.base import SECOND_NS
 from skep.domain.crashes import CrashFinder, is_crash
+from skep.domain.rows.auto_updates import AutoUpdateState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.notifications import Incident
 from skep.domain.rows.objects import Service, Task
@@ -16,6 +17,7 @@ from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import StackSpec
 from skep.domain.stackstatus import has_failed
 from skep.explain import failing_requests
+from skep.explain.auto_updates import describe_auto_update
 from skep.explain.canary import describe_release
 from skep.explain.instances import is_incomplete, list_awaited
 from skep.manager.controllers.notifications.core.conditions import Condition, State
@@ -37,6 +39,8 @@ STARTUP_DELAY_S = 300.0
 REQUESTS_DELAY_S = 45.0
 # A backup, restore or move that stops a service for longer than this may be stuck.
 HOLD_LIMIT_S = 1800.0
+# Automatic updates must not stop silently, for example because credentials have expired.
+AUTO_UPDATE_DELAY_S = 86_400.0
 
 
 def is_node_down(view: View, node_id: str | None) -> bool:
@@ -62,6 +66,8 @@ class Workloads:
             owner = self._view.get(Stack, service.stack_id or "")
             if not _is_monitored(owner, service):
                 continue
+            if service.spec.auto_update is not None:
+                yield _check_auto_update(service)
             if service.spec.is_scheduled:
                 yield self._check_job(service, owner)
             elif not service.spec.mode.is_job:
@@ -231,6 +237,18 @@ def _check_canary(service: Service) -> Condition:
     )
     title = f"Release of service {name} is paused for {cause}"
     return Condition(key, State.FAILING, title, lambda: lines, 0.0, f"{service.revision} {cause}")
+
+
+def _check_auto_update(service: Service) -> Condition:
+    key, status = f"auto-update/{service.id}", service.auto_update
+    subject = f"Automatic update of service {service.name}"
+    if status is None or not (status.error or status.state is AutoUpdateState.WAITING):
+        return Condition(key, State.HEALTHY, f"{subject} is no longer blocked")
+    lines = (describe_auto_update(status), "Details: skep image outdated")
+    if status.error:
+        return Condition(key, State.FAILING, f"{subject} failed", lambda: lines, stage="failed")
+    title = f"{subject} has been waiting for a day"
+    return Condition(key, State.FAILING, title, lambda: lines, AUTO_UPDATE_DELAY_S)
 
 
 def _is_monitored(stack: Stack | None, service: Service | None = None) -> bool:

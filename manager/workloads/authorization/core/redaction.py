@@ -302,10 +302,9 @@ def _hide_output(value: Any) -> Any:
             value = replace(value, problems=tuple(dict.fromkeys(problems)))
         case StackRevision():
             value = replace(value, message="")
-        case Service(autoscale=autoscale, sleep=sleep, auto_update=update) if (
-            autoscale or sleep or update
-        ):
+        case Service() if value.autoscale or value.sleep or value.auto_update:
             # These fields describe the owner's quota.
+            autoscale, sleep, update = value.autoscale, value.sleep, value.auto_update
             autoscale = autoscale and replace(autoscale, limit=autoscale.limit and PLACEHOLDER)
             sleep = sleep and replace(sleep, wake_blocker=sleep.wake_blocker and PLACEHOLDER)
             update = update and replace(update, error=update.error and PLACEHOLDER)
