@@ -209,6 +209,13 @@ def test_another_platform_is_no_update(stage: UpdateStage) -> None:
     assert (stage.stack().revision, stage.service().auto_update) == (1, None)
 
 
+def test_update_waits_for_the_platform_in_use(stage: UpdateStage) -> None:
+    stage.release(shop(app()))
+    stage.tag = digest(2), (("s390x", digest(2)),)
+    stage.elapse()
+    assert stage.pending().reason == "the new image is not available for amd64"
+
+
 def test_tag_must_be_stable(stage: UpdateStage) -> None:
     stage.release(shop(app(auto_update=replace(OFTEN, stable_for_ns=2 * MINUTE_NS))))
     update_to(stage, 2)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from skep.domain.base import NodeId, ServiceId, StackId, Struct
 from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
-from skep.domain.rows.objects import Object, RecordedImage
 from skep.domain.rows.auto_updates import FailedImage
-from skep.domain.rows.objects import Object
+from skep.domain.rows.objects import Object, RecordedImage
 from skep.domain.rows.updates import PartialRollback, RevisionOutcome, ServiceChange, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import ServiceSpec, StackSpec

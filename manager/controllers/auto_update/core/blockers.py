@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from skep.domain.base import Pairs
 from skep.domain.groups import owners_of
+from skep.domain.options.constraints import normalize_architecture, runs_natively
 from skep.domain.releases import step_jobs
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import ClaimResource, Operation
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import architectures_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.resources.core.status import service_view
@@ -29,6 +33,21 @@ def find_blocker(
         or next(_list_operations(view, moving), "")
         or next(_list_unavailable(view, stack, moving), "")
     )
+
+
+def find_missing_platform(view: View, service: Service, platforms: Pairs) -> str:
+    """Return why a new image cannot run where a service does, or "" if it can.
+
+    The platforms of an image are often published one at a time.
+    """
+    old, new = service.spec.task.run.image_architectures, architectures_of(platforms)
+    tasks = (task for task in view.tasks_of_service(service.id) if task.is_wanted)
+    for node in filter(None, (view.get(Node, task.node_id or "") for task in tasks if new)):
+        machine = normalize_architecture(node.description.arch)
+        had, has = (any(runs_natively(name, machine) for name in names) for names in (old, new))
+        if had and not has:
+            return f"the new image is not available for {machine}"
+    return ""
 
 
 def _list_undecided(stack: Stack, services: Sequence[Service]) -> Iterator[str]:

@@ -179,6 +179,8 @@ class _Planner:
         # Only a check shows that the tag has not moved again.
         stable_for_ns = check.checked_at_ns - check.changed_at_ns
         reason = blockers.find_blocker(view, self._stack, self._services, moving)
+        for service in moving:
+            reason = reason or blockers.find_missing_platform(view, service, check.platforms)
         if not reason and stable_for_ns < max(item.stable_for_ns for item in settings):
             reason = "the tag has moved too recently (see stable_for)"
         if not reason and self.update is not None:
