@@ -55,11 +55,10 @@ def _add_secret(cursor: Cursor, hidden: HiddenValue, secrets: Files) -> str:
     """Define the secret for a variable if necessary, and return its key."""
     data = UNKNOWN if hidden.value is None else hidden.value.encode(errors="surrogateescape")
     origin = Origin("environment", hidden.name)
-    names = {file.name for file in secrets.by_key.values()}
     for number in itertools.count(1):
         key = _make_key(hidden, number, NAME_LIMIT - len(secrets.stack_name) - 1)
         name, existing = f"{secrets.stack_name}_{key}", secrets.by_key.get(key)
-        if existing is None and name not in names:
+        if existing is None and all(file.name != name for file in secrets.by_key.values()):
             secrets.by_key[key] = ParsedFile(name, cursor, data, origin=origin)
             break
         if existing is not None and (existing.origin, existing.data) == (origin, data):

@@ -91,8 +91,8 @@ class Decryptor:
             types = f"--input-type {file.format} --output-type {file.format}"
             raise SopsError(
                 "the file's MAC does not match its values, probably because of a merge; review its "
-                f"history, and if the changes are yours, run: sops rotate --ignore-mac --in-place "
-                f"{types} {shlex.quote(path)}"
+                "history, and if the changes are yours, run: sops --rotate --ignore-mac "
+                f"--in-place {types} {shlex.quote(path)}"
             ) from None
         if find_encrypted_text(plaintext) is not None:
             raise SopsError(
