@@ -51,6 +51,7 @@ from skep.domain.releases import list_image_jobs, with_release
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.shipments import NO_CHOICES, FileChoices
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.secret_variables import variable_secrets
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
@@ -213,7 +214,9 @@ class Stacks(StackLifecycle):
             is_dirty=is_dirty,
         )
         plan = PlanStackRequest(deploy=request, configs=tuple(configs), secrets=tuple(secrets))
-        if (configs or secrets) and (keep_images or promotion is not None or preview is not None):
+        # An encrypted file can define enough secrets to exceed a quota halfway through.
+        has_variables = any(variable_secrets(service.task.run) for service in spec.services)
+        if (configs or secrets) and (keep_images or has_variables or promotion or preview):
             # A rejected deploy must not leave configs and secrets behind.
             dry_run = replace(request, resolve_image=ResolveImage.NEVER)
             await request_plan(self._caller, replace(plan, deploy=dry_run))

@@ -7,6 +7,7 @@ wrong. Whatever sops is known to have damaged is rejected here, so that no key i
 from __future__ import annotations
 
 import enum
+import itertools
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -79,8 +80,9 @@ class EncryptedFile(NamedTuple):
     @property
     def is_binary(self) -> bool:
         """Whether the original was encrypted as a whole, and is the value of the only key."""
+        paths = [path for path, _ in itertools.islice(self.list_values(), 2)]
         is_flat = self.format is Format.DOTENV or isinstance(self.content.get(_BINARY_KEY), str)
-        return is_flat and [path for path, _ in self.list_values()] == [(_BINARY_KEY,)]
+        return is_flat and paths == [(_BINARY_KEY,)]
 
     def list_values(self) -> Iterator[tuple[KeyPath, str]]:
         """Yield each value with its keys, in the order of the file."""
@@ -93,16 +95,16 @@ class EncryptedFile(NamedTuple):
                 yield (name,), value.replace("\\n", "\n")
 
 
-def list_leaves(tree: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+def list_leaves(tree: Any, path: KeyPath = (), depth: int = 0) -> Iterator[tuple[KeyPath, Any]]:
     """Yield the scalars of a tree with their keys. As in sops, list indexes are not keys."""
-    if len(path) > nodes.DEPTH_LIMIT:
+    if depth > nodes.DEPTH_LIMIT:
         raise SopsError(f"the file is nested more than {nodes.DEPTH_LIMIT} levels deep")
     if isinstance(tree, dict):
         for key, value in tree.items():
-            yield from list_leaves(value, (*path, key))
+            yield from list_leaves(value, (*path, key), depth + 1)
     elif isinstance(tree, list):
         for item in tree:
-            yield from list_leaves(item, path)
+            yield from list_leaves(item, path, depth + 1)
     else:
         yield path, tree
 

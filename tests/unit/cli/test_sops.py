@@ -9,9 +9,11 @@ import pytest
 
 from skep import client
 from skep.cli.errors import Exit
+from skep.client.adapters import stackfiles
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SecretSpec
+from skep.stackfile.sops import age_decryptor
 from skep.ui import stacks
 from skep.ui.calls import BadRequest
 from tests.support.inprocess import ADDRESSES
@@ -24,6 +26,7 @@ services:
   web: {command: serve, environment: {URL: "db://app:${PW:?}@db"}}
   mail: {command: send, environment: [TOKEN]}
 """
+MISSING = "secrets: {gone: {external: true}}"
 PREVIEW = "deploy --preview pr1 --env SOPS_AGE_KEY"
 
 
@@ -50,6 +53,16 @@ def test_a_deploy_without_sops_changes_nothing(project: Shell) -> None:
     assert project.skep("deploy") == Exit.USAGE
     assert ".env:1:1: the file is encrypted with sops, which cannot be run" in project.err
     assert not [*project.cluster.all(Service), *project.cluster.all(Secret)]
+
+
+def test_a_rejected_deploy_leaves_no_secrets(
+    project: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stackfiles, "user_decryptor", lambda _: age_decryptor(IDENTITY))
+    project.file(FILE.replace("[TOKEN]", """['A={{secret "gone"}}']""") + MISSING, "compose.yaml")
+    assert project.skep("deploy") != 0
+    assert "gone" in project.err
+    assert not project.cluster.all(Secret)
 
 
 def test_only_services_with_a_changed_value_are_updated(project: Shell) -> None:

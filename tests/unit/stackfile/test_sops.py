@@ -261,6 +261,7 @@ def merge_sides() -> bytes:
         (PASSWORD.replace(b"PW=", b"RENAMED=", 1), "a value cannot be decrypted"),
         (b"<<<<<<< HEAD\n" + PASSWORD, "merge conflict"),
         (PASSWORD.split(b"\n")[0], "not a complete sops file"),
+        (encrypt_binary(b"x").replace(b"{", b'{"a":' + b"[" * 99 + b"]" * 99 + b",", 1), "nested"),
         (PASSWORD + PASSWORD, "not a complete sops file"),
         (PASSWORD + b"sops_key_groups__list_0__map_a=b\n", "'key_groups' is not supported"),
         (PASSWORD.split(b"\n")[0] + b"\n[sops]\n", "INI files"),
