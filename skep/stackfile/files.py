@@ -264,7 +264,7 @@ def _read_source(section: keys.Section, source: str, cursor: Cursor) -> tuple[Or
     elif problem := describe_misuse(value, cursor.path):
         if section is not keys.SECRET:
             raise cursor.error(problem)
-        value = decryptor.reveal(value)
+        value = decryptor.resolve(value)
     data = UNKNOWN if value is None else value.encode("utf-8", "surrogateescape")
     return Origin(source, variable), data
 

@@ -127,7 +127,7 @@ class Decryptor:
         if file.format is Format.JSON:
             return (json.dumps(tree, indent="\t", ensure_ascii=False) + "\n").encode()
         options: dict[str, Any] = {"sort_keys": False, "allow_unicode": True, "width": 1 << 30}
-        return yaml.dump(tree, Dumper=_Dumper, indent=4, **options).encode()
+        return str(yaml.dump(tree, Dumper=_Dumper, indent=4, **options)).encode()
 
     def hide(self, name: str, origin: str, text: str | None) -> str:
         """Return the placeholder of a variable. Raises SopsError.
@@ -136,7 +136,7 @@ class Decryptor:
         """
         if text == "":
             return ""
-        hidden = HiddenValue(name, origin, text and self.reveal(text))
+        hidden = HiddenValue(name, origin, text and self.resolve(text))
         if hidden not in self._placeholders:
             self._size += len(hidden.value or "")
             if self._size > _TOTAL_LIMIT:
@@ -151,7 +151,7 @@ class Decryptor:
             raise SopsError("the value contains invalid UTF-8; remove it")
         return self._values[placeholder]
 
-    def reveal(self, text: str) -> str | None:
+    def resolve(self, text: str) -> str | None:
         """Return a text with its placeholders resolved, or None if a value is unknown.
 
         Raises:

@@ -90,7 +90,7 @@ class Sops:
 
 def read_variables(data: bytes, decryptor: Decryptor) -> dict[str, str | None]:
     variables = stackfile.read_variables(EnvFile("file", data), {}, print, decryptor)
-    return {name: decryptor.reveal(value) for name, value in variables.items()}
+    return {name: decryptor.resolve(value) for name, value in variables.items()}
 
 
 @pytest.fixture
