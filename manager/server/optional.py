@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
@@ -10,6 +11,7 @@ from skep.domain.groups import owners_of
 from skep.domain.ingress import is_router
 from skep.domain.messages.execution import VolumeRequest
 from skep.domain.rows.backups import BackupSeries, BackupSettings
+from skep.domain.rows.image_checks import ImageCheck, RegistryUsage
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Volume
 from skep.domain.rows.operations import Operation
@@ -20,9 +22,13 @@ from skep.manager.cluster.timeseries.service import TimeSeriesService
 from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.reconciler.on_demand import RowFilters, when_row_exists
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
+from skep.manager.workloads.images.core import checks
 from skep.runtime.actor import Actor, Mailbox
 from skep.runtime.env import Stream
 from skep.runtime.supervisor import Child
+
+# A deploy has just resolved its tags, and a short-lived cluster never needs a check.
+FIRST_IMAGE_CHECK_S = 900.0
 
 _Keys = Mailbox[Hashable]
 _Factory = Callable[[ExecProxy, _Keys, int], Actor[Any]]
@@ -52,7 +58,10 @@ def list_optional_children(
         start_after = when_row_exists(execs.store, filters)
         return Child(name, keys, partial(create, execs, keys, term), start_after)
 
+    check_keys = key_queue("image-checks")
+    create_checker = partial(_create_image_checker, execs, check_keys, term)
     return [
+        Child("image-checks", check_keys, create_checker, partial(_wait_for_image_checks, execs)),
         defer("relay", _create_relay_selector, {Cluster: lambda cluster: cluster.mesh_mtu}),
         defer("instances", _create_instance_tracker, _GROUP_FILTERS),
         defer("analysis", _create_canary_judge, {Service: lambda service: service.canary}),
@@ -73,6 +82,26 @@ async def serve_archive(execs: ExecProxy, stream: Stream, request: VolumeRequest
     from skep.manager.operations.archives.api import serve
 
     await serve(execs, stream, request)
+
+
+async def _wait_for_image_checks(execs: ExecProxy) -> None:
+    """Wait until the first check is due. It can wait unless a user or a service needs it."""
+    in_use: RowFilters = {Service: checks.is_checked, ImageCheck: bool, RegistryUsage: bool}
+    await when_row_exists(execs.store, in_use)()
+    await when_row_exists(execs.store, {Cluster: lambda row: row.checks_images, ImageCheck: bool})()
+    urgent = when_row_exists(execs.store, {ImageCheck: bool, Service: _needs_frequent_checks})
+    with contextlib.suppress(TimeoutError):
+        await execs.env.clock.within(FIRST_IMAGE_CHECK_S, urgent())
+
+
+def _needs_frequent_checks(service: Service) -> bool:
+    return checks.get_check_interval_ns(service.spec) < checks.CHECK_INTERVAL_NS
+
+
+def _create_image_checker(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+    from skep.manager.controllers.image_checks.actor import ImageChecker
+
+    return ImageChecker(execs.env, keys, execs.store, term, execs.leader)
 
 
 def _create_relay_selector(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

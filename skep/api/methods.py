@@ -50,6 +50,7 @@ from skep.domain.messages import (
 )
 from skep.domain.rows import (
     datapaths,
+    image_checks,
     moves,
     nodes,
     notifications,
@@ -159,6 +160,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
             notifications.GetNotificationsRequest, notifications.NotificationStatus
         ),
         "RemoveImage": Method(control.RemoveRequest, control.RemoveResponse),
+        "CheckImages": Method(image_checks.CheckImagesRequest, image_checks.CheckImagesResponse),
         "ListImages": Method(images.ListImagesRequest, images.ListImagesResponse),
         "GetVolume": Method(control.GetRequest, files.VolumeView),
         "ListVolumes": Method(files.ListVolumesRequest, files.ListVolumesResponse),

@@ -236,6 +236,7 @@ class Cluster:
         node_timeout_s: float | None = None,
         ingress_subnet: str | None = None,
         mesh_mtu: int | None = None,
+        checks_images: bool | None = None,
     ) -> ClusterRow:
         """Update the cluster's settings. Omitted settings are unchanged.
 
@@ -246,6 +247,7 @@ class Cluster:
             ingress_subnet: A new subnet for the ingress network, or "auto" for one that no node
                 uses. This closes the connections to published ports. Tasks keep running.
             mesh_mtu: The MTU of a mesh's tunnel, in bytes.
+            checks_images: Whether the leader checks registries for newer images.
 
         Returns:
             The updated cluster object. Nodes apply network settings in the background.
@@ -261,6 +263,7 @@ class Cluster:
             node_timeout_ns=None if node_timeout_s is None else int(node_timeout_s * SECOND_NS),
             ingress_subnet=ingress_subnet,
             mesh_mtu=mesh_mtu,
+            checks_images=checks_images,
         )
         return await self._caller.call("UpdateCluster", request, ClusterRow)
 

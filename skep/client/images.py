@@ -29,10 +29,14 @@ from skep.domain.messages.images import (
     PushOutput,
     PushRequest,
 )
+from skep.domain.rows.image_checks import CheckImagesRequest, CheckImagesResponse
 from skep.domain.rows.images import Blob, Image
 from skep.errors import CallError, Rejected, StreamBroken
 
 PART_BYTES = 256 * 1024
+
+# The leader waits for checks for 40 s, and the next leader may have to wait again.
+CHECK_DEADLINE_S = 90.0
 
 
 class NoSpace(FailedPrecondition):
@@ -218,7 +222,7 @@ def _raise_for_problem(output: PushOutput) -> None:
 
 
 class Images(ResourceClient):
-    """Images in the cluster's built-in registry."""
+    """Images in the cluster's built-in registry, and checks of other registries."""
 
     async def list(self, *, allow_stale: bool = False) -> tuple[Image, ...]:
         """List images.
@@ -235,6 +239,26 @@ class Images(ResourceClient):
         """
         request = ListImagesRequest(allow_stale=allow_stale)
         return (await self._caller.call("ListImages", request, ListImagesResponse)).images
+
+    async def check(self, stack: str = "") -> int:
+        """Check registries for newer images now, as far as the rate limits allow.
+
+        The results are in the `image_status` of each service that `services.list` returns.
+
+        Args:
+            stack: Name of a stack. Defaults to all services that the caller has access to.
+
+        Returns:
+            The number of checks that had not finished after 40 seconds. They continue.
+
+        Raises:
+            Unavailable: The cluster has no leader.
+        """
+        request = CheckImagesRequest(stack=stack)
+        response = await self._caller.call_slow(
+            "CheckImages", request, CheckImagesResponse, deadline_s=CHECK_DEADLINE_S
+        )
+        return response.pending
 
     async def remove(self, image_id: str) -> RemoveResponse:
         """Remove an image.

@@ -446,9 +446,10 @@ class History(Blocking[history.History]):
 
 
 class Images(Blocking[images.Images]):
-    """Images in the cluster's built-in registry."""
+    """Images in the cluster's built-in registry, and checks of other registries."""
 
     list = blocking(images.Images.list)
+    check = blocking(images.Images.check)
     remove = blocking(images.Images.remove)
 
 

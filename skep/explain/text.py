@@ -72,6 +72,11 @@ def ago(at_s: float) -> str:
     return f"{age(time.time() - at_s)} ago"
 
 
+def format_utc(time_ns: int) -> str:
+    """Format a wall time for readers in any time zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ns // SECOND_NS))
+
+
 def format_duration(duration_ns: int) -> str:
     """Format a duration compactly, such as "0.4 s", "12 s", "3 min", "2 h" or "4 days"."""
     seconds = max(0, duration_ns) / SECOND_NS

@@ -64,6 +64,11 @@ class Response:
         self._response = response
         self._deadline = deadline
 
+    @property
+    def is_rate_limited(self) -> bool:
+        """Whether the server demands a pause before the next request."""
+        return self.status == 429 or (self.status == 503 and "Retry-After" in self.headers)
+
     async def read(self, description: str, limit_bytes: int = RESPONSE_LIMIT_BYTES) -> bytes:
         """Read the whole body. `description` identifies it in error messages.
 

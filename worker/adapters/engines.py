@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 from skep.domain.base import Struct, TaskId
 from skep.domain.messages.backups import BackupJob
 from skep.domain.messages.execution import VolumeJob
+from skep.domain.messages.session import ImageRequest, ImageResponse
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.domain.spec.storage import LOCAL
 from skep.domain.volumes import volume_name_problem
+from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.adapters.copies import DiskCopies
 from skep.worker.adapters.filling import ConfinedFiller
@@ -76,6 +78,7 @@ class Engines:
         )
         self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
         self.docker: DockerEngine | None = None
+        self._images: NodeImages | None = None
         if settings.docker:
             self.docker = _create_docker_engine(env, settings, self, dependencies)
         engines: dict[str, Engine] = {self.process.name: self.process}
@@ -95,6 +98,7 @@ class Engines:
             copies=self._create_copy_stores(env),
             shipped_files=_create_shipments(env, self.docker, dependencies, self.storage),
             pings={} if self.docker is None else {self.docker.name: self.docker.ping},
+            check_image=self._check_image,
             list_running=None if self.docker is None else self.docker.list_running,
             list_unlisted=frozenset if self.docker is None else self.docker.list_unlisted,
         )
@@ -119,8 +123,14 @@ class Engines:
         if self.docker is not None and is_in_engine and not volume_name_problem(name):
             await self.docker.check_volume(name)
 
+    async def _check_image(self, request: ImageRequest) -> ImageResponse:
+        if self._images is None:
+            raise Retryable("cannot query the registry: this node is still starting")
+        return await self._images.pull_cache.check(request)
+
     def use_images(self, images: NodeImages) -> None:
         """Configure the Docker engine to get images from `images`."""
+        self._images = images
         if self.docker is not None:
             self.docker.images.offers = images
             images.pull_cache.info = self.docker.images.info

@@ -57,7 +57,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
-from skep.worker.engine.protocol import Engine, ImageResolver, NodeFacts
+from skep.worker.engine.protocol import CheckImage, Engine, ImageResolver, NodeFacts
 from skep.worker.requests.exec import (
     CheckVolumes,
     Install,
@@ -144,6 +144,8 @@ class AgentRuntime:
     check_mounts: CheckMounts | None = None
     probe_paths: Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]] | None = None
     """Inspects host paths for the leader."""
+    check_image: CheckImage | None = None
+    """Queries registries for newer images."""
     copies: Mapping[str, CopyStore] = field(default_factory=dict)
     """Finds the copies of volumes, for each engine that can have any."""
     shipped_files: ShippedFiles | None = None

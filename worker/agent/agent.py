@@ -138,6 +138,7 @@ class Agent:
                 runtime.on_directive,
                 self._probe,
                 runtime.read_metrics,
+                runtime.check_image,
             ),
             contact,
             partial(manager_addresses.save, env.disk, config.cluster_id),

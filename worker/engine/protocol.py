@@ -7,13 +7,18 @@ persists whatever it needs to manage its tasks across a restart.
 from __future__ import annotations
 
 import enum
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
-from skep.domain.messages.session import Assignment, RegistryCredentials
+from skep.domain.messages.session import (
+    Assignment,
+    ImageRequest,
+    ImageResponse,
+    RegistryCredentials,
+)
 from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.problems import Cause
@@ -220,6 +225,10 @@ class ImageResolver(Protocol):
 
         Raises Rejected or Retryable if the image cannot be resolved.
         """
+
+
+CheckImage = Callable[[ImageRequest], Awaitable[ImageResponse]]
+"""Performs a request's `CheckStep`. May raise Rejected or Retryable."""
 
 
 class Offer(NamedTuple):

@@ -19,7 +19,7 @@ from skep.domain.messages.session import (
 )
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.engine.protocol import ImageResolver
+from skep.worker.engine.protocol import CheckImage, ImageResolver
 from skep.worker.requests.exec import ExecRunner
 from skep.worker.requests.logs import LogPublisher
 from skep.worker.requests.running import RunningRequests
@@ -45,7 +45,9 @@ class LeaderRequests:
         on_directive: Callable[[NodeDirective], None],
         probe_paths: ProbePaths | None = None,
         read_metrics: ReadMetrics | None = None,
+        check_image: CheckImage | None = None,
     ) -> None:
+        self._check_image = check_image
         self._read_metrics = read_metrics
         self._polls = RunningRequests(env, "metrics")
         self._probe_paths = probe_paths
@@ -80,7 +82,9 @@ class LeaderRequests:
         return True
 
     async def _resolve(self, request: ImageRequest, respond: Respond) -> None:
-        respond(WorkerMessage(image=await resolve_image(self._resolver, request)))
+        respond(
+            WorkerMessage(image=await resolve_image(self._resolver, request, self._check_image))
+        )
 
     async def _probe(self, request: PathRequest, respond: Respond) -> None:
         if self._probe_paths is None:
@@ -111,10 +115,14 @@ class LeaderRequests:
         self._execs.attachments.cancel_all()
 
 
-async def resolve_image(resolver: ImageResolver | None, request: ImageRequest) -> ImageResponse:
-    """Resolve an image's digest, and return it or the error in a response."""
+async def resolve_image(
+    resolver: ImageResolver | None, request: ImageRequest, check: CheckImage | None = None
+) -> ImageResponse:
+    """Resolve or check an image, and return the result or the error in a response."""
     try:
-        if resolver is None:
+        if request.check is not None and check is not None:
+            return await check(request)
+        if resolver is None or request.check is not None:
             raise Rejected("cannot query the registry: this node has no Docker engine")
         image = await resolver.resolve(request.image, request.credentials, request.known_digests)
     except (Rejected, Retryable) as error:

@@ -114,6 +114,12 @@ def _load_notifications() -> Sequence[Handler]:
     return main.add_channel, main.test_channel, main.get_notifications, channels.remove_channel
 
 
+def _load_image_checks() -> Sequence[Handler]:
+    from skep.manager.controllers.image_checks.api import check_images
+
+    return (check_images,)
+
+
 def _load_certificates() -> Sequence[Handler]:
     from skep.manager.cluster.certificates.core.plan import retry_certificates
 
@@ -156,6 +162,7 @@ FEATURES: Mapping[str, FeatureMethod] = {
         writes="RestoreBackup RecoverService RemoveRetainedCopy",
         reads="PlanRecovery",
     ),
+    **_declare(_load_image_checks, calls="CheckImages"),
     **_declare(_load_certificates, writes="RetryCertificates"),
     **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster"),
     **_declare(

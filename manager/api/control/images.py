@@ -15,10 +15,8 @@ from skep.domain.fairness import current_account
 from skep.domain.identity import current_caller
 from skep.domain.messages.session import ImageRequest
 from skep.domain.principal import Principal
-from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import IdempotencyRecord
 from skep.domain.spec.imagename import registry_of
-from skep.domain.spec.service import DOCKER
 from skep.errors import Retryable
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.store.core.authors import caller_principal
@@ -33,6 +31,7 @@ from skep.manager.workloads.images.core.digests import (
     pinned_image_of,
     specs_of,
 )
+from skep.manager.workloads.images.core.lookups import NODES_LIMIT, list_lookup_nodes
 from skep.manager.workloads.images.core.previous import PreviousImages
 from skep.runtime.env import Env
 
@@ -47,8 +46,6 @@ RETRY_INTERVAL_S = 0.1
 MAX_CONCURRENT_LOOKUPS = 64
 # A deployer's slow registry must not leave other users' tags unresolved.
 LOOKUPS_PER_USER = 24
-# Nodes may differ in which registries they can reach, but usually do not.
-NODES_LIMIT = 3
 
 
 class ImageResolver:
@@ -131,7 +128,7 @@ class ImageResolver:
         account = current_account()
         limit = LOOKUPS_PER_USER if account else MAX_CONCURRENT_LOOKUPS
         async with self._shares.setdefault(account, asyncio.Semaphore(limit)), self._slots:
-            while all_nodes := self._nodes():
+            while all_nodes := list_lookup_nodes(self._store.tables):
                 nodes = [node for node in all_nodes if node.id not in failed]
                 if not nodes or len(failed) == NODES_LIMIT:
                     return next(iter(failed.values()))
@@ -162,19 +159,3 @@ class ImageResolver:
         return Resolution(
             problem=f'image "{image}": no node with a Docker engine is available to resolve it'
         )
-
-    def _nodes(self) -> list[Node]:
-        """Return the nodes that can query a registry, allowing time to reconnect after an election.
-
-        If any manager nodes qualify, only managers are returned. The request contains credentials,
-        which other nodes receive only for their own tasks, and the response determines which image
-        all nodes run.
-        """
-        candidates = [
-            node
-            for node in self._store.tables.all(Node)
-            if node.is_responsive
-            and DOCKER in node.description.engines
-            and not node.find_outage(DOCKER)
-        ]
-        return [node for node in candidates if node.control_address] or candidates

@@ -33,6 +33,7 @@ from skep.manager.workloads.authorization.core import audit, permissions
 from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from skep.manager.workloads.images.core import registry
 from skep.manager.workloads.images.core.cached import list_cache_statuses
+from skep.manager.workloads.images.core.checks import get_image_status
 from skep.manager.workloads.resources.core import (
     autolock,
     files,
@@ -243,6 +244,8 @@ class Reads:
             view = replace(view, problems=(*view.problems, *at_risk))
         if cached_images := list_cache_statuses(self._tables, service):
             view = replace(view, cached_images=cached_images)
+        if image_status := get_image_status(self._tables, service, self._store.wall_ns):
+            view = replace(view, image_status=image_status)
         view = with_data_problems(self._tables, view, views.list_troubled_volumes(self._tables))
         faulty = views.list_faulty_nodes(self._tables)
         if path_problems := list_path_problems(self._tables, service, faulty):

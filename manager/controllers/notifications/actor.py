@@ -8,17 +8,19 @@ import logging
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 
+from skep.domain.rows.image_checks import ImageCheck
 from skep.domain.rows.notifications import HEARTBEAT, Incident, Notification, NotificationChannel
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Retryable
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
-from skep.manager.controllers.notifications.core import infrastructure, outbox
+from skep.manager.controllers.notifications.core import images, infrastructure, outbox
 from skep.manager.controllers.notifications.core.backups import observe_backups
 from skep.manager.controllers.notifications.core.conditions import Condition, Debouncer, State
 from skep.manager.controllers.notifications.core.copies import observe_copies
 from skep.manager.controllers.notifications.core.workloads import Workloads
 from skep.manager.database.reconciler.loop import MAX_BUSY_S, Reconciler
+from skep.manager.database.rpc.pauses import with_pauses
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.orchestration.pause import is_cluster_paused
@@ -36,7 +38,9 @@ HEARTBEAT_PERIOD_S = 60.0
 FIRST_RETRY_S, MAX_RETRY_S = 5.0, 300.0
 # Each delivery is a process. Failing channels share one more slot, so they cannot delay the rest.
 DELIVERIES_LIMIT = 3
-_MONITOR, _DELIVER = "monitor", "deliver"
+# The results of image checks within this period share a message.
+IMAGES_DELAY_S = 15.0
+_MONITOR, _DELIVER, _IMAGES = "monitor", "deliver", "images"
 
 Send = Callable[[NotificationChannel, Notification | None], Awaitable[str]]
 """Delivers a notification, or a heartbeat if it is None. Returns the error, or "" on success."""
@@ -45,7 +49,7 @@ Send = Callable[[NotificationChannel, Notification | None], Awaitable[str]]
 class Notifier(Reconciler):
     """Turns changed conditions into notifications, and delivers them to each channel in order."""
 
-    kinds = frozenset((NotificationChannel, Notification, Stack, Service))
+    kinds = frozenset((NotificationChannel, Notification, ImageCheck, Stack, Service))
 
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
@@ -67,6 +71,8 @@ class Notifier(Reconciler):
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the keys of the two periodic passes."""
+        if self.store.tables.count(ImageCheck):
+            self.requeue_after(_IMAGES, IMAGES_DELAY_S)
         return _MONITOR, _DELIVER
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
@@ -75,6 +81,9 @@ class Notifier(Reconciler):
         The next deploy may overwrite the failure before the next periodic pass.
         """
         view, row = self.store.tables, change.row
+        if isinstance(row, ImageCheck):
+            self.requeue_after(_IMAGES, IMAGES_DELAY_S)
+            return ()
         if not isinstance(row, Stack | Service):
             return (_DELIVER,)
         if event := Workloads(view, self.env.wall()).observe_release(row):
@@ -93,6 +102,8 @@ class Notifier(Reconciler):
             await self.update_if_due(outbox.discard_stale)
             self._start_senders()
             self.requeue_after(key, PERIOD_S)
+        elif key == _IMAGES:
+            await self._report_images()
         elif outbox.list_recipients(self.store.tables):
             busy_s = await self._monitor()
             self.requeue_after(key, min(max(PERIOD_S, busy_s / MAX_LOAD), MAX_PERIOD_S))
@@ -123,6 +134,19 @@ class Notifier(Reconciler):
             await self.store.update(lambda tx: outbox.enqueue(tx, message, changes), term=self.term)
             log.info("notification=%s queued title=%r", message.id, message.title)
         return busy_s
+
+    async def _report_images(self) -> None:
+        """Store a notification if there are newer images that have not been reported."""
+        view, now_ns = self.store.tables, self.store.wall_ns
+        if not images.is_message_allowed(view, now_ns):
+            self.requeue_after(_IMAGES, IMAGES_DELAY_S)
+            return
+        news: dict[str, images.ImageNews] = {}
+        async for service in with_pauses(self.env, tuple(view.all(Service))):
+            images.add_news(view, service, news, now_ns)
+        if news:
+            enqueue = partial(images.enqueue_news, id_=self.env.ids.new_id(), news=news)
+            await self.store.update(enqueue, term=self.term)
 
     def _start_senders(self) -> None:
         view = self.store.tables

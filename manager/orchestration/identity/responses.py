@@ -54,6 +54,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
         (ResponseBound(Shape.COMPUTED, "history queries", 1), "GetHistory"),
         (ResponseBound(Shape.COMPUTED, "tables"), "GetTable"),
         (ResponseBound(Shape.COMPUTED, "network diagnoses"), "DiagnoseNetwork"),
+        (ResponseBound(Shape.FIXED, "image checks"), "CheckImages"),
         # A plan is built in one step of limited time. Its calls mostly wait for registries.
         (ResponseBound(Shape.COMPUTED), "PlanStack"),
         (_STREAMED, "StreamCalls Watch ReadLogs BackupCluster"),

@@ -28,7 +28,8 @@ from skep.explain.recovery import PAUSED_NOTICE, list_revert_warnings
 def update(options: ClusterUpdateOptions) -> None:
     """Update the cluster's settings."""
     subnet, mtu = options.ingress_subnet, options.mesh_mtu
-    has_settings = (options.processes, options.node_timeout_s, subnet, mtu) != (None,) * 4
+    settings = options.processes, options.node_timeout_s, subnet, mtu, options.image_checks
+    has_settings = any(setting is not None for setting in settings)
     has_storage = options.storage or options.storage_node or options.replace_after is not None
     if options.storage is False:
         raise Failure("shared storage cannot be disabled", Exit.USAGE)
@@ -44,6 +45,7 @@ def update(options: ClusterUpdateOptions) -> None:
                 node_timeout_s=options.node_timeout_s,
                 ingress_subnet=subnet,
                 mesh_mtu=mtu,
+                checks_images=options.image_checks,
             )
         if options.storage:
             output.note(SHARED_TRUST)

@@ -141,6 +141,7 @@ class ClusterUpdateOptions(ClusterOptions):
     ingress_subnet: str | None
     mesh_mtu: int | None
     autolock: bool | None
+    image_checks: bool | None
     storage: bool | None
     storage_node: list[str]
     replace_after: float | None
@@ -222,6 +223,8 @@ def cluster(cluster: Subparsers) -> None:
 def _add_feature_flags(update: Parser) -> None:
     text = "require an unlock key when managers restart; --autolock=false disables this"
     update.add_argument("--autolock", action="store_true", default=None, help=text)
+    text = "check registries for newer images (default); --image-checks=false disables this"
+    update.add_argument("--image-checks", action="store_true", default=None, help=text)
     text = "enable shared volumes on nodes that have GlusterFS, or change where they are stored"
     update.add_argument("--storage", action="store_true", default=None, help=text)
     text = "with --storage, a node that can store shared volumes; can be repeated (default: all)"

@@ -61,7 +61,7 @@ _TOP_LEVEL_COMMANDS = (
     ("ingress", "", "network.ingress", "manage HTTP and HTTPS routing to services"),
     ("config", "", "storage.config", "manage configs"),
     ("secret", "", "storage.secret", "manage secrets"),
-    ("image", "", "storage.image", "manage images in the built-in registry"),
+    ("image", "", "storage.image", "manage built-in images, and find outdated images"),
     ("registry", "", "storage.registry", "manage registry credentials"),
     ("volume", "", "storage.volume", "manage volumes"),
     ("backup", "", "volume_backup.backup", "manage scheduled backups"),

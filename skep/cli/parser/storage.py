@@ -97,6 +97,12 @@ class ImageListOptions(ClusterOptions, ListOptions, StaleOptions):
     """Options for `skep image ls`."""
 
 
+class ImageOutdatedOptions(ClusterOptions, ListOptions):
+    """Options for `skep image outdated`."""
+
+    stack: str
+
+
 class ImagePushOptions(ClusterOptions):
     """Options for `skep image push`."""
 
@@ -118,6 +124,12 @@ def image(image: Subparsers) -> None:
     """Add the commands of `skep image`."""
     text = "list the images in the built-in registry, latest first for each name"
     command(image, "ls", "image.ls", ImageListOptions, text, listing, target, stale)
+    text = "check for newer images; exit with 8 if there are any, and with 9 if that is unknown"
+    outdated = command(
+        image, "outdated", "image_checks.outdated", ImageOutdatedOptions, text, listing, target
+    )
+    text = "check only this stack (default: all services)"
+    outdated.argument("stack", "STACK", text, nargs="?", default="")
     text = "push a local image to the cluster, and print its reference for use in services"
     push = command(image, "push", "image.push", ImagePushOptions, text, target)
     push.argument("image", "IMAGE", "local image, as listed by 'docker image ls'")

@@ -16,6 +16,7 @@ from skep.domain.base import NodeId, Pairs, ServiceId, Struct
 from skep.domain.messages.endpoints import Diagnosis
 from skep.domain.messages.files import SecretView
 from skep.domain.rows.handovers import PlannedHandover
+from skep.domain.rows.image_checks import ImageStatus
 from skep.domain.rows.images import CachedImageStatus
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import (
@@ -64,6 +65,7 @@ class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
     ingress_subnet: str | None = None
     """A new subnet for the ingress network, or "auto" for one that no node uses."""
     mesh_mtu: int | None = None
+    checks_images: bool | None = None
 
 
 class GetClusterResponse(Struct, frozen=True, kw_only=True):
@@ -374,6 +376,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """Whether a one-shot service has exited successfully, but too late to be done."""
     cached_images: tuple[CachedImageStatus, ...] = ()
     """The copies of the service's images from external registries."""
+    image_status: ImageStatus | None = None
+    """Whether a newer image exists. Absent for processes, and for users of other stacks."""
 
 
 class StackStatus(enum.Enum):

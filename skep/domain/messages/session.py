@@ -27,6 +27,7 @@ from skep.domain.messages.logs import LogLine
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.principal import Principal
 from skep.domain.rows.copies import CopyReport, ExpectedCopy
+from skep.domain.rows.image_checks import TagList
 from skep.domain.rows.listening import ListenPolicy
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeReboot, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
@@ -114,6 +115,22 @@ class StatusBatch(Struct, frozen=True, kw_only=True):
     reports: tuple[TaskReport, ...]
 
 
+class CheckStep(enum.Enum):
+    """A step of a check for newer images. Unlike a deploy's lookup, it never uses the engine."""
+
+    DIGEST = "digest"
+    """Resolve the tag with a HEAD request, which does not count as a pull."""
+    PLATFORMS = "platforms"
+    """Fetch the manifest of a digest, which counts as one pull."""
+    TAGS = "tags"
+    """Search the repository for newer tags."""
+
+    @property
+    def deadline_s(self) -> float:
+        """How long the node may take."""
+        return 60.0 if self is CheckStep.TAGS else 10.0
+
+
 class ImageRequest(Struct, frozen=True, kw_only=True):
     """Requests that the node's engine resolve an image name at its registry."""
 
@@ -125,6 +142,8 @@ class ImageRequest(Struct, frozen=True, kw_only=True):
     """Digests of this image for which the leader needs no platforms. Reading the platforms counts
     as a pull, so the node skips it if the tag still points to one of these digests.
     """
+    check: CheckStep | None = None
+    """If set, the node performs only this step."""
 
 
 class ImageResponse(Struct, frozen=True, kw_only=True):
@@ -141,6 +160,10 @@ class ImageResponse(Struct, frozen=True, kw_only=True):
     """See `RunSpec.image_platforms`. Empty if `digest` is one of the request's `known_digests`."""
     deleted_digests: tuple[str, ...] = ()
     """The request's `known_digests` that the registry no longer has."""
+    tags: TagList | None = None
+    """The result of `CheckStep.TAGS`."""
+    retry_after_s: int = 0
+    """If a check has hit a rate limit, how long the registry wants no requests."""
 
 
 class VolumeDeleted(Struct, frozen=True, kw_only=True):

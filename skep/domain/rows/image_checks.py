@@ -21,6 +21,13 @@ class TagList(Struct, frozen=True, kw_only=True):
     """Why the list is missing or incomplete."""
 
 
+class NotifiedImage(Struct, frozen=True, kw_only=True):
+    """An image that a tag has moved to."""
+
+    digest: str
+    platforms: Pairs = ()
+
+
 class ImageCheck(Object, frozen=True, kw_only=True):
     """The last check of a tag that services use. The API never returns this row.
 
@@ -53,9 +60,10 @@ class ImageCheck(Object, frozen=True, kw_only=True):
     tags: TagList = TagList()
     tags_listed_at_ns: int = 0
     """When the tags were last requested, or 0."""
-    notified: tuple[str, ...] = ()
-    """The latest images and tags that notifications have reported."""
-    notified_at_ns: int = 0
+    notified_images: tuple[NotifiedImage, ...] = ()
+    """The latest images that notifications have reported."""
+    notified_tags: tuple[str, ...] = ()
+    """The latest newer tags that notifications have reported."""
 
 
 class ManifestFetch(Struct, frozen=True, kw_only=True):

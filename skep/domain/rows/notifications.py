@@ -41,6 +41,8 @@ class Notification(Object, frozen=True, kw_only=True):
     body: str = ""
     is_recovery: bool = False
     """Whether the message reports only resolved incidents."""
+    is_notice: bool = False
+    """Whether the message reports something that is not a failure, such as a newer image."""
     pending: tuple[str, ...] = ()
     """The channels that have yet to receive the message."""
     abandoned: tuple[str, ...] = ()

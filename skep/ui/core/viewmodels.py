@@ -17,7 +17,7 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState
 from skep.domain.spec.service import PortMode
-from skep.explain import datapaths, outages, state
+from skep.explain import datapaths, image_checks, outages, state
 from skep.explain.changes import AnyRow, Change
 from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_status
@@ -142,6 +142,11 @@ class ServiceModel(ViewModel, frozen=True, kw_only=True, tag="service"):
     """Color index, unique in the cluster until the palette is exhausted."""
     mode: str = ""
     image: str = ""
+    image_state: str = ""
+    """Whether the image is "up to date", "outdated", "unknown" or "not checked"."""
+    image_details: str = ""
+    image_checked: float = 0
+    """Time of the last successful check."""
     running: int = 0
     desired: int = 0
     count: str = ""
@@ -307,7 +312,7 @@ def build_node(node: Node, manager: ManagerView | None) -> NodeModel:
 
 def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) -> ServiceModel:
     """Build the document for a service from its status and its non-terminal tasks."""
-    service = view.service
+    service, image = view.service, view.image_status
     look, words = state.status_line(view)
     ports = tuple(
         PortModel(
@@ -327,6 +332,9 @@ def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) 
         colour=color,
         mode=service.spec.mode.value,
         image=service.spec.task.run.image,
+        image_state=image_checks.get_label(image) if image else "",
+        image_details=image_checks.describe_details(image) if image else "",
+        image_checked=to_seconds(image.checked_at_ns) if image else 0,
         running=view.running,
         desired=view.desired,
         count="done" if view.phase is Phase.COMPLETED else state.count_text(view),

@@ -53,7 +53,7 @@ export function service(main, live, ref) {
     showActions(actions, doc, details);
     showAutoscaling(autoscaling, details.autoscaling ?? []);
     // Skip rendering if nothing has changed, which also preserves focus.
-    const renderKey = JSON.stringify({ ...details, summary: "", autoscaling: [], ports: doc?.ports });
+    const renderKey = JSON.stringify({ ...details, summary: "", autoscaling: [], ports: doc?.ports, image: describeImage(doc) });
     if (renderKey === renderedKey) return;
     renderedKey = renderKey;
     fill(findings, details.findings.map((item) => finding(live, item, [...details.may, ...live.me.may], details.name)));
@@ -138,6 +138,7 @@ function renderAttributes(live, doc, spec) {
     Ports: doc?.ports?.length ? portLinks(live, doc) : "",
     Hostnames: hosts.map((host) => el("a", { href: `http://${host}/`, target: "_blank", rel: "noreferrer" }, host)),
     Image: run.image,
+    "Image status": doc?.image_state === "outdated" ? el("span", { class: "outdated" }, describeImage(doc)) : describeImage(doc),
     Command: [...(run.command ?? []), ...(run.args ?? [])].join(" "),
     Limits: limits.filter(Boolean).join(", "),
     Placement: (spec.task?.placement?.constraints ?? []).join(", "),
@@ -147,6 +148,12 @@ function renderAttributes(live, doc, spec) {
   return Object.entries(attributes)
     .filter(([, value]) => (Array.isArray(value) ? value.length : value))
     .map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));
+}
+
+/** Describes whether the registry has a newer image, and when that was last known. */
+function describeImage(doc) {
+  const checked = doc?.image_checked ? ` (last checked ${age(doc.image_checked)} ago)` : "";
+  return [doc?.image_state, doc?.image_details].filter(Boolean).join(": ") + checked;
 }
 
 function fieldsOf(spec) {

@@ -34,7 +34,7 @@ from skep.domain.download_limits import (
 )
 from skep.domain.manifest import parse_references
 from skep.domain.messages.images import LocatePulledRequest, PulledSources, ReadBlobRequest
-from skep.domain.messages.session import RegistryCredentials
+from skep.domain.messages.session import ImageRequest, ImageResponse, RegistryCredentials
 from skep.domain.rows.images import Blob
 from skep.domain.spec.imagename import ImageName, registry_of
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
@@ -173,6 +173,15 @@ class PullCache(ReadOnly):
                 config = parse_registry_config(await self.info())
                 return await self._registries.is_deleted(config, name, login)
         return False
+
+    async def check(self, request: ImageRequest) -> ImageResponse:
+        """Perform a step of an image check. Raises Retryable if the engine is unavailable."""
+        from skep.worker.images.adapters.checks import RegistryCheck
+
+        if self.info is None:
+            raise Retryable("cannot query the registry: this node has no Docker engine")
+        config = parse_registry_config(await self.info())
+        return await RegistryCheck(self._registries, config, request).run()
 
     async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether an image can be pulled without credentials; see `NodeOffers.is_public`."""

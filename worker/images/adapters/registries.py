@@ -28,7 +28,7 @@ V = TypeVar("V")
 # 1 MB.
 TOKENS_LIMIT, CONTEXTS_LIMIT, PLATFORMS_LIMIT = 256, 32, 256
 _DIGEST = re.compile("sha256:[0-9a-f]{64}")
-_PATH = re.compile(r"(manifests|blobs)/[A-Za-z0-9_][A-Za-z0-9_.:+-]*")
+_PATH = re.compile(r"(manifests|blobs)/[A-Za-z0-9_][A-Za-z0-9_.:+-]*|tags/list\?[^#\s]+")
 _MANIFESTS = ", ".join(
     (
         *INDEX_TYPES,
@@ -36,6 +36,14 @@ _MANIFESTS = ", ".join(
         "application/vnd.docker.distribution.manifest.v2+json",
     )
 )
+
+
+class RateLimited(Rejected):
+    """A registry has demanded a pause. `retry_after` is the header that says for how long."""
+
+    def __init__(self, address: str, response: Response) -> None:
+        super().__init__(f"{address} returned status {response.status}")
+        self.retry_after = response.headers.get("Retry-After", "")
 
 
 class RegistryClient:
@@ -65,9 +73,12 @@ class RegistryClient:
             Retryable: The response is incomplete or too slow.
         """
         rejection = reason = ""
+        limited: RateLimited | None = None
         for address in config.addresses(name.server):
             try:
-                async with self._request(address, config, name, login, path, offset) as response:
+                async with self.request(address, config, name, login, path, offset) as response:
+                    if response.is_rate_limited:
+                        limited = RateLimited(address, response)
                     if response.status not in (200, 206):
                         rejection = rejection or f"{address} returned status {response.status}"
                         continue
@@ -83,6 +94,8 @@ class RegistryClient:
                 reason = f"{address}: {error}"
             except Retryable as error:
                 raise Retryable(f"{address}: {error}") from error
+        if limited is not None:
+            raise limited
         raise Rejected(rejection or reason or f"no usable address for registry {name.server}")
 
     async def digest(
@@ -96,7 +109,7 @@ class RegistryClient:
         path = f"manifests/{name.digest or name.tag}"
         for address in config.addresses(name.server):
             with contextlib.suppress(Retryable, LimitExceeded, ValueError):
-                async with self._request(
+                async with self.request(
                     address, config, name, login, path, method="HEAD"
                 ) as response:
                     digest = name.digest or response.headers.get("Docker-Content-Digest", "")
@@ -110,7 +123,7 @@ class RegistryClient:
         path = f"manifests/{name.digest}"
         for address in config.addresses(name.server):
             with contextlib.suppress(Retryable, LimitExceeded, ValueError):
-                async with self._request(
+                async with self.request(
                     address, config, name, login, path, method="HEAD"
                 ) as response:
                     return response.status == 404
@@ -151,7 +164,7 @@ class RegistryClient:
         path = f"blobs/{digest}"
         for address in config.addresses(name.server):
             with contextlib.suppress(ValueError, Rejected, Retryable):
-                async with self._request(
+                async with self.request(
                     address, config, name, login, path, method="HEAD"
                 ) as response:
                     return response.status == 200
@@ -162,7 +175,7 @@ class RegistryClient:
         await self._http.aclose()
 
     @contextlib.asynccontextmanager
-    async def _request(  # noqa: PLR0913 - all are request parameters
+    async def request(  # noqa: PLR0913 - all are request parameters
         self,
         address: str,
         config: RegistryConfig,
@@ -174,7 +187,7 @@ class RegistryClient:
     ) -> AsyncIterator[Response]:
         """Send a request and yield the response, authenticating if the registry requires it.
 
-        Raises ValueError if `path` does not end in a single tag or digest.
+        Raises ValueError if `path` does not end in a single tag or digest, or list the tags.
         """
         if not _PATH.fullmatch(path):
             raise ValueError(f"invalid manifest or blob path {path[:100]!r}")

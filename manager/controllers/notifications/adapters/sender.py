@@ -29,12 +29,18 @@ async def send(channel: NotificationChannel, notification: Notification | None) 
             "id": notification.id,
             "title": notification.title,
             "message": notification.body,
-            "type": "success" if notification.is_recovery else "failure",
+            "type": _get_type(notification),
         }
     try:
         return await _run_child(action, channel.url, message)
     except Retryable as error:
         return str(error)
+
+
+def _get_type(notification: Notification) -> str:
+    if notification.is_notice:
+        return "info"
+    return "success" if notification.is_recovery else "failure"
 
 
 async def validate(kind: str, url: str) -> None:

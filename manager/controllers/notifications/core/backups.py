@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.rows.backups import BackupSeries
+from skep.explain.text import format_utc
 from skep.manager.controllers.notifications.core.conditions import Condition, State
-from skep.manager.controllers.notifications.core.outbox import format_utc
 from skep.manager.controllers.notifications.core.workloads import is_node_down
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core.health import list_health

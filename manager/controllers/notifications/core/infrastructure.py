@@ -13,11 +13,11 @@ from skep.explain import datapaths, outages
 from skep.explain.host_networks import describe_conflicts
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import describe_ahead, describe_unknown
-from skep.explain.text import join_names
+from skep.explain.text import format_utc, join_names
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.diagnosis import describe_service
-from skep.manager.controllers.notifications.core.outbox import DESCRIBED_LIMIT, format_utc
+from skep.manager.controllers.notifications.core.outbox import DESCRIBED_LIMIT
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
-from datetime import UTC, datetime
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.notifications import HEARTBEAT, Incident, Notification, NotificationChannel
 from skep.domain.rows.objects import Cluster
-from skep.explain.text import printable, short_id
+from skep.explain.text import format_utc, printable, short_id
 from skep.manager.controllers.notifications.core.conditions import CHANGES_LIMIT, Condition, State
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -58,11 +57,6 @@ def compose(view: View, id_: str, changes: Sequence[Condition], now_ns: int) -> 
         body=f"{body}\n\nSkep cluster {cluster}, {format_utc(now_ns)}".lstrip(),
         is_recovery=first.state is State.HEALTHY,
     )
-
-
-def format_utc(time_ns: int) -> str:
-    """Format a wall time for recipients in any time zone."""
-    return f"{datetime.fromtimestamp(time_ns // SECOND_NS, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def enqueue(tx: Transaction, notification: Notification, changes: Sequence[Condition]) -> None:

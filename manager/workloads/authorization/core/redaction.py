@@ -299,7 +299,8 @@ def _hide_output(value: Any) -> Any:
                 else problem
                 for problem in value.problems
             )
-            value = replace(value, problems=tuple(dict.fromkeys(problems)))
+            # The image's status may have been obtained with the stack's credentials.
+            value = replace(value, problems=tuple(dict.fromkeys(problems)), image_status=None)
         case StackRevision():
             value = replace(value, message="")
         case Service() if value.autoscale or value.sleep or value.auto_update:

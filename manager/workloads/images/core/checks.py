@@ -6,7 +6,9 @@ Every manager loads this module. The code that performs the checks is loaded on 
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.image_platforms import is_same_image
 from skep.domain.rows.image_checks import ImageCheck, ImageState, ImageStatus
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Registry, Revision, Service, revision_id
 from skep.domain.spec.imagename import parse_builtin_image, parse_image, select_credentials
 from skep.domain.spec.service import DOCKER, ServiceSpec
@@ -93,7 +95,8 @@ def _compare_digests(view: View, service: Service, check: ImageCheck) -> ImageSt
         problem = check.platforms_error or NOT_CHECKED
         reason = f"the tag has a new digest, but its platforms are unknown: {problem}"
         return replace(status, reason=reason)
-    return replace(status, state=ImageState.MOVED)
+    is_same = is_same_image(service.spec, check.digest, check.platforms, view.all(Node))
+    return replace(status, state=ImageState.UP_TO_DATE if is_same else ImageState.MOVED)
 
 
 def _with_tags(status: ImageStatus, check: ImageCheck, now_ns: int) -> ImageStatus:

@@ -37,6 +37,8 @@ def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
     if request.mesh_mtu is not None:
         _check_mesh_mtu(tx, cluster, request.mesh_mtu)
         cluster = replace(cluster, mesh_mtu=request.mesh_mtu)
+    if request.checks_images is not None:
+        cluster = replace(cluster, checks_images=request.checks_images)
     if request.ingress_subnet is not None:
         _move_ingress(tx, request.ingress_subnet)
     tx.update(replace(cluster, processes=request.processes or cluster.processes))

@@ -1,0 +1,39 @@
+"""Describes how a service's image compares with its registry."""
+
+from __future__ import annotations
+
+from skep.domain.rows.image_checks import ImageState, ImageStatus
+
+_LABELS = {
+    ImageState.UNKNOWN: "unknown",
+    ImageState.UP_TO_DATE: "up to date",
+    ImageState.MOVED: "outdated",
+    ImageState.NEWER_TAG: "outdated",
+}
+_NOT_CHECKED = {
+    ImageState.PINNED: "pinned to a digest",
+    ImageState.BUILT_IN: "in the built-in registry",
+    ImageState.LOCAL: "never pulled",
+}
+
+
+def get_label(status: ImageStatus) -> str:
+    """Return "up to date", "outdated", "unknown" or "not checked"."""
+    return _LABELS.get(status.state, "not checked")
+
+
+def describe_updates(newer_tag: str, newer_major_tag: str, *, is_moved: bool) -> str:
+    """Describe the newer images that exist, or return "" if there are none."""
+    parts = (
+        "the tag has a newer image" if is_moved else "",
+        newer_tag and f"newer tag {newer_tag}",
+        newer_major_tag and f"new major version {newer_major_tag}",
+    )
+    return "; ".join(filter(None, parts))
+
+
+def describe_details(status: ImageStatus) -> str:
+    """Return the newer images, followed by what is not known. Empty if the image is up to date."""
+    is_moved = status.state is ImageState.MOVED
+    updates = describe_updates(status.newer_tag, status.newer_major_tag, is_moved=is_moved)
+    return "; ".join(filter(None, (updates, status.reason, _NOT_CHECKED.get(status.state))))
