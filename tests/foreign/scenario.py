@@ -189,6 +189,7 @@ def tasks() -> list[dict[str, Any]]:
         # No node in this cluster has a container engine.
         call("Execution/Push", {"push": {"name": "shop/web"}}, fails="FAILED_PRECONDITION"),
         read("ListImages", {}, {}),
+        read("CheckImages", {}, {}),
         write("RemoveImage", {"ref": "shop/web"}, fails="NOT_FOUND"),
         write("RestartTask", {"ref": "$task"}, {"service_id": "$web"}, keep={"next": "id"}),
         read("GetTask", {"ref": "$next"}, running),

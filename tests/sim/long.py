@@ -156,6 +156,7 @@ SCENARIOS = {
     "cut-off": "tests.sim.scenarios.returning_nodes:cut_off",
     "outages": "tests.sim.scenarios.returning_nodes:outages",
     "returns": "tests.sim.scenarios.returning_nodes:returns",
+    "image-checks": "tests.sim.scenarios.image_checks:image_checks",
     "image-copies": "tests.sim.scenarios.image_copies:image_copies",
     "mass-partition": "tests.sim.scenarios.mass_loss:mass_partition",
     "mass-failure": "tests.sim.scenarios.mass_loss:mass_failure",

@@ -197,6 +197,11 @@ def test_replacements_are_paced_after_mass_loss(jobs: dict[Job, Future[Any]], jo
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("image-checks", 0), ids=_name)
+def test_image_checks_stay_within_their_limits(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("image-copies", 0), ids=_name)
 def test_images_outlast_their_registry(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

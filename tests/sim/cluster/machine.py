@@ -50,7 +50,7 @@ from skep.worker.agent.agent import Agent
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
-from skep.worker.engine.protocol import ImageResolver
+from skep.worker.engine.protocol import CheckImage, ImageResolver
 from skep.worker.requests.exec import Install, ReadQueue, StartBackupJob, WorkOnVolume
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
@@ -115,6 +115,7 @@ class Worker:
         plane, network, view, dependencies, progress: State of the current processes.
         engines: Engines that tasks may use.
         resolver: Resolves image digests in registries.
+        check_image: Performs the steps of image checks.
         equip: Called with each new agent and its description, before the agent starts.
         on_deletion: Called with each volume that is deleted from disk.
         read_cpu_ns, read_router: Return the cumulative counters that the leader polls.
@@ -180,6 +181,7 @@ class Worker:
         self.dependencies = Dependencies()
         self.progress = Progress()
         self.resolver: ImageResolver | None = None
+        self.check_image: CheckImage | None = None
         self.quiet_since = self.reachable_since = world.now()
 
     def network_state(self) -> NetworkState:
@@ -251,6 +253,7 @@ class Worker:
                 network,
                 on_directive=on_directive,
                 probe_paths=self.probe_paths,
+                check_image=self.check_image,
                 queues=self.read_queue,
                 volumes=self.work_on_volume,
                 backups=self.start_backup_job,

@@ -1,0 +1,184 @@
+"""Checks for newer images, against the Distribution registry and a real Docker engine."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import threading
+import urllib.request
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.dockerd import dockerd
+from tests.support.images import MANIFEST, MANIFEST_LIST, Image, list_of, make_image
+from tests.support.local_cluster import LocalCluster, eventually, local_cluster
+
+pytestmark = pytest.mark.process
+
+WITHIN_S = 120.0
+
+
+class Distribution:
+    """A registry process. Its log has a line for each request."""
+
+    def __init__(self, directory: Path) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.server = f"127.0.0.1:{probe.getsockname()[1]}"
+        config, self._log = directory / "registry.yml", directory / "registry.log"
+        storage = {"filesystem": {"rootdirectory": str(directory / "images")}}
+        settings = {"version": "0.1", "storage": storage, "http": {"addr": self.server}}
+        config.write_text(json.dumps(settings))
+        with self._log.open("w") as log:
+            command = ("docker-registry", "serve", str(config))
+            self._process = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def count(self, request: str) -> int:
+        """Return how often the log contains a text, such as the start of a request line."""
+        return self._log.read_text().count(request)
+
+    def stop(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def push(self, repository: str, tag: str, amd64: str, s390x: str = "1") -> None:
+        """Push an index. The images of its platforms contain the given text."""
+        entries = []
+        for architecture, content in (("amd64", amd64), ("s390x", s390x)):
+            image = make_image({"version": content.encode()}, architecture=architecture)
+            self._push_image(f"http://{self.server}/v2/{repository}", image)
+            entries += json.loads(list_of(image, architecture))["manifests"]
+        index = json.dumps({"schemaVersion": 2, "mediaType": MANIFEST_LIST, "manifests": entries})
+        url = f"http://{self.server}/v2/{repository}/manifests/{tag}"
+        _send("PUT", url, index.encode(), MANIFEST_LIST)
+
+    def _push_image(self, url: str, image: Image) -> None:
+        for digest, blob in image.blobs.items():
+            _send("PUT", f"{_send('POST', f'{url}/blobs/uploads/', b'')}&digest={digest}", blob)
+        _send("PUT", f"{url}/manifests/{image.digest}", image.manifest, MANIFEST)
+
+
+def _send(method: str, url: str, data: bytes, kind: str = "application/octet-stream") -> str:
+    request = urllib.request.Request(url, data, {"Content-Type": kind}, method=method)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
+        return str(response.headers["Location"])
+
+
+@pytest.fixture
+def registry(tmp_path: Path) -> Iterator[Distribution]:
+    started = Distribution(tmp_path)
+    try:
+        eventually(lambda: started.count("listening on"), WITHIN_S, "the registry listens")
+        yield started
+    finally:
+        started.stop()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with dockerd() as engine:
+        flags = ("--managers", "1", "--workers", "1", "--docker-host", engine.url)
+        home = tmp_path_factory.mktemp("checks")
+        with local_cluster(home, *flags, "--engine", "docker", stack=None) as started:
+            yield started
+
+
+@pytest.fixture
+def messages(cluster: LocalCluster) -> Iterator[list[dict[str, str]]]:
+    """Add a webhook channel, and yield what it receives."""
+    received: list[dict[str, str]] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response(204)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            cluster.skep("notify", "add", f"http://127.0.0.1:{server.server_port}/")
+            yield received
+        finally:
+            server.shutdown()
+        cluster.skep("notify", "rm", "webhook")
+
+
+def deploy(cluster: LocalCluster, stack: str, **images: str) -> None:
+    services = {key: {"image": image, "deploy": {"replicas": 0}} for key, image in images.items()}
+    file = cluster.home / f"{stack}.yml"
+    file.write_text(json.dumps({"name": stack, "services": services}))
+    cluster.skep("stack", "deploy", "-c", str(file))
+
+
+def check(cluster: LocalCluster, stack: str) -> tuple[int, dict[str, Any]]:
+    """Return the exit code of `skep image outdated`, and its row for the service "web"."""
+    result = cluster.run("image", "outdated", stack, "--format", "json", within_s=WITHIN_S)
+    (row,) = (row for row in json.loads(result.stdout) if row["service"] == f"{stack}_web")
+    return result.returncode, row
+
+
+def summarize(cluster: LocalCluster, stack: str) -> tuple[int, str]:
+    code, row = check(cluster, stack)
+    return code, row["state"]
+
+
+def test_moved_tag_is_reported_until_it_is_deployed(
+    cluster: LocalCluster, registry: Distribution, messages: list[dict[str, str]]
+) -> None:
+    image = f"{registry.server}/web:latest"
+    registry.push("web", "latest", "1")
+    deploy(cluster, "shop", web=image, twin=image)
+    fetched = registry.count('"GET /v2/web/manifests/')
+    assert summarize(cluster, "shop") == (0, "up_to_date")
+    registry.push("web", "latest", "1", s390x="2")
+    assert summarize(cluster, "shop") == (0, "up_to_date")
+    registry.push("web", "latest", "2")
+    assert summarize(cluster, "shop") == summarize(cluster, "shop") == (8, "moved")
+    assert registry.count('"GET /v2/web/manifests/') == fetched + 2
+    assert registry.count("/tags/list") == 0
+
+    (message,) = eventually(lambda: messages, WITHIN_S, "the notification arrives")
+    assert (message["type"], message["title"]) == ("info", f"Update available for {image}")
+    assert "(shop_twin, shop_web): the tag has a newer image" in message["message"]
+    assert cluster.sdk.notifications.status().incidents == ()
+
+    deploy(cluster, "shop", web=image, twin=image)
+    assert summarize(cluster, "shop") == (0, "up_to_date")
+
+
+def test_newer_tags_have_the_same_form(cluster: LocalCluster, registry: Distribution) -> None:
+    for tag in ("5.1.2", "20.04.1", "5.2", "5.3.0-alpine"):
+        registry.push("db", tag, "1")
+    deploy(cluster, "data", web=f"{registry.server}/db:5.1.2")
+    code, row = check(cluster, "data")
+    assert (code, row["state"]) == (0, "up_to_date")
+    for tag in ("5.10.0", "5.9.0", "6.0.0"):
+        registry.push("db", tag, "1")
+    code, newer = check(cluster, "data")
+    assert (code, newer["newer_tag"], newer["newer_major_tag"]) == (8, "5.10.0", "6.0.0")
+    deploy(cluster, "data", web=f"{registry.server}/db:5.1.2@{row['digest']}")
+    assert summarize(cluster, "data") == (0, "pinned")
+
+
+def test_unknown_is_not_up_to_date(cluster: LocalCluster, registry: Distribution) -> None:
+    registry.push("web", "latest", "1")
+    deploy(cluster, "blog", web=f"{registry.server}/web")
+    assert summarize(cluster, "blog") == (0, "up_to_date")
+
+    cluster.skep("cluster", "update", "--image-checks=false")
+    sent = registry.count('"HEAD ')
+    code, row = check(cluster, "blog")
+    assert (code, row["state"], row["reason"]) == (9, "unknown", "image checks are turned off")
+    assert registry.count('"HEAD ') == sent
+
+    cluster.skep("cluster", "update", "--image-checks")
+    assert summarize(cluster, "blog") == (0, "up_to_date")
+    registry.stop()
+    code, row = check(cluster, "blog")
+    assert (code, row["state"]) == (9, "unknown")
+    assert f"cannot reach registry {registry.server}" in row["reason"]
