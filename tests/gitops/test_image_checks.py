@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import socket
 import subprocess
@@ -14,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.commands import Commands
 from tests.support.dockerd import dockerd
 from tests.support.images import MANIFEST, MANIFEST_LIST, Image, list_of, make_image
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
@@ -21,17 +23,23 @@ from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 pytestmark = pytest.mark.process
 
 WITHIN_S = 120.0
+# The password is "secret".
+HTPASSWD = "ci:$2b$04$2RO95W0QUZF2djVopOEqze7a/zfKpGkaeTiRnTfj6NVzvrZYA03wK\n"
+AUTHORIZATION = "Basic " + base64.b64encode(b"ci:secret").decode()
 
 
 class Distribution:
     """A registry process. Its log has a line for each request."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, is_private: bool) -> None:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.server = f"127.0.0.1:{probe.getsockname()[1]}"
         config, self._log = directory / "registry.yml", directory / "registry.log"
         storage = {"filesystem": {"rootdirectory": str(directory / "images")}}
         settings = {"version": "0.1", "storage": storage, "http": {"addr": self.server}}
+        if is_private:
+            (directory / "htpasswd").write_text(HTPASSWD)
+            settings["auth"] = {"htpasswd": {"realm": "tests", "path": str(directory / "htpasswd")}}
         config.write_text(json.dumps(settings))
         with self._log.open("w") as log:
             command = ("docker-registry", "serve", str(config))
@@ -63,14 +71,15 @@ class Distribution:
 
 
 def _send(method: str, url: str, data: bytes, kind: str = "application/octet-stream") -> str:
-    request = urllib.request.Request(url, data, {"Content-Type": kind}, method=method)
+    headers = {"Content-Type": kind, "Authorization": AUTHORIZATION}
+    request = urllib.request.Request(url, data, headers, method=method)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
         return str(response.headers["Location"])
 
 
 @pytest.fixture
-def registry(tmp_path: Path) -> Iterator[Distribution]:
-    started = Distribution(tmp_path)
+def registry(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Distribution]:
+    started = Distribution(tmp_path, is_private=getattr(request, "param", "") == "private")
     try:
         eventually(lambda: started.count("listening on"), WITHIN_S, "the registry listens")
         yield started
@@ -182,3 +191,31 @@ def test_unknown_is_not_up_to_date(cluster: LocalCluster, registry: Distribution
     code, row = check(cluster, "blog")
     assert (code, row["state"]) == (9, "unknown")
     assert f"cannot reach registry {registry.server}" in row["reason"]
+
+
+@pytest.mark.parametrize("registry", ["private"], indirect=True)
+def test_credentials_and_results_stay_in_their_stack(
+    cluster: LocalCluster, registry: Distribution, tmp_path: Path
+) -> None:
+    for tag in ("1.0", "1.1"):
+        registry.push("web", tag, "1")
+    cluster.sdk.registries.login(f"bank@{registry.server}", "ci", "secret")
+    for stack in ("bank", "cafe"):
+        deploy(cluster, stack, web=f"{registry.server}/web:1.0")
+    assert summarize(cluster, "bank") == (8, "newer_tag")
+
+    file = str(tmp_path / "anna")
+    cluster.skep("user", "create", "anna", "--role", "deployer", "--stack", "cafe", "--file", file)
+    anna = Commands({**cluster.environ, "SKEP_CONFIG": str(tmp_path / "config.json")})
+    anna.skep("context", "import", file)
+    listed = registry.count("/tags/list")
+    result = anna.run("image", "outdated", "--format", "json", within_s=WITHIN_S)
+    (row,) = json.loads(result.stdout)
+    assert (result.returncode, row["service"], row["newer_tag"]) == (9, "cafe_web", "")
+    assert "denied access" in row["reason"]
+    assert anna.run("image", "outdated", "bank").returncode == 1
+    assert "newer_tag" not in anna.skep("service", "inspect", "bank_web")
+    assert registry.count("/tags/list") == listed
+
+    cluster.sdk.registries.login(f"bank@{registry.server}", "ci", "revoked")
+    assert summarize(cluster, "bank") == (9, "unknown")
