@@ -53,7 +53,7 @@ class RegistryClient:
         self._http = BoundedHttp()
         self._tls_contexts: dict[str, ssl.SSLContext] = {}
         # The most recently accepted `Authorization` headers.
-        self._tokens: dict[tuple[str, str, str], str] = {}
+        self._tokens: dict[tuple[str, str, RegistryCredentials | None], str] = {}
         self._platforms: dict[tuple[str, str], Pairs] = {}
 
     async def read(  # noqa: PLR0913 - all are request parameters
@@ -193,7 +193,7 @@ class RegistryClient:
             raise ValueError(f"invalid manifest or blob path {path[:100]!r}")
         tls = False if config.is_insecure(name.server) else await self._context(address)
         route = Route(tls=tls, proxy=config.proxy(address), follow_redirects=True)
-        key = (address, name.repository, "" if login is None else login.server)
+        key = (address, name.repository, login)
         url = f"{address}/v2/{name.repository}/{path}"
         headers = {"Accept": _MANIFESTS} | ({"Range": f"bytes={offset}-"} if offset else {})
         for is_last in (False, True):
