@@ -80,7 +80,7 @@ def describe_skipped(job: ServiceSpec, service: str) -> str:
 
 
 def _update_command(image: str, service: str) -> str:
-    return f"skep service update --image {image} service/{service}"
+    return f"skep service update --image {image} {service}"
 
 
 def describe_copies(image: Image, nodes: Sequence[Node]) -> str:

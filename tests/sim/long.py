@@ -157,6 +157,7 @@ SCENARIOS = {
     "outages": "tests.sim.scenarios.returning_nodes:outages",
     "returns": "tests.sim.scenarios.returning_nodes:returns",
     "image-checks": "tests.sim.scenarios.image_checks:image_checks",
+    "moved-tags": "tests.sim.scenarios.moved_tags:moved_tags",
     "image-copies": "tests.sim.scenarios.image_copies:image_copies",
     "mass-partition": "tests.sim.scenarios.mass_loss:mass_partition",
     "mass-failure": "tests.sim.scenarios.mass_loss:mass_failure",

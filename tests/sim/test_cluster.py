@@ -207,6 +207,11 @@ def test_images_outlast_their_registry(jobs: dict[Job, Future[Any]], job: Job) -
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("moved-tags", 0), ids=_name)
+def test_data_keeps_its_image_when_a_tag_moves(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("returns", 1), ids=_name)
 def test_returning_machines_keep_their_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

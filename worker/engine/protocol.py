@@ -267,10 +267,7 @@ class NodeOffers(Protocol):
         """Return the registry's digest for a tag, or "" if the agent cannot resolve it."""
 
     async def platforms(self, name: ImageName, login: RegistryCredentials | None) -> Pairs:
-        """Return the platforms of an image with a digest, or () if they cannot be read.
-
-        The result may be cached, so the registry must have just confirmed the digest for `login`.
-        """
+        """Return the platforms of an image with a digest, or () if they cannot be read."""
 
     async def is_deleted(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether the registry reports that it does not have an image."""

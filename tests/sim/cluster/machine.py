@@ -182,6 +182,7 @@ class Worker:
         self.progress = Progress()
         self.resolver: ImageResolver | None = None
         self.check_image: CheckImage | None = None
+        self.architecture = ""
         self.quiet_since = self.reachable_since = world.now()
 
     def network_state(self) -> NetworkState:
@@ -203,6 +204,7 @@ class Worker:
             cluster_id=CLUSTER,
             description=NodeDescription(
                 hostname=self.name,
+                arch=self.architecture,
                 address=self.address,
                 cpu_nano=4_000_000_000,
                 memory_bytes=8 * GIB,

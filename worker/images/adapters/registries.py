@@ -54,7 +54,7 @@ class RegistryClient:
         self._tls_contexts: dict[str, ssl.SSLContext] = {}
         # The most recently accepted `Authorization` headers.
         self._tokens: dict[tuple[str, str, RegistryCredentials | None], str] = {}
-        self._platforms: dict[tuple[str, str], Pairs] = {}
+        self._platforms: dict[tuple[str, str, str], Pairs] = {}
 
     async def read(  # noqa: PLR0913 - all are request parameters
         self,
@@ -144,7 +144,7 @@ class RegistryClient:
                 raise Rejected(f"the registry's response does not match digest {digest}")
             return document
 
-        key = name.name, name.digest
+        key = name.name, name.digest, "" if login is None else login.server
         if (platforms := self._platforms.get(key)) is None:
             document = await fetch("manifests", name.digest)
             if config_digest := config_of(document):

@@ -44,7 +44,7 @@ DATA = Mount(kind=MountKind.VOLUME, source="data", target="/data")
 NFS = replace(DATA, driver_options=(("device", ":/data"), ("o", "addr=nas"), ("type", "nfs")))
 HELD = (
     "a newer image exists for web:1, but db keeps its image because it has storage; to update it: "
-    "skep service update --image web:1 service/db"
+    "skep service update --image web:1 db"
 )
 
 
@@ -198,6 +198,17 @@ async def test_pull_policies(tag: Tag) -> None:
     assert await tag.deploy(*specs) == {"always": "b", "daily": "b", "missing": "a"}
     tag.move("c")
     assert set((await tag.deploy(*specs, resolve_image=ALWAYS)).values()) == {"c"}
+
+
+@with_tag
+async def test_an_unknown_digest_is_recorded_only_before_the_data_is_written(tag: Tag) -> None:
+    specs = db(), db("new", replace(DATA, source="other"))
+    await tag.deploy(*specs, resolve_image=ResolveImage.NEVER)
+    service = tag.setup.store.tables.named(Service, "db")
+    assert service is not None
+    await tag.setup.put(replace(service, started_revision=service.revision))
+    assert await tag.deploy(*specs) == {"db": "", "new": "a"}
+    assert "its digest was never recorded" in tag.notes[0]
 
 
 @with_tag
