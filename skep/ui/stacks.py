@@ -244,6 +244,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
         yield f"{name} will be created"
     yield from mount_notes(plan.mounts)
     yield from (*plan.path_notes, *plan.data_notes, *plan.spec_notes, *plan.evidence_notes)
+    yield from plan.image_notes
     yield from (describe_handover(item, "will take") for item in plan.handovers)
     for service in plan.services:
         if service.budget_wait:
