@@ -20,6 +20,7 @@ from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
 from skep.domain.messages.control import DeployStackResponse
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
+from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
@@ -268,6 +269,7 @@ class Control:
                     if change is not users.renew_user:
                         writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
+                    response = _apply_git_rules(tx, request, response)
                     if isinstance(response, DeployStackResponse) and stack_updates.is_ordered(
                         tx, request
                     ):
@@ -424,6 +426,16 @@ class Control:
 
     def _new_unlock_key(self) -> str:
         return format_unlock_key(self._env.rng.randbytes(KEY_BYTES))
+
+
+def _apply_git_rules(tx: Transaction, request: Struct, response: S) -> S:
+    """Apply the rules for stacks that follow a repository. They are imported on first use."""
+    is_delegated = tx.caller is not None and tx.caller.delegation is not None
+    if not (is_delegated or tx.base.count(GitSource) or tx.base.count(StackKeys)):
+        return response
+    from skep.manager.workloads.stacks.core.following.writes import apply_rules
+
+    return apply_rules(tx, request, response)
 
 
 # The cache is bounded because `ApiContext.mutate` accepts closures.

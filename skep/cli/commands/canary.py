@@ -42,6 +42,7 @@ async def abort(cluster: Cluster, options: ServiceRollbackOptions) -> None:
     stack = await find_deploying_stack(cluster, options.ref)
     service = await cluster.services.abort(options.ref, revision=options.revision)
     print(service.name, flush=True)
+    output.notes(service.notes)
     if not options.detach:
         await follow_abort(cluster, service, stack, options)
 

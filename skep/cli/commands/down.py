@@ -51,7 +51,8 @@ async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -
     grace_s = sum(service.spec.task.run.stop_grace_ns for service in live) / SECOND_NS
     timeout_s = options.timeout or TIMEOUT_S + grace_s
     if is_deployed and (is_all or selected):
-        await cluster.stacks.down(view.stack.id, () if is_all else selected or ())
+        response = await cluster.stacks.down(view.stack.id, () if is_all else selected or ())
+        output.notes(response.notes)
         await _wait(cluster, view.stack, names, timeout_s)
         await _warn_of_lost_nodes(cluster, [task for task in tasks if not task.is_terminal])
     for service in live:

@@ -237,8 +237,7 @@ async def _storage_notes(
     """
     from skep.cli.cluster import storage_notes
 
-    for note in (note for service in services for note in service.notes):
-        output.note(f"skep: {note}")
+    output.notes(note for service in services for note in service.notes)
     specs = [service.spec for service in services if service.spec.replicas]
     yield
     if not options.quiet:
@@ -486,6 +485,7 @@ async def roll_back(
             output.note(f"scaled {service.name} down {numbers} to match the earlier spec")
     release = service.update.canary if before.canary and service.update else None
     if release is not None and release.is_aborted_by_user and not options.detach:
+        output.notes(service.notes)
         await canary.follow_abort(cluster, service, stack, options)
         return
     async with _storage_notes(cluster, [service], options):
@@ -500,6 +500,7 @@ async def rm(cluster: Cluster, options: ServiceRemoveOptions) -> None:
         response = await cluster.services.remove(ref)
         removed[response.id] = response.name or response.id
         print(removed[response.id])
+        output.notes(response.notes)
     if not options.detach:
         from skep.cli.cluster import service_wait
 

@@ -7,7 +7,7 @@ import itertools
 import json
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,6 +45,12 @@ def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 def note(text: str) -> None:
     """Print a message to stderr. Stdout is reserved for results."""
     print(text, file=sys.stderr, flush=True)
+
+
+def notes(texts: Iterable[str]) -> None:
+    """Print the notes of a response, which start with "note:" or "warning:", to stderr."""
+    for text in texts:
+        note(f"skep: {text}")
 
 
 def warn(text: str) -> None:

@@ -218,6 +218,8 @@ class RemoveResponse(Struct, frozen=True, kw_only=True):
     """For a volume, the nodes that are deleting its files, or will when they reconnect. See
     `Node.removed_volumes`.
     """
+    notes: tuple[str, ...] = ()
+    """Other effects of the removal."""
 
 
 class ResolveImage(enum.Enum):
@@ -826,6 +828,8 @@ class StackServicesResponse(Struct, frozen=True, kw_only=True):
 
     changed: tuple[str, ...] = ()
     unchanged: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    """Other effects of the request."""
 
 
 class PauseJobRequest(Struct, frozen=True, kw_only=True):

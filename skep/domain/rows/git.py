@@ -6,7 +6,11 @@ import enum
 
 from skep.domain.base import Struct, redacted_repr
 from skep.domain.rows.objects import Object
+from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.tasktext import Text
+
+GIT_DEPLOY = "GitDeploy"
+"""The `Delegation.action` of deploys from Git."""
 
 
 class GitSpec(Struct, frozen=True, kw_only=True):
@@ -66,6 +70,8 @@ class GitAttempt(Struct, frozen=True, kw_only=True):
     revision: int = 0
     """The stack's revision after the deploy, or 0 if the commit was not deployed."""
     error: Text = ""
+    warnings: Text = ""
+    """What a manual deploy would have printed, one warning per line."""
 
 
 class GitSource(Object, frozen=True, kw_only=True):
@@ -92,6 +98,72 @@ class GitSource(Object, frozen=True, kw_only=True):
     """The commit of the reference at the last successful poll."""
     attempt: GitAttempt | None = None
     """The deploy of the last commit that was tried."""
+    release: GitAttempt | None = None
+    """The last attempt that the stack has accepted. Its revision may have failed since."""
+    release_outcome: RevisionOutcome | None = None
+    """The outcome of `release`, saved before later revisions push it out of the history."""
+
+    @property
+    def current_release(self) -> GitAttempt | None:
+        """`release`, unless a user has made a request since."""
+        is_current = self.release is not None and self.release.generation == self.generation
+        return self.release if is_current else None
+
+    def has_tried(self, commit: str) -> bool:
+        """Return whether a commit needs no further attempt until the reference changes."""
+        attempt = self.attempt
+        return (
+            attempt is not None
+            and (attempt.commit, attempt.generation) == (commit, self.generation)
+            and attempt.state is not AttemptState.RETRYING
+        )
+
+
+class GitState(enum.Enum):
+    """Whether a stack keeps up with its repository."""
+
+    FOLLOWING = "following"
+    """The latest commit has been rolled out."""
+    DEPLOYING = "deploying"
+    """A commit is being fetched or rolled out, or its release is awaiting promotion."""
+    PAUSED = "paused"
+    """A user has changed the stack manually."""
+    AWAITING_RESUME = "awaiting_resume"
+    """The cluster was restored or its managers were reverted, and has not been resumed."""
+    POLL_FAILED = "poll_failed"
+    POLL_OVERDUE = "poll_overdue"
+    RETRYING = "retrying"
+    REJECTED = "rejected"
+    FAILED = "failed"
+    """The release of the latest commit has failed, or cannot continue without a user."""
+
+
+class GitStatus(Struct, frozen=True, kw_only=True):
+    """The status of a `GitSource`, as front ends display it."""
+
+    state: GitState
+    message: Text = ""
+    """Explains any state but FOLLOWING, and says what to do about it."""
+    commit: str = ""
+    """The last commit that the stack has accepted, or "" if there is none."""
+    revision: int = 0
+    outcome: RevisionOutcome | None = None
+    """The outcome of that commit's `revision`, whatever the `state`."""
+
+
+class PendingDeploy(Struct, frozen=True, kw_only=True):
+    """Permits one deploy of a commit. The transaction that deploys the commit removes it."""
+
+    commit: str
+    generation: int
+    digest: bytes
+    """Identifies the stack that the commit defines, including the content of its secrets."""
+    file_ids: tuple[str, ...] = ()
+    """The configs and secrets that have been created for it."""
+
+    def __repr__(self) -> str:
+        """Return the representation with the digest redacted."""
+        return redacted_repr(self, "digest")
 
 
 class StackKeys(Object, frozen=True, kw_only=True):
@@ -106,7 +178,12 @@ class StackKeys(Object, frozen=True, kw_only=True):
     """The private key that decrypts the stack's sops files."""
     credentials: GitCredentials = GitCredentials()
     webhook_secret: str = ""
+    pending: PendingDeploy | None = None
+    release_digest: bytes = b""
+    """The `PendingDeploy.digest` of `GitSource.release`. It would let a reader guess secrets."""
 
     def __repr__(self) -> str:
         """Return the representation with the secrets redacted."""
-        return redacted_repr(self, "age_identity", "credentials", "webhook_secret")
+        return redacted_repr(
+            self, "age_identity", "credentials", "webhook_secret", "release_digest"
+        )

@@ -16,6 +16,7 @@ from skep.domain.base import replace
 from skep.domain.identity import Caller, Identity, Role
 from skep.domain.rows.authority import Certificate, identity_id
 from skep.domain.rows.backups import Backup, BackupSeries
+from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -219,6 +220,8 @@ class PermissionChecker:
         match row:
             case Stack():
                 return row.name
+            case GitSource() | StackKeys():
+                return row.id
             case Config() | Secret() | Operation() | Volume():
                 return row.stack
             case Registry():

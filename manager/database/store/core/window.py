@@ -6,7 +6,7 @@ from collections import deque
 
 from skep.domain.base import encode, replace
 from skep.domain.rows.authority import Authority, JoinKey
-from skep.domain.rows.git import GitCredentials, StackKeys
+from skep.domain.rows.git import StackKeys
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Config, IdempotencyRecord, Object, Registry, Secret, Task
@@ -127,7 +127,7 @@ def _without_content(row: Object) -> Object:
         case NotificationChannel():
             return replace(row, url="")
         case StackKeys():
-            return replace(row, age_identity="", credentials=GitCredentials(), webhook_secret="")
+            return StackKeys(id=row.id, version=row.version)
         case Authority():
             return replace(row, key=b"", worker_join=_NO_KEY, manager_join=_NO_KEY)
     return row

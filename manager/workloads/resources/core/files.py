@@ -7,7 +7,7 @@ still find it. Only these versions can be empty, as in Compose; Swarm rejects em
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
 from skep.domain.base import RegistryId, replace
@@ -194,14 +194,24 @@ def collect_files(tx: Transaction, stack: Stack) -> None:
     ]
     if not candidates:
         return
-    specs = [service.spec for service in tx.all(Service)]
-    specs += [row.spec for row in tx.all(Revision)]
-    specs += [service_spec for row in tx.all(StackRevision) for service_spec in row.list_specs()]
-    used = {use.id for spec in specs for _, use in revisions.files_of(spec)}
-    used -= find_expired_content(tx, stack)
+    used = _find_used(tx) - find_expired_content(tx, stack)
     for row in candidates:
         if row.id not in used:
             tx.remove(type(row), row.id)
+
+
+def remove_unused(tx: Transaction, ids: Collection[str]) -> None:
+    """Remove the configs and secrets with these IDs that no current or stored spec uses."""
+    for id_ in sorted(set(ids) - _find_used(tx)) if ids else ():
+        if row := tx.get(Config, id_) or tx.get(Secret, id_):
+            tx.remove(type(row), id_)
+
+
+def _find_used(view: View) -> set[str]:
+    specs = [service.spec for service in view.all(Service)]
+    specs += [row.spec for row in view.all(Revision)]
+    specs += [service_spec for row in view.all(StackRevision) for service_spec in row.list_specs()]
+    return {use.id for spec in specs for _, use in revisions.files_of(spec)}
 
 
 def remove_stack_files(tx: Transaction, stack: Stack) -> None:
