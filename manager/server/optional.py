@@ -11,6 +11,7 @@ from skep.domain.groups import owners_of
 from skep.domain.ingress import is_router
 from skep.domain.messages.execution import VolumeRequest
 from skep.domain.rows.backups import BackupSeries, BackupSettings
+from skep.domain.rows.git import GitSource
 from skep.domain.rows.image_checks import ImageCheck, RegistryUsage
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import Cluster, Service, Volume
@@ -74,6 +75,7 @@ def list_optional_children(
         defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
         defer("retention", _create_reaper, _RETENTION_FILTERS),
+        defer("git", partial(_create_git_controller, connect), {GitSource: bool}),
     ]
 
 
@@ -139,6 +141,15 @@ def _create_notifier(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.controllers.notifications.adapters.sender import send
 
     return Notifier(execs.env, keys, execs.store, term, leader=execs.leader, send=send)
+
+
+def _create_git_controller(
+    connect: Connect, execs: ExecProxy, keys: _Keys, term: int
+) -> Actor[Any]:
+    from skep.manager.controllers.git.actor import GitController
+    from skep.manager.controllers.git.adapters import child
+
+    return GitController(execs, keys, term, connect, child.ChildRepositories())
 
 
 def _needs_autoscaler(service: Service) -> bool:
