@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from functools import partial
 
+from skep.domain.rows.git import GitSource
 from skep.domain.rows.image_checks import ImageCheck
 from skep.domain.rows.notifications import HEARTBEAT, Incident, Notification, NotificationChannel
 from skep.domain.rows.objects import Service
@@ -22,6 +23,7 @@ from skep.manager.controllers.notifications.core.workloads import Workloads
 from skep.manager.database.reconciler.loop import MAX_BUSY_S, Reconciler
 from skep.manager.database.rpc.pauses import with_pauses
 from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.runtime.actor import Mailbox
@@ -121,6 +123,7 @@ class Notifier(Reconciler):
             Workloads(view, now_ns).observe(),
             observe_backups(view, now_ns),
             observe_copies(view),
+            _observe_sources(view, now_ns),
             infrastructure.observe_certificates(view, now_ns),
         ):
             if condition.state is not State.HEALTHY or view.get(Incident, condition.key):
@@ -197,3 +200,12 @@ class Notifier(Reconciler):
                 await self.env.clock.sleep(PERIOD_S)
             else:
                 return not error
+
+
+def _observe_sources(view: View, now_ns: int) -> Iterable[Condition]:
+    """Return the conditions of followed repositories. Their code is imported on first use."""
+    if not view.count(GitSource):
+        return ()
+    from skep.manager.controllers.notifications.core.git import observe_sources
+
+    return observe_sources(view, now_ns)
