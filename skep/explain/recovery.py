@@ -10,8 +10,9 @@ from skep.domain.rows.positions import UnknownNode
 from skep.explain.text import join_names
 
 PAUSED_NOTICE = (
-    "Backup schedules, retention, scheduled jobs and notifications are paused, because the old "
-    "cluster may still be running. Once it is shut down for good, run: skep cluster resume"
+    "Deploys from Git, image updates, backup schedules, retention, scheduled jobs and "
+    "notifications are paused, because the old cluster may still be running. Once it is shut down "
+    "for good, run: skep cluster resume"
 )
 
 AHEAD_ADVICE = (

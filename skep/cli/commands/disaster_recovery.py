@@ -193,6 +193,9 @@ async def resume(cluster: Cluster, options: ResumeOptions) -> None:
     if response.nodes:
         print(f"These nodes follow the managers again: {', '.join(sorted(response.nodes))}")
     else:
-        print("Backup schedules, retention, scheduled jobs and notifications are active.")
+        print(
+            "Deploys from Git, image updates, backup schedules, retention, scheduled jobs and "
+            "notifications are active."
+        )
     for problem in response.problems:
         output.warn(printable(problem))

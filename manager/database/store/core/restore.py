@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.base import ClusterId, replace
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
+from skep.domain.rows.git import GitSource
 from skep.domain.rows.images import CachedImage, Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
@@ -53,7 +54,7 @@ def build_restored_database(
                 new.tables.put(_restore_row(row, cluster_id, block))
     new.tables.put(_last_user(new.tables))
     settings = old.tables.get(BackupSettings, SETTINGS_ID)
-    if settings is not None or old.tables.count(NotificationChannel):
+    if settings is not None or _acts_unattended(old.tables):
         settings = settings or BackupSettings(id=SETTINGS_ID)
         new.tables.put(replace(settings, is_paused=True, restored_at_ns=now_ns, node_labels=()))
     # Managers authenticate callers even before a leader is elected.
@@ -61,6 +62,12 @@ def build_restored_database(
         User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_at_ns=now_ns, updated_at_ns=now_ns)
     )
     return new
+
+
+def _acts_unattended(view: View) -> bool:
+    """Return whether a cluster sends notifications or makes releases without a user."""
+    has_updates = any(service.spec.auto_update for service in view.all(Service))
+    return has_updates or bool(view.count(NotificationChannel) or view.count(GitSource))
 
 
 def _last_user(view: View) -> TaskUser:
