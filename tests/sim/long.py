@@ -139,6 +139,8 @@ SCENARIOS = {
     "shrinking-backups": "tests.sim.scenarios.backups:shrinking_backups",
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",
     "failing-routes": "tests.sim.scenarios.failing_routes:failing_routes",
+    "git": "tests.sim.scenarios.git:following",
+    "git-after-revert": "tests.sim.scenarios.git:after_revert",
     "notifications": "tests.sim.scenarios.notifications:notifications",
     "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",
     "eager-checks": "tests.sim.scenarios.agent_time:eager_checks",
