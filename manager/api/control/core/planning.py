@@ -72,7 +72,7 @@ def plan_stack(
     update = None if not written else response.stack.update
     changes = {} if update is None else {change.name: change for change in update.services}
     planned = {
-        name: _plan_service(tx, before.get(name), change)
+        name: _plan_service(tx, response.stack.spec, before.get(name), change)
         for name, change in changes.items()
         if name in (*response.created, *response.updated) or change.is_restarted
     }
@@ -193,9 +193,13 @@ def _create_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> 
     return replace(spec, services=tuple(map(with_versioned_names, spec.services)))
 
 
-def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -> PlannedService:
-    service = tx.named(Service, change.name)
-    assert service is not None, change
+def _plan_service(
+    tx: Transaction, stack: StackSpec, old: Service | None, change: ServiceChange
+) -> PlannedService:
+    if (service := tx.named(Service, change.name)) is None:
+        # The plan repeats an unfinished deploy, which has yet to create the service.
+        new = next(spec for spec in stack.services if spec.name == change.name)
+        return PlannedService(name=change.name, change=PlannedChange.CREATE, new=new)
     spec, update = service.spec, service.update
     if spec.runs_on_deploy:
         has_run = old is None or old.job is None or service.job != old.job
