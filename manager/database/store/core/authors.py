@@ -25,6 +25,9 @@ SCHEDULE = "schedule"
 UNKNOWN_USER = UNKNOWN_PRINCIPAL.user
 """Placeholder name for a missing author. It is not a valid user name."""
 
+ROOT_USER = "(root)"
+"""The deployer to which root on a manager's machine delegates. It is not a valid user name."""
+
 _DELEGATED = re.compile(r"(.+) \((\w+) (of|limited to) (\S+)\)")
 
 
@@ -72,7 +75,7 @@ def find_user(view: View, name: str, only_stack: str = "") -> User | None:
 
     With `only_stack`, the result is a deployer of that stack, or None if the user cannot change it.
     """
-    user = view.get(User, name)
+    user = User(id=name, role=UserRole.DEPLOYER) if name == ROOT_USER else view.get(User, name)
     if user is None or not only_stack:
         return user
     if user.role is UserRole.VIEWER or not user.covers(only_stack):
@@ -86,8 +89,9 @@ def delegate(author: str | Principal, delegation: Delegation) -> Caller:
     if principal.only_stack:
         delegation = replace(delegation, stack=principal.only_stack, is_privileged=False)
     role = Role.ADMIN if principal.is_admin and delegation.is_privileged else Role.DEPLOYER
-    if role is Role.ADMIN and not principal.user:
-        return _build_caller(*split_author(LOCAL)[:2], delegation)
+    if principal.is_admin and not principal.user:
+        author = LOCAL if role is Role.ADMIN else f"{role.value} {ROOT_USER}"
+        return _build_caller(*split_author(author)[:2], delegation)
     return _build_caller(role.value, principal.user, delegation)
 
 

@@ -29,7 +29,7 @@ from skep.manager.workloads.authorization.core.permissions import limited_user
 from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.server.stage import USERS_SERVICE, Stage, running_manager
 
-LIMITED = Delegation(action="GitDeploy", stack="shop")
+LIMITED = Delegation(action="Unattended", stack="shop")
 PRIVILEGED = replace(LIMITED, is_privileged=True)
 HOST_ROOT = (Mount(kind=MountKind.BIND, source="/etc", target="/host"),)
 
@@ -57,6 +57,18 @@ def test_admin_delegates_only_a_deployers_permissions_by_default(tmp_path: Path)
         with pytest.raises(client.PermissionDenied, match="limited to the stacks shop"):
             await deploy(connect("admin admin", LIMITED), "bank")
         await deploy(connect("admin admin", PRIVILEGED), mounts=HOST_ROOT)
+
+    run(tmp_path, script)
+
+
+def test_root_on_a_manager_delegates_a_deployers_permissions(tmp_path: Path) -> None:
+    async def script(stage: Stage) -> None:
+        cluster = stage.node.connect_for("manager n1", LIMITED)
+        await deploy(cluster)
+        with pytest.raises(client.PermissionDenied, match="only admins"):
+            await deploy(cluster, mounts=HOST_ROOT)
+        with pytest.raises(client.PermissionDenied, match="limited to the stacks shop"):
+            await deploy(cluster, "bank")
 
     run(tmp_path, script)
 
@@ -93,7 +105,7 @@ def test_changes_are_audited_and_end_with_the_user(tmp_path: Path) -> None:
         method = f"{USERS_SERVICE}/ListAuditEntries"
         data = await stage.call(stage.admin, method, ListAuditEntriesRequest())
         entry = codec.decode(ListAuditEntriesResponse, data).entries[-1]
-        assert (entry.caller, entry.call) == ("deployer anna", "deferred/GitDeploy/DeployStack")
+        assert (entry.caller, entry.call) == ("deployer anna", "deferred/Unattended/DeployStack")
 
         removal = RemoveRequest(request_id="rm", ref="anna")
         await stage.call(stage.admin, f"{USERS_SERVICE}/RemoveUser", removal)
