@@ -127,7 +127,7 @@ def _without_content(row: Object) -> Object:
         case NotificationChannel():
             return replace(row, url="")
         case StackKeys():
-            return StackKeys(id=row.id, version=row.version)
+            return StackKeys(id=row.id, version=row.version, owner=row.owner)
         case Authority():
             return replace(row, key=b"", worker_join=_NO_KEY, manager_join=_NO_KEY)
     return row

@@ -12,6 +12,7 @@ from skep.domain.members import find_slot_in_name
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.backups import Backup, BackupSeries
+from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import (
     Config,
@@ -58,6 +59,8 @@ class Owners:
         match row:
             case Stack():
                 return row.name
+            case GitSource() | StackKeys():
+                return row.id
             case Config() | Secret() | Operation() | Volume():
                 return row.stack
             case BackupSeries() | Backup():

@@ -14,6 +14,7 @@ from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.options.types import INT64_MAX
 from skep.domain.options.values import size_bytes
+from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     Config,
@@ -58,6 +59,8 @@ OWNED: tuple[type[Object], ...] = (
     TaskUser,
     StackRevision,
 )
+# The owner of these rows is an author, such as "deployer anna", and only their handlers set it.
+_AUTHORED = (GitSource, StackKeys)
 
 _DESCRIPTIONS = {
     "tasks": "{} tasks",
@@ -89,7 +92,7 @@ _ZERO = Count()
 class UsageIndex:
     """An index of each deployer's resource usage (see `skep.manager.database.reconciler.index`)."""
 
-    kinds = OWNED
+    kinds = (*OWNED, *_AUTHORED)
 
     def __init__(self) -> None:
         self._totals: dict[str, Count] = {}
@@ -114,8 +117,8 @@ class UsageIndex:
         elif not changed.owner:
             return
         row = view.get(*key)
-        if row is not None and row.owner:
-            self._charges[key] = row.owner, count_of(view, row)
+        if owner := _find_charged_user(row):
+            self._charges[key] = owner, count_of(view, row)
             self._add(*self._charges[key], 1)
 
     def _add(self, owner: str, count: Count, sign: int) -> None:
@@ -134,12 +137,19 @@ class UsageIndex:
         assert self._totals == rebuilt._totals, f"{self._totals} != {rebuilt._totals}"
 
 
+def _find_charged_user(row: Object | None) -> str:
+    owner: str = getattr(row, "owner", "")
+    if isinstance(row, _AUTHORED):
+        return owner.removeprefix("deployer ") if owner.startswith("deployer ") else ""
+    return owner
+
+
 def count_usage(view: View, user: User) -> Count:
     """Compute a user's usage without an index, by reading every row that can have an owner."""
     total = _ZERO
-    for kind in OWNED:
+    for kind in UsageIndex.kinds:
         for row in view.all(kind):
-            if getattr(row, "owner", "") == user.id:
+            if _find_charged_user(row) == user.id:
                 total = total.plus(count_of(view, row))
     return total
 
@@ -166,7 +176,7 @@ def count_of(view: View, row: Object | None) -> Count:
             return Count(tasks=tasks, objects=1)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))
-        case Stack():
+        case Stack() | GitSource():
             return Count(objects=1, data_bytes=len(encode(row.spec)))
         case Config() | Secret():
             return Count(objects=1, data_bytes=len(row.spec.data) + _size(row.spec.labels))
@@ -174,7 +184,7 @@ def count_of(view: View, row: Object | None) -> Count:
             return Count(objects=1, data_bytes=_size(row.spec.labels))
         case Volume():
             return Count(objects=1, data_bytes=_size((*row.labels, *row.driver_options)))
-        case Registry() | TaskUser():
+        case Registry() | TaskUser() | StackKeys():
             return Count(objects=1)
     return _ZERO
 
@@ -245,7 +255,7 @@ def check_quota(tx: Transaction, user: User, usage: Count) -> None:
             new = new.plus(Count(objects=pending))
         added = added.plus(new).plus(old, -1)
         total = total.plus(new)
-        if getattr(before, "owner", "") == user.id:
+        if _find_charged_user(before) == user.id:
             total = total.plus(old, -1)
         if (log_bytes := measure_logs(after)) > measure_logs(before):
             _check(user, "log_bytes", log_bytes)
