@@ -15,6 +15,7 @@ from skep.client.calls import Caller
 from skep.client.convergence import Refs, ServiceWaiter
 from skep.client.env import ClientEnv
 from skep.client.errors import ClientError, NotConverged, OutcomeUnknown, Unavailable
+from skep.client.git_sources import GitSources
 from skep.client.history import History
 from skep.client.images import Images
 from skep.client.jobs import Jobs
@@ -143,6 +144,7 @@ class Cluster:
         self.moves = Moves(caller)
         self.operations = Operations(caller)
         self.images = Images(caller)
+        self.git = GitSources(caller)
         self.history = History(caller)
         self.notifications = Notifications(caller)
         self.users = Users(caller)

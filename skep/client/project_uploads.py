@@ -28,7 +28,11 @@ async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackRe
     paths = tuple(map(_without_bundles, spec.local_paths))
     deploy = replace(request.deploy, spec=replace(spec, local_paths=paths))
     request = replace(request, deploy=deploy, all_errors=True)
-    response = await caller.call("PlanStack", request, PlanStackResponse)
+    return check_plan(await caller.call("PlanStack", request, PlanStackResponse))
+
+
+def check_plan(response: PlanStackResponse) -> PlanStackResponse:
+    """Return a plan, or raise its first error as a ClientError that has the rest as `others`."""
     if not response.errors:
         return response
     first, *others = (

@@ -34,6 +34,7 @@ from skep.client import (
     destinations,
     execution,
     forwarding,
+    git_sources,
     history,
     images,
     jobs,
@@ -329,6 +330,18 @@ class Stacks(Blocking[stacks.Stacks]):
     down = blocking(stacks.Stacks.down)
 
 
+class GitSources(Blocking[git_sources.GitSources]):
+    """Operations on the Git repositories that stacks follow."""
+
+    list = blocking(git_sources.GitSources.list)
+    get = blocking(git_sources.GitSources.get)
+    plan = blocking(git_sources.GitSources.plan)
+    follow = blocking(git_sources.GitSources.follow)
+    wait = blocking(git_sources.GitSources.wait)
+    unfollow = blocking(git_sources.GitSources.unfollow)
+    recipient = blocking(git_sources.GitSources.recipient)
+
+
 class Networks(Blocking[objects.Networks]):
     """Operations on networks, which connect and isolate tasks."""
 
@@ -560,6 +573,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.configs = Configs(inner.configs, loop)
         self.secrets = Secrets(inner.secrets, loop)
         self.backup_destinations = BackupDestinations(inner.backup_destinations, loop)
+        self.git = GitSources(inner.git, loop)
         self.notifications = Notifications(inner.notifications, loop)
         self.registries = Registries(inner.registries, loop)
         self.moves = Moves(inner.moves, loop)

@@ -300,6 +300,17 @@ def volumes(directory: Path) -> list[dict[str, Any]]:
     ]
 
 
+def git_sources() -> list[dict[str, Any]]:
+    """Return steps for a stack that has a key, and a repository that cannot be followed."""
+    spec = {"url": "file:///srv/shop.git"}
+    return [
+        write("GetRecipient", {"name": "planned"}),
+        write("FollowStack", {"name": "planned", "spec": spec}, fails="INVALID_ARGUMENT"),
+        read("ListGitSources", {}, {}),
+        write("UnfollowStack", {"ref": "planned"}, {"is_key_removed": True}),
+    ]
+
+
 def backups_and_notifications() -> list[dict[str, Any]]:
     """Return steps for a cluster without backups, and for an unreachable notification channel."""
     nodes, nothing = {"name": "nodes", "limit_bytes": str(2**30)}, {"ref": "nothing"}
@@ -419,6 +430,7 @@ def write_scenario(path: Path, cluster: LocalCluster, directory: Path) -> list[s
         *jobs_and_stacks(),
         *networks_and_files(),
         *volumes(directory),
+        *git_sources(),
         *backups_and_notifications(),
         *users(),
         *managers(),

@@ -120,6 +120,20 @@ def _load_image_checks() -> Sequence[Handler]:
     return (check_images,)
 
 
+def _load_git() -> Sequence[Handler]:
+    from skep.manager.controllers.git import api
+    from skep.manager.controllers.git.core import requests
+
+    calls = api.follow_stack, api.get_recipient, api.request_polls
+    return *calls, requests.unfollow_stack
+
+
+def _load_git_sources() -> Sequence[Handler]:
+    from skep.manager.controllers.git.reads import list_git_sources
+
+    return (list_git_sources,)
+
+
 def _load_certificates() -> Sequence[Handler]:
     from skep.manager.cluster.certificates.core.plan import retry_certificates
 
@@ -163,6 +177,8 @@ FEATURES: Mapping[str, FeatureMethod] = {
         reads="PlanRecovery",
     ),
     **_declare(_load_image_checks, calls="CheckImages"),
+    **_declare(_load_git, writes="UnfollowStack", calls="FollowStack GetRecipient RequestPolls"),
+    **_declare(_load_git_sources, reads="ListGitSources"),
     **_declare(_load_certificates, writes="RetryCertificates"),
     **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster"),
     **_declare(

@@ -62,6 +62,9 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "CreateService UpdateService DeployStack CreateNetwork UpdateNetwork "
             "CreateConfig CreateSecret CreateVolume StartOneOff",
         ),
+        (DEPLOYERS, SMALL, "FollowStack UnfollowStack"),
+        (READERS, SMALL, "GetRecipient ListGitSources"),
+        (MANAGERS, REPORT, "RequestPolls"),
         (READERS, SMALL, "ListBackupDestinations"),
         (ADMINS, BATCH, "SetBackupDestination RemoveBackupDestination GetBackupUsage"),
         (READERS, SMALL, "ListOperations GetOperation"),

@@ -48,7 +48,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
             ResponseBound(Shape.PAGED, "lists"),
             "ListNodes ListServices ListRevisions ListTasks ListOneOffs ListStacks "
             "ListStackRevisions ListNetworks ListConfigs ListSecrets ListRegistries ListVolumes "
-            "ListImages ListBackups ListOperations",
+            "ListImages ListBackups ListOperations ListGitSources",
         ),
         # The database has a single thread, which users take in turns.
         (ResponseBound(Shape.COMPUTED, "history queries", 1), "GetHistory"),
@@ -57,6 +57,9 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
         (ResponseBound(Shape.FIXED, "image checks"), "CheckImages"),
         # A plan is built in one step of limited time. Its calls mostly wait for registries.
         (ResponseBound(Shape.COMPUTED), "PlanStack"),
+        # Each of these calls may run a child process.
+        (ResponseBound(Shape.COMPUTED, "repository reads", 1), "FollowStack"),
+        (ResponseBound(Shape.FIXED, "key requests", 1), "GetRecipient"),
         (_STREAMED, "StreamCalls Watch ReadLogs BackupCluster"),
         (
             _FIXED,
@@ -69,7 +72,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
             "CreateConfig GetConfig RemoveConfig CreateSecret GetSecret RemoveSecret SetRegistry "
             "RemoveRegistry SetBackupDestination ListBackupDestinations RemoveBackupDestination "
             "GetBackupUsage AddChannel TestChannel RemoveChannel GetNotifications RemoveImage "
-            "RetryCertificates "
+            "RetryCertificates UnfollowStack RequestPolls "
             "GetVolume CreateVolume RemoveVolume RenewVolume RestoreBackup PlanRecovery "
             "RecoverService GetOperation PlanOperation StartOperation ScheduleOperation "
             "CancelOperation MoveVolumes RemoveRetainedCopy PlanDrain PlanReboot RebootNodes "

@@ -176,7 +176,12 @@ class StackKeys(Object, frozen=True, kw_only=True):
     """The user who created it, such as "deployer anna"."""
     age_identity: str = ""
     """The private key that decrypts the stack's sops files."""
+    age_recipient: str = ""
+    """The public key of `age_identity`."""
     credentials: GitCredentials = GitCredentials()
+    """Valid only for the URL, CA and host key that the stack's `GitSource` has."""
+    credentials_owner: str = ""
+    """The user who supplied `credentials`."""
     webhook_secret: str = ""
     pending: PendingDeploy | None = None
     release_digest: bytes = b""

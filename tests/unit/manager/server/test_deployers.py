@@ -49,6 +49,7 @@ from skep.domain.messages.files import (
     RenewVolumeRequest,
     SetRegistryRequest,
 )
+from skep.domain.messages.git import FollowStackRequest, GetRecipientRequest
 from skep.domain.messages.history import GetHistoryRequest, HistoryScope
 from skep.domain.messages.images import PushRequest
 from skep.domain.messages.logs import ReadLogsRequest
@@ -60,6 +61,7 @@ from skep.domain.messages.restores import (
 )
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.backups import Backup, BackupKind, BackupSeries, RepositoryLocation
+from skep.domain.rows.git import GitSpec
 from skep.domain.rows.images import Image
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.objects import LostVolume, Service, Volume
@@ -203,6 +205,10 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "RecoverService": RecoverServiceRequest(request_id="", ref="bank_web"),
                 "PlanRecovery": GetRequest(ref="bank_web"),
                 "PauseJob": PauseJobRequest(request_id="", ref="bank_job", pause=True),
+                # Without a URL, no repository is read even if the call is allowed.
+                "FollowStack": FollowStackRequest(request_id="", name="bank", spec=GitSpec(url="")),
+                "UnfollowStack": RemoveRequest(request_id="", ref="bank"),
+                "GetRecipient": GetRecipientRequest(request_id="", name="bank"),
                 "StopStack": StackServicesRequest(request_id="", ref="bank"),
                 "StartStack": StackServicesRequest(request_id="", ref="bank"),
                 "RestartStack": StackServicesRequest(request_id="", ref="bank"),

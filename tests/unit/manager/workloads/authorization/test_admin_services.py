@@ -44,7 +44,7 @@ ALLOWED = {
     "operate": "AbortService OverrideBudget PauseJob RestartStack RestartTask RollbackService "
     "StartStack StopStack RemoveService RemoveStack RemoveTask RemoveVolume PlanRecovery "
     "TakeDownStack",
-    "store a spec": "CreateService DeployStack PlanStack UpdateService",
+    "store a spec": "CreateService DeployStack PlanStack UpdateService FollowStack UnfollowStack",
     "concern other objects": "CancelOperation CreateConfig CreateNetwork CreateSecret Push "
     "RemoveBackup RemoveConfig RemoveImage RemoveNetwork RemoveRegistry RemoveSecret SetRegistry "
     "UpdateNetwork CreateVolume",
