@@ -10,6 +10,7 @@ from skep.cli.commands import preview, stack_errors
 from skep.cli.commands.stack import load_files
 from skep.cli.errors import Exit
 from skep.cli.files.stack_loading import stack_reader
+from skep.cli.options import ListOptions
 from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
 from skep.cli.views.changes import check_format, show_changes
@@ -40,20 +41,27 @@ def plan(options: StackPlanOptions) -> None:
             old = [service.old for service in response.services if service.old is not None]
             new = [service.new for service in response.services if service.new is not None]
             show_changes(name, options.format, ("live services", "local files"), old, new)
-        else:
-            show(response.services, _FIELDS, options, key="name")
-        for line in _summary_lines(response):
-            output.note(line)
-        specs = [service.new for service in response.services if service.new is not None]
-        unchanged = {s.name for s in response.services if s.change is PlannedChange.NONE}
-        changed = [spec for spec in specs if spec.name not in unchanged]
-        for line in await conflicts.route_warnings(cluster, specs):
-            output.note(line)
-        await storage_notes.print_placement(cluster, changed, specs)
+        await print_plan(cluster, response, None if options.diff else options)
         if response.is_changed:
             raise SystemExit(Exit.CHANGES)
 
     session.run(options, script)
+
+
+async def print_plan(
+    cluster: Cluster, response: PlanStackResponse, table: ListOptions | None
+) -> None:
+    """Print the services of a plan, unless `table` is None, and then its notes."""
+    if table is not None:
+        show(response.services, _FIELDS, table, key="name")
+    for line in _summary_lines(response):
+        output.note(line)
+    specs = [service.new for service in response.services if service.new is not None]
+    unchanged = {s.name for s in response.services if s.change is PlannedChange.NONE}
+    changed = [spec for spec in specs if spec.name not in unchanged]
+    for line in await conflicts.route_warnings(cluster, specs):
+        output.note(line)
+    await storage_notes.print_placement(cluster, changed, specs)
 
 
 def make_planner(

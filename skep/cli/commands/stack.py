@@ -322,6 +322,7 @@ async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
         networks |= {view.network.id: view.network.name for view in owned}
         response = await cluster.stacks.remove(name)
         print(response.name or response.id)
+        output.notes(response.notes)
     if stack_services and not options.detach:
         await service_wait.wait_until_removed(cluster, stack_services, options.timeout)
     if networks and not options.detach:

@@ -16,6 +16,7 @@ from skep.cli.options import (
     TimedWaitOptions,
 )
 from skep.cli.parser.file_choices import add_file_choices
+from skep.cli.parser.follow import add_follow_commands
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
@@ -101,6 +102,7 @@ def stack(stack: Subparsers) -> None:
         aliases=("up",),
     )
     _add_promote_command(stack)
+    add_follow_commands(stack)
     text = "print the merged and normalized stack files"
     config = command(stack, "config", "stack.config", StackConfigOptions, text, _add_file_flags)
     text = "stack name, as for 'skep up'"

@@ -35,8 +35,8 @@ def test_the_number_of_commands_and_flags_is_bounded() -> None:
         for action in parser._actions
         if (names := action.option_strings)
     }
-    assert len(commands) <= 145
-    assert len(flags) <= 337
+    assert len(commands) <= 148
+    assert len(flags) <= 340
 
 
 def test_removed_spellings_name_their_replacements(capsys: pytest.CaptureFixture[str]) -> None:

@@ -132,10 +132,13 @@ def _update_source(tx: Transaction, old: Stack, new: Stack | None) -> list[str]:
     source = tx.get(GitSource, old.name)
     if new is None or new.is_removing:
         discard_pending(tx, old.name)
+        notes = [f"note: stack {old.name} no longer follows its repository"] if source else []
+        if (keys := tx.get(StackKeys, old.name)) is not None and keys.age_identity:
+            notes.append(f"note: removed the age key of stack {old.name}, {keys.age_recipient}")
         for kind in (GitSource, StackKeys):
             if tx.get(kind, old.name) is not None:
                 tx.remove(kind, old.name)
-        return [f"note: stack {old.name} no longer follows its repository"] if source else []
+        return notes
     if source is not None and new.revision != old.revision:
         outcome = find_outcome(tx.base, source)
         outcome = RevisionOutcome.SUPERSEDED if outcome is RevisionOutcome.CURRENT else outcome
