@@ -8,7 +8,7 @@ import hashlib
 import importlib
 import socket
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +83,7 @@ class Server:
         sock: socket.socket,
         origins: frozenset[str] | None = None,
         tls: ssl.SSLContext | None = None,
+        webhooks: Mapping[str, Handler] | None = None,
     ) -> None:
         """Start serving on a bound socket.
 
@@ -90,12 +91,15 @@ class Server:
             sock: The socket to listen on.
             origins: Allowed origins. None allows any hostname that resolves to this host.
             tls: TLS context, or None for plain HTTP.
+            webhooks: POST handlers by path. Servers call them, so they get no access control.
         """
-        self._origins = origins
+        self._origins, hooks = origins, webhooks or {}
 
         @web.middleware
         async def authorize(request: web.Request, handler: Handler) -> web.StreamResponse:
             try:
+                if request.match_info.handler in hooks.values():
+                    return await handler(request)
                 return self._authenticate(request) or await self._serve(request, handler)
             except (msgspec.DecodeError, RecursionError, ConnectionError) as error:
                 return _error_response(400, str(error))
@@ -104,6 +108,7 @@ class Server:
 
         body_limit = max(action.limit_bytes for action in ACTIONS.values())
         app = web.Application(middlewares=[authorize], client_max_size=body_limit)
+        app.router.add_routes(web.post(path, handler) for path, handler in hooks.items())
         app.router.add_post("/login", self._login)
         app.router.add_get("/me", self._me)
         app.router.add_get("/live", self._live)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import ssl
 
+from skep.manager.api.webui.adapters.webhook import ROUTE, Webhook
 from skep.manager.api.webui.context import WebUiContext
 from skep.manager.api.webui.followers import Followers
 from skep.manager.api.webui.login import ManagerAuthenticator
@@ -17,13 +18,15 @@ class ServedPage:
     def __init__(self, context: WebUiContext) -> None:
         authenticator = ManagerAuthenticator(context)
         self._followers = Followers(context, authenticator.manager_caller)
+        self._webhook = Webhook(context, authenticator.manager_caller)
         self._server = Server(context.env, self._followers.use, authenticator)
 
     async def start(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
         """Serve on a bound socket, accepting any hostname."""
-        await self._server.start(sock, None, tls)
+        await self._server.start(sock, None, tls, {ROUTE: self._webhook.handle})
 
     async def close(self) -> None:
         """Close all open connections and stop the cluster watchers."""
         await self._server.close()
+        self._webhook.close()
         await self._followers.close()
