@@ -61,6 +61,7 @@ KEY = Budget(length=16 * KIB, reject_excess=True)
 # A netproxy reports at most a few lines per port, network, service and task.
 LINES = Budget(length=8 * KIB, items=10_000)
 _ARCHITECTURES = Budget(length=32, items=32, reject_excess=True)
+_PER_IMAGE = Budget(length=128, items=32, reject_excess=True)
 DEFAULT = Budget(length=8 * KIB, items=1000, reject_excess=True)
 """The fallback for fields not listed below. `test_worker_fields.py` fails if a field uses it."""
 
@@ -181,7 +182,8 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "request_id": WORD,
         "digest": WORD,
         "error": TEXT,
-        "architectures": _ARCHITECTURES,
+        "platforms": _PER_IMAGE,
+        "deleted_digests": _PER_IMAGE,
     },
     "PathResponse": {
         "request_id": WORD,

@@ -9,7 +9,7 @@ import json
 import os
 import shlex
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -43,13 +43,17 @@ class Shop:
     registry: Distribution
     file: Path
 
+    @property
+    def image(self) -> str:
+        return f"{self.registry.server}/{self.name}:1"
+
     def push(self, amd64: Image, s390x: str = "1") -> str:
         images = {"linux/amd64": amd64, "linux/s390x": version(s390x, "s390x")}
         return self.registry.push_index(self.name, "1", images)
 
     def write(self, **services: dict[str, Any]) -> None:
         common = {
-            "image": f"{self.registry.server}/{self.name}:1",
+            "image": self.image,
             "command": IDLE,
             "network_mode": "host",
             "deploy": {"update_config": {"monitor": "0s"}},
@@ -101,7 +105,7 @@ def shop(parts: tuple[LocalCluster, Dockerd, Distribution], tmp_path: Path) -> I
     stack.cluster.run("stack", "rm", name, within_s=WITHIN_S)
 
 
-DB = {"volumes": ["data:/data"]}
+DB: dict[str, Any] = {"volumes": ["data:/data"]}
 
 
 def test_another_index_of_the_same_image_restarts_nothing(shop: Shop) -> None:
@@ -115,11 +119,12 @@ def test_another_index_of_the_same_image_restarts_nothing(shop: Shop) -> None:
     assert registry.count_pulls(shop.name) == pulls
 
     attested = {"linux/amd64": image, "unknown/unknown": version("provenance", "unknown")}
-    for push in (
+    pushes: tuple[Callable[[], str], ...] = (
         lambda: shop.push(image, s390x="2"),
         lambda: registry.push_image(shop.name, "1", image),
         lambda: registry.push_index(shop.name, "1", attested, OCI_INDEX),
-    ):
+    )
+    for push in pushes:
         push()
         assert "nothing would change" in shop.plan()
         assert UPDATE not in shop.deploy("--resolve-image", "always")
@@ -131,6 +136,36 @@ def test_another_index_of_the_same_image_restarts_nothing(shop: Shop) -> None:
     assert [shop.running("Id")[key] == containers[key] for key in ("web", "db")] == [False, True]
     shop.take_advice(output)
     assert UPDATE not in shop.deploy()
+
+
+def test_an_index_around_the_same_manifest_restarts_nothing(shop: Shop) -> None:
+    image = version("1")
+    shop.registry.push_image(shop.name, "1", image)
+    shop.write(web={})
+    shop.deploy()
+    containers = shop.running("Id")
+    shop.push(image)
+    shop.skep("service", "update", "--image", shop.image, f"{shop.name}_web")
+    assert shop.running("Id") == containers != {}
+
+
+def test_a_job_runs_the_image_of_its_service(shop: Shop) -> None:
+    old, new = version("old"), version("new")
+    job = {"command": ["true"], "deploy": {"mode": "replicated-job"}}
+    depends_on = {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
+
+    def list_job_images() -> set[str]:
+        containers = shop.engine.containers()
+        return {item["ImageID"] for item in containers if "_migrate." in item["Names"][0]}
+
+    shop.push(old)
+    shop.write(db=DB | depends_on, migrate=job)
+    shop.deploy()
+    shop.push(new)
+    output = shop.deploy()
+    assert (shop.running(), list_job_images()) == ({"db": old.id}, {old.id})
+    shop.take_advice(output)
+    assert (shop.running(), new.id in list_job_images()) == ({"db": new.id}, True)
 
 
 def test_storage_keeps_its_image_until_the_advice_is_taken(shop: Shop) -> None:

@@ -118,7 +118,7 @@ class PreviousImages:
 
     @functools.cached_property
     def _waiting(self) -> dict[str, ServiceSpec]:
-        stack = self._deploy and self._view.named(Stack, self._deploy.spec.name)
+        stack = self._view.named(Stack, self._deploy.spec.name) if self._deploy else None
         if stack is None or stack.update is None or not stack.update.state.is_active:
             return {}
         names = {change.name for change in stack.update.services if change.is_waiting}

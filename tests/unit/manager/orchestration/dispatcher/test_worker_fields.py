@@ -141,8 +141,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "StopCheckResult": {MATCHED: "number", SCALAR: "is_safe elapsed_ns", BOUNDED: "message"},
     "Cause": {VALIDATED: "code details", DERIVED: "data_node_ids is_data_lost"},
     "ImageResponse": {
-        MATCHED: "request_id",
-        VALIDATED: "digest architectures",
+        MATCHED: "request_id deleted_digests",
+        VALIDATED: "digest platforms",
         BOUNDED: "error",
         SCALAR: "is_local",
     },

@@ -424,8 +424,8 @@ def test_multi_platform_image_resolves_to_index_digest(engine: Dockerd) -> None:
 
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put_list("web", "1", image, "amd64")
-        digest, architectures = await images.resolve(name, None)
-        assert podman.IS_ENABLED or "amd64" in architectures
+        digest, platforms, _ = await images.resolve(name, None)
+        assert podman.IS_ENABLED or "amd64" in dict(platforms)
         assert digest != image.digest
         facts = await images.ensure(name, digest, MISSING, None)
         assert (facts.id, facts.digest) == (image.id, digest)
