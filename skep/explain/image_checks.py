@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.rows.image_checks import ImageState, ImageStatus
+from skep.domain.rows.image_checks import CHECKS_OFF, ImageState, ImageStatus
 
 _LABELS = {
     ImageState.UNKNOWN: "unknown",
@@ -20,6 +20,14 @@ _NOT_CHECKED = {
 def get_label(status: ImageStatus) -> str:
     """Return "up to date", "outdated", "unknown" or "not checked"."""
     return _LABELS.get(status.state, "not checked")
+
+
+def get_mark(status: ImageStatus) -> str:
+    """Return the words that flag a service in a list, or "" if it needs no attention."""
+    if status.is_outdated:
+        return "newer image"
+    is_unknown = status.state is ImageState.UNKNOWN and status.reason != CHECKS_OFF
+    return "updates unknown" if is_unknown else ""
 
 
 def describe_updates(newer_tag: str, newer_major_tag: str, *, is_moved: bool) -> str:

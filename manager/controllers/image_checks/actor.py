@@ -194,15 +194,18 @@ class ImageChecker(Reconciler):
         view, sessions = self.store.tables, self._leader.dispatcher
         if limits.get_backoff_end_ns(view, check) > self.store.wall_ns:
             return self._describe_backoff(check)
-        login = view.named(Registry, check.credentials_name)
+        if limits.has_too_many_records(view, principal):
+            return _as_failure("postponed, because too many registries are limiting this user")
+        credentials = None
+        if login := view.named(Registry, check.credentials_name):
+            credentials = RegistryCredentials(
+                server=login.name, username=login.username, password=login.password
+            )
         request = ImageRequest(
             request_id=self.env.ids.new_id(),
             principal=principal,
             image=f"{check.image}@{check.digest}" if step is CheckStep.PLATFORMS else check.image,
-            credentials=login
-            and RegistryCredentials(
-                server=login.name, username=login.username, password=login.password
-            ),
+            credentials=credentials,
             check=step,
         )
         try:
@@ -215,7 +218,12 @@ class ImageChecker(Reconciler):
             return _as_failure("the node that queries the registry did not respond", is_local=True)
         if response.retry_after_s <= 0:
             return response
-        record = partial(limits.record_backoff, check=check, retry_after_s=response.retry_after_s)
+        record = partial(
+            limits.record_backoff,
+            check=check,
+            principal=principal,
+            retry_after_s=response.retry_after_s,
+        )
         await self.store.update(record, term=self.term)
         return self._describe_backoff(check)
 

@@ -10,7 +10,7 @@ from skep.cli.parser.storage import ImageOutdatedOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.domain.rows.image_checks import ImageState, ImageStatus
+from skep.domain.rows.image_checks import CHECKS_OFF, ImageState, ImageStatus
 from skep.domain.spec.service import RunSpec
 from skep.explain.image_checks import describe_details, get_label
 from skep.explain.text import ago, join_names, pluralize, to_seconds
@@ -70,7 +70,7 @@ async def outdated(cluster: Cluster, options: ImageOutdatedOptions) -> None:
             Exit.TIMED_OUT,
         )
     if unknown := [row.name for row in rows if row.status.state is ImageState.UNKNOWN]:
-        if not (await cluster.info()).cluster.checks_images:
+        if any(row.status.reason == CHECKS_OFF for row in rows):
             output.note("to turn image checks on: skep cluster update --image-checks")
         raise Failure(f"the image status is unknown for {join_names(unknown)}", Exit.NO_EVIDENCE)
     if newer:

@@ -7,6 +7,9 @@ import enum
 from skep.domain.base import Pairs, Struct
 from skep.domain.rows.objects import Object
 
+CHECKS_OFF = "image checks are turned off"
+"""The `ImageStatus.reason` in a cluster that does not check images."""
+
 
 class TagList(Struct, frozen=True, kw_only=True):
     """What a repository's list of tags contains for one tag; see `skep.domain.tags`."""
@@ -79,6 +82,8 @@ class RegistryBackoff(Struct, frozen=True, kw_only=True):
 
     credentials_name: str = ""
     until_ns: int
+    user: str = ""
+    """The deployer whose check has caused it, if any."""
 
 
 class RegistryUsage(Object, frozen=True, kw_only=True):

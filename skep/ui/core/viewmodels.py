@@ -144,6 +144,7 @@ class ServiceModel(ViewModel, frozen=True, kw_only=True, tag="service"):
     image: str = ""
     image_state: str = ""
     """Whether the image is "up to date", "outdated", "unknown" or "not checked"."""
+    image_mark: str = ""
     image_details: str = ""
     image_checked: float = 0
     """Time of the last successful check."""
@@ -333,6 +334,7 @@ def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) 
         mode=service.spec.mode.value,
         image=service.spec.task.run.image,
         image_state=image_checks.get_label(image) if image else "",
+        image_mark=image_checks.get_mark(image) if image else "",
         image_details=image_checks.describe_details(image) if image else "",
         image_checked=to_seconds(image.checked_at_ns) if image else 0,
         running=view.running,

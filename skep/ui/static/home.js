@@ -213,14 +213,14 @@ function serviceRow(live, id, focus) {
   const traffic = el("small", { class: "traffic" });
   const status = el("span", { class: "words" });
   const progress = el("progress", { hidden: true });
-  const outdated = el("small", { class: "outdated", hidden: true }, "newer image");
+  const imageMark = el("small", { class: "image-mark" });
   const element = el(
     "tr",
     { on: { mouseenter: () => focus(id), mouseleave: () => focus(""), focusin: () => focus(id), focusout: () => focus("") } },
     el("th", { scope: "row" }, el("span", { class: "swatch", "aria-hidden": "true" }), name, usageText, curve.element),
     el("td", { class: "tasks" }, count, canvas),
     el("td", { class: "ports" }, ports, traffic),
-    el("td", { class: "state" }, status, outdated, progress),
+    el("td", { class: "state" }, status, imageMark, progress),
   );
   const row = {
     element,
@@ -242,8 +242,10 @@ function serviceRow(live, id, focus) {
       name.setAttribute("href", `/service/${encodeURIComponent(service.name)}`);
       setText(count, service.count);
       setText(status, service.words);
-      outdated.hidden = service.image_state !== "outdated";
-      outdated.title = service.image_details ?? "";
+      setText(imageMark, service.image_mark ?? "");
+      imageMark.hidden = !service.image_mark;
+      imageMark.classList.toggle("outdated", service.image_state === "outdated");
+      imageMark.title = service.image_details ?? "";
       showProgress(progress, service.update);
       showPorts(live, ports, service);
       const usage = live.all("service_usage").get(`${id}/usage`);

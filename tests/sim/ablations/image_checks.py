@@ -14,7 +14,7 @@ def _fetch_without_charge(patch: pytest.MonkeyPatch) -> None:
 
 
 def _ignore_retry_after(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(limits, "record_backoff", lambda tx, check, retry_after_s: None)
+    patch.setattr(limits, "record_backoff", lambda tx, check, principal, retry_after_s: None)
 
 
 def _forget_notifications(patch: pytest.MonkeyPatch) -> None:

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.rows.git import GitSource, GitState, GitStatus
-from skep.explain.text import printable
+from skep.explain.text import format_utc, printable
 from skep.manager.controllers.notifications.core.conditions import Condition, State
-from skep.manager.controllers.notifications.core.outbox import format_utc
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core.following import status
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.image_platforms import is_same_image
-from skep.domain.rows.image_checks import ImageCheck, ImageState, ImageStatus
+from skep.domain.rows.image_checks import CHECKS_OFF, ImageCheck, ImageState, ImageStatus
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Registry, Revision, Service, revision_id
 from skep.domain.spec.imagename import parse_builtin_image, parse_image, select_credentials
@@ -24,7 +24,6 @@ AUTO_UPDATE_INTERVAL_NS = 900 * SECOND_NS
 TAGS_INTERVAL_NS = 24 * 3600 * SECOND_NS
 # A result expires this long after the next check was due, which may have to wait for its turn.
 GRACE_NS = 1800 * SECOND_NS
-CHECKS_OFF = "image checks are turned off"
 NOT_CHECKED = "not checked yet"
 
 

@@ -12,6 +12,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.messages.session import ImageResponse
 from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.rows.image_checks import (
+    CHECKS_OFF,
     ImageCheck,
     ImageState,
     ImageStatus,
@@ -21,7 +22,9 @@ from skep.domain.rows.image_checks import (
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.notifications import Incident, Notification
 from skep.domain.rows.objects import Cluster, Registry, Service
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.container import ContainerSpec, PullPolicy
+from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.manager.controllers.image_checks.core import limits, results, schedule
 from skep.manager.controllers.notifications.core import images
@@ -112,7 +115,7 @@ def test_only_a_current_successful_check_is_up_to_date() -> None:
     assert (stage.get_status().state, stage.get_status().reason) == (ImageState.UNKNOWN, "down")
     stage.check(A)
     stage.transact(lambda tx: tx.create(Cluster(id=ClusterId("c"), checks_images=False)))
-    assert (stage.get_status(), stage.list_uses()) == (ImageStatus(reason=checks.CHECKS_OFF), {})
+    assert (stage.get_status(), stage.list_uses()) == (ImageStatus(reason=CHECKS_OFF), {})
 
 
 def test_a_tag_has_moved_only_if_a_usable_platform_has_changed() -> None:
@@ -193,7 +196,7 @@ def test_failures_back_off_and_respect_retry_after() -> None:
     for digest in ("", "", "", A, ""):
         stage.check(digest)
         delays.append(stage.get_delay_s())
-    stage.transact(partial(limits.record_backoff, check=stage.row, retry_after_s=900))
+    stage.transact(lambda tx: limits.record_backoff(tx, stage.row, CLUSTER_PRINCIPAL, 900))
     assert [*delays, stage.get_delay_s()] == [60, 120, 240, 6 * 3600, 60, 900]
     assert not limits.get_backoff_end_ns(stage.tables, replace(stage.row, credentials_name="x"))
 
@@ -237,3 +240,30 @@ def test_each_image_and_tag_is_reported_once() -> None:
     moved = "- web:1.0 (web): the tag has a newer image"
     assert messages == [moved, "", "- web:1.0 (web): newer tag 1.1", "", moved, ""]
     assert stage.tables.count(Incident) == 0
+
+
+def test_a_deployer_cannot_fill_the_database_with_usage() -> None:
+    stage, anna = Stage(), Principal(user="anna")
+    for number in range(limits.RECORDS_PER_USER):
+        assert not limits.has_too_many_records(stage.tables, anna)
+        row = replace(stage.row, image=f"r{number}.test/web:1")
+        stage.transact(partial(limits.record_backoff, check=row, principal=anna, retry_after_s=60))
+    assert limits.has_too_many_records(stage.tables, anna)
+    assert not limits.has_too_many_records(stage.tables, Principal(user="ben"))
+
+
+def test_previews_are_not_reported() -> None:
+    stage = Stage()
+    stage.deploy(spec(name="shop_web"))
+    stage.check(B, platforms(B))
+
+    def list_reported() -> list[str]:
+        news: dict[str, images.ImageNews] = {}
+        images.add_news(stage.tables, stage.service("shop_web"), news, stage.now_ns)
+        return [name for item in news.values() for name in item.services]
+
+    assert list_reported() == ["shop_web"]
+    (stack,) = stage.tables.all(Stack)
+    preview = PreviewSpec(stack="main", name="pr-1")
+    stage.transact(lambda tx: tx.update(replace(stack, preview=preview)))
+    assert list_reported() == []
