@@ -17,6 +17,13 @@ from skep.domain.messages.control import CreateServiceRequest, GetRequest
 from skep.domain.messages.joining import JoinToken
 from skep.domain.messages.session import AssignmentSet
 from skep.domain.rows.backups import BackupDestination, BackupSettings
+from skep.domain.rows.image_checks import (
+    ImageCheck,
+    ManifestFetch,
+    NotifiedImage,
+    RegistryBackoff,
+    RegistryUsage,
+)
 from skep.domain.rows.images import CachedImage
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -37,7 +44,7 @@ from tests.support.domain import all_structs, any_of, minimal_instance
 # Rows that never leave the database, and types that are sent as text.
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
 UNSENT |= {BackupDestination, BackupJobFailure, BackupResult, BackupSettings, RetainedFiles}
-UNSENT |= {CachedImage}
+UNSENT |= {CachedImage, ImageCheck, ManifestFetch, NotifiedImage, RegistryBackoff, RegistryUsage}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.
