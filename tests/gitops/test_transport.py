@@ -10,16 +10,14 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from skep.domain.base import replace
+from skep.domain.base import encode, replace
 from skep.domain.rows.git import GitCredentials, GitSpec
-from skep.manager.controllers.git.adapters import reader
 from skep.manager.controllers.git.adapters.child import ChildRepositories
 from skep.manager.controllers.git.adapters.session import Session, Target
 from skep.manager.controllers.git.core.reports import DOWNLOAD_LIMIT_BYTES
 from skep.manager.controllers.git.core.repositories import Head, ReadResult, Remote
-from skep.manager.controllers.git.core.stack_files import read_stack
 from tests.support.gitea import Gitea, Repository, find_machine_address, generate_ssh_key, gitea
-from tests.support.repositories import build_request, compose, get_image, poll, read
+from tests.support.repositories import compose, get_image, poll, read, read_in_process
 
 MAIN = "refs/heads/main"
 NUMBERS = itertools.count()
@@ -101,7 +99,7 @@ def test_small_stack_in_a_repository_that_exceeds_the_download_limit(
     files: dict[str, str | bytes] = {f"src/{i % 20}/{i}.txt": f"{i}\n" for i in range(1000)}
     files |= {f"deploy/site/{i}.html": f"page {i}\n" * 50 for i in range(20)}
     files["deploy/video.bin"] = os.urandom(DOWNLOAD_LIMIT_BYTES + 1)
-    files["deploy/large.txt"] = "".join(f"{i}\n" for i in range(30_000))
+    files["deploy/large.txt"] = os.urandom(40_000).hex()
     for name, volumes in (("a", "./site:/site:ro, ./large.txt:/l:ro"), ("b", "./video.bin:/v:ro")):
         files[f"deploy/{name}.yaml"] = f"{compose('web:1')}    volumes: [{volumes}]\n"
     commit = repository.commit(files)
@@ -109,8 +107,7 @@ def test_small_stack_in_a_repository_that_exceeds_the_download_limit(
 
     result = read(replace(remote, spec=replace(remote.spec, files=("deploy/a.yaml",))))
     assert get_image(result) == "web:1"
-    assert result.stack is not None
-    assert len(result.stack.configs) == 2
+    assert len(encode(result)) > 30_000
 
     result = read(replace(remote, spec=replace(remote.spec, files=("deploy/b.yaml",))))
     assert result.head.commit == commit
@@ -122,7 +119,7 @@ def test_commit_that_disappears_before_its_fetch(
     server: Gitea, repository: Repository, follow: Follow, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = repository.commit({"compose.yaml": compose("web:1")})
-    resolve, results = Session.resolve, list[ReadResult]()
+    resolve = Session.resolve
 
     def resolve_and_replace(session: Session, reference: str) -> Target:
         target = resolve(session, reference)
@@ -134,10 +131,9 @@ def test_commit_that_disappears_before_its_fetch(
         return target
 
     monkeypatch.setattr(Session, "resolve", resolve_and_replace)
-    monkeypatch.setattr(reader, "_report", lambda index, result: results.append(result))
-    reader.read(build_request(follow(repository)), read_stack)
-    assert results[-1].head.commit == repository.git("rev-parse", "HEAD") != first
-    assert get_image(results[-1]) == "web:2"
+    result = read_in_process(follow(repository))
+    assert result.head.commit == repository.git("rev-parse", "HEAD") != first
+    assert get_image(result) == "web:2"
 
 
 def test_https_errors_say_what_to_fix(server: Gitea, repository: Repository) -> None:

@@ -105,7 +105,6 @@ def poll(remotes: Sequence[Remote]) -> None:
         spec, url = remote.spec, parse_url(remote.spec.url)
         lookups = servers[url.scheme, url.server, spec.ca_certificate, remote.is_admin]
         lookups.setdefault((url, spec.host_key, remote.credentials), []).append((index, remote))
-    threading.stack_size(_STACK_BYTES)
     threads = []
     for lookups in servers.values():
         queue = deque(lookups.values())
@@ -126,6 +125,8 @@ def _poll_server(queue: deque[_Lookup]) -> None:
                 outage = _look_up(lookup, idle)
             else:
                 _report_error(lookup, outage, "")
+    for connection in idle.values():
+        connection.close()
 
 
 def _look_up(lookup: _Lookup, idle: IdleConnections) -> Unreachable | None:
@@ -205,6 +206,7 @@ def main() -> int:
     """Run the job from stdin, and return the exit code. The arguments are a verb and a PID."""
     is_read, parent_pid = sys.argv[1] == "read", int(sys.argv[2])
     limit_resources(CPU_LIMIT_S, MEMORY_LIMIT_BYTES, READ_NICENESS if is_read else POLL_NICENESS)
+    threading.stack_size(_STACK_BYTES)
     if is_read:
         # Once confined, Python cannot cache the modules that it compiles.
         from skep.manager.controllers.git.core.stack_files import read_stack

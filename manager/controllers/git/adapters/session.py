@@ -141,7 +141,8 @@ class Session:
             lines += [b"filter " + blob_filter] if self.can_filter else []
             command = client.build_fetch_request_v2(self._format_name)
             return _encode_command(command, [*lines, b"ofs-delta", b"no-progress", b"done"])
-        wanted = {b"side-band-64k", b"ofs-delta", b"no-progress", b"shallow"}
+        # Some servers require "thin-pack", which has no effect on a client without objects.
+        wanted = {b"side-band-64k", b"ofs-delta", b"no-progress", b"shallow", b"thin-pack"}
         wanted.add(b"object-format=" + self.object_format.name.encode())
         lines[0] = b" ".join((lines[0], *sorted(wanted & self._capabilities)))
         return _encode_lines(lines) + protocol.pkt_line(None) + _encode_lines([b"done"])
