@@ -46,6 +46,8 @@ UNUSED = {".c", ".h", ".pxd", ".pyx"}
 
 # Licenses and similar documents, which are installed in the parent directory of `lib`.
 DOCUMENTS = "data/share/doc/"
+# The commands of libraries, such as dulwich's servers, which the package omits.
+SCRIPTS_DIRECTORY = "scripts/"
 
 # The package that provides the web UI's terminal assets. Only those files are used.
 TERMINAL = ROOT / "deploy/terminal.txt"
@@ -145,7 +147,7 @@ def unpack(directory: Path, site: Path, arch: str) -> None:
                     target = site.parents[1] / data_path.removeprefix("data/")
                     target.parent.mkdir(parents=True, exist_ok=True)
                     target.write_bytes(wheel.read(name))
-                else:
+                elif not data_path.startswith(SCRIPTS_DIRECTORY):
                     raise SystemExit(
                         f"{path.name}: unsupported install location for {name}; see PEP 427"
                     )

@@ -54,7 +54,7 @@ ABSENT = ("wireguard-go", "GlusterFS supervisor", "GlusterFS server", "GlusterFS
 # Loads all extension modules that Skep imports, and the libraries it uses through ctypes.
 IMPORTS = (
     "import ctypes, ssl, sqlite3, grpc, uvloop, aiohttp, cryptography, msgspec, yaml, pycurl;"
-    "import pyroute2;"
+    "import dulwich._objects, dulwich._pack, pyrage, pyroute2;"
     "ctypes.CDLL('libnftables.so.1'); import platform; print(platform.machine())"
 )
 

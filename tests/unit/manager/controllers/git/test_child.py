@@ -26,7 +26,7 @@ from skep.manager.controllers.git.core.repositories import CommitStack, Head, Re
 from skep.runtime.confinement import kernel
 from tests.support.git_server import git_server
 from tests.support.privileges import read_privileges
-from tests.support.repositories import compose, get_image, poll, read
+from tests.support.repositories import get_image, poll, read
 
 pytestmark = [
     pytest.mark.process,
