@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import sys
 import threading
 from collections import defaultdict, deque
@@ -107,7 +108,8 @@ def poll(remotes: Sequence[Remote]) -> None:
         lookups.setdefault((url, spec.host_key, remote.credentials), []).append((index, remote))
     threads = []
     for lookups in servers.values():
-        queue = deque(lookups.values())
+        # If a server is too slow for all lookups, different ones miss the deadline each time.
+        queue = deque(random.sample(list(lookups.values()), len(lookups)))
         for _ in range(min(len(lookups), CONNECTIONS_PER_SERVER)):
             threads.append(threading.Thread(target=_poll_server, args=(queue,)))
             threads[-1].start()

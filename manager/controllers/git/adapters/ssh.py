@@ -138,8 +138,11 @@ class SshConnection:
 
     def _import_keys(self) -> list[asyncssh.SSHKey]:
         text = self._remote.credentials.ssh_key
+        if not text:
+            return []
         try:
-            return [asyncssh.import_private_key(text)] if text else []
+            # Validating an RSA key costs 0.2 s per poll, and a bad one affects only its owner.
+            return [asyncssh.import_private_key(text, unsafe_skip_rsa_key_validation=True)]
         except ValueError:
             raise GitFailed(
                 "the SSH key is invalid or has a passphrase; create one with "

@@ -26,7 +26,8 @@ from skep.manager.controllers.git.core.repositories import CommitStack, Head, Re
 from skep.runtime.confinement import kernel
 from tests.support.git_server import git_server
 from tests.support.privileges import read_privileges
-from tests.support.repositories import get_image, poll, read
+from tests.support.repositories import build_request, get_image, poll, read
+from tests.support.sops import IDENTITY, encrypt_dotenv
 
 pytestmark = [
     pytest.mark.process,
@@ -121,14 +122,19 @@ def test_poll_and_read(tmp_path: Path) -> None:
         # Time zones are read from the system's files.
         triggers = "{schedule: [{cron: '0 3 * * *', timezone: Europe/Paris}]}"
         text = f"jobs:\n  report:\n    image: web:1\n    triggers: {triggers}\n"
-        commit = server.commit({"compose.yaml": text})
+        # The libraries that decrypt are loaded after the child has been confined.
+        text += "    env_file: secrets.env\n"
+        commit = server.commit({"compose.yaml": text, "secrets.env": encrypt_dotenv("A=canary")})
         invalid = Remote(spec=GitSpec(url="file:///etc"))
         rejected, head = poll(invalid, server.remote())
         assert rejected.error.startswith("url: ")
         assert head == replace(HEAD, commit=commit)
-        result = read(server.remote())
+        request = replace(build_request(server.remote()), age_identity=IDENTITY)
+        result = asyncio.run(ChildRepositories().read(request))
         assert (result.head, result.subject) == (head, "Update the stack")
         assert get_image(result) == "web:1"
+        assert result.stack is not None
+        assert [secret.data for secret in result.stack.secrets] == [b"canary"]
 
 
 def test_child_cannot_reach_the_manager(substitute: Substitute, tmp_path: Path) -> None:
