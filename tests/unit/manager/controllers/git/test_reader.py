@@ -193,7 +193,7 @@ def test_deltas_count_with_their_full_size(
 def test_incomplete_fetches_are_not_blamed_on_the_commit(server: GitServer) -> None:
     store, data = server.repository.object_store, io.BytesIO()
     without_files = [store[key] for key in store if not isinstance(store[key], Blob)]
-    pack.write_pack_objects(data.write, without_files, object_format=SHA1)
+    pack.write_pack_objects(data, without_files, object_format=SHA1)
     serve_pack(server, data.getvalue())
     assert "incomplete commit" in get_error(server.remote())
     serve_pack(server, data.getvalue()[:-30])
