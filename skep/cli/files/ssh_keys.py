@@ -37,7 +37,7 @@ def verify_host_key(host: str, port: int, host_key: str) -> bool:
     """
     key = asyncssh.import_public_key(host_key)
     description = f"host key of {host}: {key.get_algorithm()} {key.get_fingerprint()}"
-    trusted, revoked = [], []
+    trusted, revoked = list[asyncssh.SSHKey](), list[asyncssh.SSHKey]()
     for line in _read_known_hosts():
         try:
             known = asyncssh.import_known_hosts(line)

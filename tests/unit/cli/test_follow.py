@@ -111,7 +111,9 @@ def get_source(shell: Shell) -> GitSource:
 
 
 def is_empty(shell: Shell) -> bool:
-    return not any(map(shell.cluster.tables.count, (GitSource, StackKeys, Stack, Service)))
+    return not any(
+        shell.cluster.tables.count(kind) for kind in (GitSource, StackKeys, Stack, Service)
+    )
 
 
 def test_follow_shows_the_plan_and_waits_for_the_release(shell: Shell, git: GitServer) -> None:

@@ -92,7 +92,7 @@ _ZERO = Count()
 class UsageIndex:
     """An index of each deployer's resource usage (see `skep.manager.database.reconciler.index`)."""
 
-    kinds = (*OWNED, *_AUTHORED)
+    kinds: tuple[type[Object], ...] = (*OWNED, *_AUTHORED)
 
     def __init__(self) -> None:
         self._totals: dict[str, Count] = {}

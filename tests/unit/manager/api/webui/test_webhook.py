@@ -42,7 +42,14 @@ def test_only_an_authenticated_webhook_writes(
             async with browser.http.post(url, data=data, headers=headers) as response:
                 return response.status, await response.text()
 
-        wrong = ({}, sign(b"[]"), sign(b"{}", ""), {TOKEN: ""}, {TOKEN: "é"}, {SIGNATURE: SECRET})
+        wrong = (
+            dict[str, str](),
+            sign(b"[]"),
+            sign(b"{}", ""),
+            {TOKEN: ""},
+            {TOKEN: "é"},
+            {SIGNATURE: SECRET},
+        )
         responses = {await post(s, h) for s in ("shop", "keyed", "unknown") for h in wrong}
         assert responses == {(403, "unknown stack, or wrong secret\n")}
         huge = bytes(3 << 20)
