@@ -44,6 +44,7 @@ FILES = {
             "skep.domain.messages.calls",
             "skep.domain.messages.control",
             "skep.domain.messages.files",
+            "skep.domain.messages.git",
             "skep.domain.messages.logs",
             "skep.domain.messages.managers",
             "skep.domain.messages.planning",
@@ -90,6 +91,7 @@ COMMENTS = {
         "Multiplexes calls to this and other services. Each response is sent as soon as it is "
         "ready, in any order."
     ),
+    "Control/RequestPolls": "Restricted to managers.",
     "Users": _ANY_MANAGER,
     "Users/ReportAudit": "Restricted to managers.",
     "Users/UseLoginLink": "Restricted to managers.",
