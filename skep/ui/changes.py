@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 
 from skep.client import Cluster
+from skep.domain.rows.git import PAUSE_WARNING
 from skep.ui import canary, files, nodes, operations, services, stacks
 from skep.ui.calls import BadRequest, Params, Plan
 
@@ -53,5 +54,7 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> object:
             "is_dangerous": plan.is_dangerous,
             "details": plan.details,
         }
-    await plan.apply()
-    return {}
+    response = await plan.apply()
+    # The plan has shown every other effect.
+    notes = (*getattr(response, "notes", ()), *getattr(response, "spec_notes", ()))
+    return {"notes": [note for note in notes if note.startswith(PAUSE_WARNING)]}

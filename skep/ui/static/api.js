@@ -82,9 +82,10 @@ export async function change(title, endpoint, params) {
     event.preventDefault();
     confirmButton.disabled = true;
     try {
-      await send(endpoint, { ...params, is_confirmed: true });
+      const { notes } = await send(endpoint, { ...params, is_confirmed: true });
+      if (notes?.length) showLines(title, notes);
       // Another dialog may have replaced this one during the request.
-      if (form.isConnected) dialog.close();
+      else if (form.isConnected) dialog.close();
     } catch (error) {
       fill(problem, error.message);
       confirmButton.disabled = false;

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from skep import client
 from skep.domain.base import SecretId, replace
 from skep.domain.identity import Delegation
 from skep.domain.messages.control import RemoveRequest, RemoveResponse, UpdateServiceRequest
@@ -20,7 +21,9 @@ from skep.manager.api.control.images import ImageResolver
 from skep.manager.controllers.git.actor import GitController
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.images.core.digests import Resolution
+from skep.ui.changes import plan_or_apply
 from tests.support.inprocess.agents import Exit, Hold
+from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.controllers.git.following import Following, compose
 
@@ -230,7 +233,7 @@ def test_deploy_in_flight_yields_to_a_user(
     assert not shop.cluster.all(Secret)
     assert all(row.spec.task.run.image != "app" for row in shop.cluster.all(Service))
     if command == "stack rm shop":
-        assert not any(map(shop.cluster.all, (Stack, GitSource, StackKeys)))
+        assert not any(map(shop.cluster.tables.count, (Stack, GitSource, StackKeys)))
 
 
 async def _idle(*_: object) -> None:
@@ -261,12 +264,12 @@ def test_other_unattended_deploys_neither_pause_nor_hide_a_failure(shop: Followi
     shop.push(compose("bad"))
     shop.wait_for("failed")
     cluster = shop.cluster
-    client = cluster.leader.connect_for(
+    updater = cluster.leader.connect_for(
         "admin admin", Delegation(action="OtherUpdate", stack="shop")
     )
     for number in range(REVISION_HISTORY_LIMIT + 1):
         spec = replace(cluster.stack("shop").spec, watch_ns=number)
-        cluster.run(client.stacks.deploy(spec))
+        cluster.run(updater.stacks.deploy(spec))
         cluster.settle()
     assert shop.status.revision not in {row.number for row in cluster.all(StackRevision)}
     assert (shop.status.state, shop.status.outcome) == (
@@ -286,4 +289,11 @@ def test_docker_clients_pause_following_and_remove_the_source(shop: Following) -
     assert NOTE in notes[-1]
     remove = RemoveRequest(request_id="remove", ref=spec.name, stack="shop")
     cluster.call("RemoveService", remove, RemoveResponse)
-    assert not any(map(cluster.all, (Stack, GitSource, StackKeys)))
+    assert not any(map(cluster.tables.count, (Stack, GitSource, StackKeys)))
+
+
+def test_web_ui_reports_the_pause(shop: Following) -> None:
+    shop.start()
+    cluster = client.connect(ADDRESSES)
+    params = {"ref": "shop_web", "is_confirmed": True}
+    assert NOTE in str(asyncio.run(plan_or_apply(cluster, "remove", params)))
