@@ -20,7 +20,7 @@ from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
 from skep.domain.messages.control import DeployStackResponse
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
-from skep.domain.rows.git import GitSource, StackKeys
+from skep.domain.rows.git import GIT_DEPLOY, GitSource, StackKeys
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
@@ -432,8 +432,9 @@ class Control:
 
 def _apply_git_rules(tx: Transaction, request: Struct, response: S) -> S:
     """Apply the rules for stacks that follow a repository. They are imported on first use."""
-    is_delegated = tx.caller is not None and tx.caller.delegation is not None
-    if not (is_delegated or tx.base.count(GitSource) or tx.base.count(StackKeys)):
+    delegation = None if tx.caller is None else tx.caller.delegation
+    is_from_git = delegation is not None and delegation.action == GIT_DEPLOY
+    if not (is_from_git or tx.base.count(GitSource) or tx.base.count(StackKeys)):
         return response
     from skep.manager.workloads.stacks.core.following.writes import apply_rules
 
