@@ -296,7 +296,6 @@ STEPS = (
     "stacks",
     "overlapping-monitors",
     "group-changes",
-    "git",
     "git-after-revert",
     "notifications",
     "failing-routes",

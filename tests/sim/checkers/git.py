@@ -29,10 +29,14 @@ class GitChecker:
         self.manual_revision = 0
         """The revision of a manual deploy, until a user resumes following."""
         self._fail = fail
+        self._version = 0
         self._released: dict[int, str] = {}
 
-    def check(self, view: View, now_ns: int) -> None:
+    def check(self, view: View, version: int, now_ns: int) -> None:
         """Check the latest committed state."""
+        if version <= self._version:
+            return
+        self._version = version
         for row in view.all(StackRevision):
             if GIT_DEPLOY in row.author and not row.is_automatic:
                 self._check_release(row)

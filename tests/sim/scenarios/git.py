@@ -147,7 +147,7 @@ async def following(world: World) -> None:
 
 def _check(cluster: SimCluster, checker: GitChecker) -> None:
     if leader := cluster.leader():
-        checker.check(leader.store.tables, leader.store.wall_ns)
+        checker.check(leader.store.tables, leader.store.version, leader.store.wall_ns)
 
 
 async def after_revert(world: World) -> None:

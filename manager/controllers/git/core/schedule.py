@@ -137,7 +137,9 @@ class Schedule:
             read.due_at = now + backoff_delay(read.failures - 1, FIRST_RETRY_S, MAX_RETRY_S)
 
     def _list_due(self, now: float) -> list[tuple[_Entry, _Work]]:
-        due, suspects, busy = [], [], set[str]()
+        due: list[tuple[_Entry, _Work]] = []
+        suspects: list[tuple[_Entry, _Work]] = []
+        busy: set[str] = set()
         for entry in self._entries.values():
             for work in (entry.poll, entry.read):
                 if work.started_at is not None:

@@ -85,4 +85,5 @@ class Following:
     @property
     def files(self) -> list[str]:
         """The names of all configs and secrets."""
-        return sorted(row.name for row in (*self.cluster.all(Config), *self.cluster.all(Secret)))
+        rows: list[Config | Secret] = [*self.cluster.all(Config), *self.cluster.all(Secret)]
+        return sorted(row.name for row in rows)

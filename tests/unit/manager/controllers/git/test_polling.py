@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from skep.domain.base import SECOND_NS, ClusterId, replace
@@ -28,7 +30,7 @@ def test_idle_sources_share_their_polls_and_writes(shop: Following) -> None:
     cluster, names = shop.cluster, [f"s{number}" for number in range(100)]
     for name in names:
         shop.git.push(CommitStack(errors=("invalid",)), name)
-    cluster.write(lambda tx: [shop.git.follow(tx, name) for name in names])
+        cluster.write(partial(shop.git.follow, name=name))
     cluster.advance(10)
     shop.git.polls.clear()
     version = cluster.version
