@@ -14,6 +14,7 @@ from skep.domain.base import encode, replace
 from skep.domain.compose_files import NAMES, OVERRIDES
 from skep.domain.rows.git import GitSpec
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import ConfigSpec
 from skep.errors import Rejected
 from skep.manager.controllers.git.core.checkout import MOUNT_POINT, ROOT, Checkout
 from skep.manager.controllers.git.core.repositories import CommitStack, ReadRequest
@@ -150,7 +151,7 @@ def _list_local_uses(stack: ParsedStack) -> Iterator[str]:
     """Yield an error for each build, and each object that has the path of the checkout."""
     for build in stack.builds:
         yield f"{build.location}: service '{build.key}' has a 'build' section, but {_CI_RECIPE}"
-    objects = (
+    objects: tuple[tuple[str, ServiceSpec | ConfigSpec], ...] = (
         *(("service", _without_project_mounts(spec)) for spec in stack.spec.services),
         *(("config", spec) for spec in stack.configs),
     )

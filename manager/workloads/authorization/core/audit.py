@@ -60,10 +60,10 @@ def build_entry(caller: Caller, method: str, subject: str = "", refusal: str = "
 
 
 def name_call(caller: Caller, method: str) -> str:
-    """Return the name of a call in the audit log, such as "deferred/GitDeploy/DeployStack"."""
+    """Return the name of a call in the audit log, such as "deferred/GitDeploy.DeployStack"."""
     if caller.delegation is None:
         return method.removeprefix(FORWARDED)
-    return f"deferred/{caller.delegation.action}/{method.rpartition('/')[2]}"
+    return f"deferred/{caller.delegation.action}.{method.rpartition('/')[2]}"
 
 
 def subject_of(request: object) -> str:

@@ -105,7 +105,7 @@ def test_changes_are_audited_and_end_with_the_user(tmp_path: Path) -> None:
         method = f"{USERS_SERVICE}/ListAuditEntries"
         data = await stage.call(stage.admin, method, ListAuditEntriesRequest())
         entry = codec.decode(ListAuditEntriesResponse, data).entries[-1]
-        assert (entry.caller, entry.call) == ("deployer anna", "deferred/Unattended/DeployStack")
+        assert (entry.caller, entry.call) == ("deployer anna", "deferred/Unattended.DeployStack")
 
         removal = RemoveRequest(request_id="rm", ref="anna")
         await stage.call(stage.admin, f"{USERS_SERVICE}/RemoveUser", removal)
