@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import shlex
@@ -15,11 +16,20 @@ import yaml
 
 from skep import stackfile
 from skep.client.adapters.sops import user_decryptor
+from skep.client.adapters.stackfiles import Sources, load
+from skep.domain.base import replace
+from skep.domain.rows.git import GitCredentials, GitSpec
+from skep.domain.spec.service import DOCKER
+from skep.manager.controllers.git.adapters.child import ChildRepositories
+from skep.manager.controllers.git.core.repositories import Remote
+from skep.runtime import fastloop
 from skep.stackfile import Decryptor, EnvFile, StackFileError
 from skep.stackfile.sops import age_decryptor, generate_identity, recipient_of
 from skep.stackfile.sops_format import SopsError
 from tests.support import conda
+from tests.support.gitea import find_machine_address, gitea
 from tests.support.local_cluster import eventually, local_cluster
+from tests.support.repositories import build_request
 from tests.support.sops import encrypt_binary, encrypt_dotenv, encrypt_yaml
 
 DOTENV = r"""# A comment
@@ -196,6 +206,42 @@ def test_sops_reads_the_files_of_the_unit_tests(sops: Sops) -> None:
         assert sops.variables(data) == {"A": "1", "B_unencrypted": "2"}
 
 
+def test_a_commit_gives_the_same_secrets_as_a_laptop(sops: Sops, tmp_path: Path) -> None:
+    service = {
+        "image": "app",
+        "env_file": "../app.yaml",
+        "environment": ["A=<$B>"],
+        "secrets": ["s"],
+    }
+    compose = {"services": {"web": service}, "secrets": {"s": {"file": "nested.yaml"}}}
+    files = {
+        "shop/compose.yaml": json.dumps(compose).encode(),
+        "shop/.env": sops.encrypt("a.env", DOTENV),
+        "shop/nested.yaml": sops.encrypt("a.yaml", NESTED),
+        "app.yaml": sops.encrypt("a.yaml", json.dumps(VALUES)),
+    }
+    for name in ("shop", "gitea"):
+        (tmp_path / name).mkdir()
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    texts, options = load(Sources([str(tmp_path / "shop/compose.yaml")]), print)
+    local = stackfile.read(texts, dataclasses.replace(options, default_engine=DOCKER))
+    with gitea(tmp_path / "gitea", find_machine_address()) as server:
+        (repository := server.create_repository("shop")).commit(files)
+        spec = GitSpec(
+            url=repository.https_url,
+            ca_certificate=server.ca_certificate,
+            files=("shop/compose.yaml",),
+        )
+        credentials = GitCredentials(password=server.create_token().secret)
+        request = build_request(Remote(spec=spec, credentials=credentials))
+        with fastloop.runner() as runner:
+            read = ChildRepositories().read(replace(request, age_identity=sops.identity))
+            stack = runner.run(read).stack
+    assert stack is not None
+    assert (stack.errors, stack.spec, stack.secrets) == ((), local.spec, local.secrets)
+
+
 DUMP = """
 import json, os, sys, time
 with open(sys.argv[1] + ".new", "w") as file:
@@ -220,7 +266,7 @@ def test_a_process_gets_the_values_and_nothing_else_has_them(sops: Sops, tmp_pat
     (project / "compose.yaml").write_text(json.dumps({"services": {"web": service}}))
     (project / "app.yaml").write_bytes(sops.encrypt("a.yaml", json.dumps(VALUES | many)))
     deploy = ("deploy", "--file", str(project / "compose.yaml"))
-    flags = ("--managers", "1", "--workers", "0")
+    flags = ("--managers", "1", "--workers", "1")
     with local_cluster(tmp_path / "home", *flags, stack=None) as cluster:
         outputs = []
         for password in ("canary-a", "canary-a", "canary-b"):
@@ -235,7 +281,6 @@ def test_a_process_gets_the_values_and_nothing_else_has_them(sops: Sops, tmp_pat
         outputs.append(cluster.run("secret", "create", "whole", str(project / ".env")))
         outputs.append(cluster.run("service", "inspect", "shop_web"))
         assert [result.returncode for result in outputs] == [0] * 5
-        print(outputs)
         assert "canary-" not in str(outputs)
         logs = [path for path in list_files(tmp_path / "home") if path.suffix in (".log", ".json")]
         assert logs
