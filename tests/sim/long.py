@@ -158,6 +158,7 @@ SCENARIOS = {
     "cut-off": "tests.sim.scenarios.returning_nodes:cut_off",
     "outages": "tests.sim.scenarios.returning_nodes:outages",
     "returns": "tests.sim.scenarios.returning_nodes:returns",
+    "auto-updates": "tests.sim.scenarios.auto_updates:auto_updates",
     "image-checks": "tests.sim.scenarios.image_checks:image_checks",
     "moved-tags": "tests.sim.scenarios.moved_tags:moved_tags",
     "image-copies": "tests.sim.scenarios.image_copies:image_copies",

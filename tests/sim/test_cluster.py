@@ -459,6 +459,7 @@ def test_removed_nodes_are_rejected_and_others_renew(
 _SLOW_SCENARIOS = (
     "affinity",
     "asymmetric-partitions",
+    "auto-updates",
     "calm",
     "git",
     "handovers",

@@ -62,8 +62,14 @@ class Bad(enum.Enum):
     STOP = "bad-stop"  # Tasks ignore their stop signal, but otherwise work.
 
 
+BAD_MANIFEST = "sha256:" + "bad0" * 16
+"""The tasks of an image with this manifest crash immediately."""
+
+
 def failure_mode(spec: ServiceSpec) -> Bad | None:
     """Return the failure mode of a spec's release, or None for a good release."""
+    if any(digest == BAD_MANIFEST for _, digest in spec.task.run.image_platforms):
+        return Bad.CRASH
     name = dict(spec.task.run.env).get(VARIABLE, "")
     return next((bad for bad in Bad if name.startswith(bad.value)), None)
 
