@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.image_checks import CHECKS_OFF, ImageState, ImageStatus
+from skep.explain.auto_updates import describe_auto_update
 
 _LABELS = {
     ImageState.UNKNOWN: "unknown",
@@ -40,8 +42,11 @@ def describe_updates(newer_tag: str, newer_major_tag: str, *, is_moved: bool) ->
     return "; ".join(filter(None, parts))
 
 
-def describe_details(status: ImageStatus) -> str:
-    """Return the newer images, followed by what is not known. Empty if the image is up to date."""
+def describe_details(status: ImageStatus, update: AutoUpdateStatus | None = None) -> str:
+    """Return the newer images, what is not known, and the pending automatic update."""
     is_moved = status.state is ImageState.MOVED
     updates = describe_updates(status.newer_tag, status.newer_major_tag, is_moved=is_moved)
-    return "; ".join(filter(None, (updates, status.reason, _NOT_CHECKED.get(status.state))))
+    # The leader clears the update's status only after it has stored the check.
+    pending = describe_auto_update(update) if is_moved or status.reason else ""
+    parts = updates, status.reason, _NOT_CHECKED.get(status.state), pending
+    return "; ".join(filter(None, parts))

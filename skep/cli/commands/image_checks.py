@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import NamedTuple
 
 from skep.cli.cluster import session
@@ -10,8 +11,10 @@ from skep.cli.parser.storage import ImageOutdatedOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.image_checks import CHECKS_OFF, ImageState, ImageStatus
 from skep.domain.spec.service import RunSpec
+from skep.explain.auto_updates import describe_auto_update
 from skep.explain.image_checks import describe_details, get_label
 from skep.explain.text import ago, join_names, pluralize, to_seconds
 from skep.listing.fields import Field, Fields
@@ -21,6 +24,7 @@ class _Row(NamedTuple):
     name: str
     run: RunSpec
     status: ImageStatus
+    update: AutoUpdateStatus | None
 
 
 _SEVERITIES = {"up to date": "good", "outdated": "busy", "unknown": "bad"}
@@ -40,12 +44,14 @@ _FIELDS: Fields[_Row] = (
         lambda row: to_seconds(row.status.checked_at_ns or None),
         lambda at_s: "never" if at_s is None else ago(at_s),
     ),
-    Field("", "DETAILS", lambda row: describe_details(row.status)),
+    Field("", "DETAILS", lambda row: describe_details(row.status, row.update)),
     Field("digest", "", lambda row: row.run.image_digest),
     Field("registry_digest", "", lambda row: row.status.digest),
     Field("newer_tag", "", lambda row: row.status.newer_tag),
     Field("newer_major_tag", "", lambda row: row.status.newer_major_tag),
     Field("reason", "", lambda row: row.status.reason),
+    Field("auto_update", "", lambda row: row.update.state.value if row.update else ""),
+    Field("auto_update_details", "", lambda row: describe_auto_update(row.update)),
 )
 
 
@@ -55,7 +61,12 @@ async def outdated(cluster: Cluster, options: ImageOutdatedOptions) -> None:
     stack = (await cluster.stacks.get(options.stack)).name if options.stack else ""
     pending = await cluster.images.check(stack)
     rows = [
-        _Row(view.service.name, view.service.spec.task.run, view.image_status)
+        _Row(
+            view.service.name,
+            view.service.spec.task.run,
+            view.image_status,
+            view.service.auto_update,
+        )
         for view in await cluster.services.list(stack=stack or None)
         if view.image_status is not None
     ]
@@ -63,6 +74,10 @@ async def outdated(cluster: Cluster, options: ImageOutdatedOptions) -> None:
         raise Failure(f"stack {stack} has no container images that you have access to")
     newer = [row for row in rows if row.status.is_outdated]
     show(newer if options.quiet else rows, _FIELDS, options, key="service")
+    # A terminal truncates the table's last column.
+    for row in newer if sys.stdout.isatty() and not (options.quiet or options.no_trunc) else ():
+        if row.update is not None:
+            output.note(f"{row.name}: {describe_auto_update(row.update)}")
     if pending:
         raise Failure(
             f"timed out with {pluralize(pending, 'check')} still running, so the results may be "

@@ -335,7 +335,7 @@ def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) 
         image=service.spec.task.run.image,
         image_state=image_checks.get_label(image) if image else "",
         image_mark=image_checks.get_mark(image) if image else "",
-        image_details=image_checks.describe_details(image) if image else "",
+        image_details=image_checks.describe_details(image, service.auto_update) if image else "",
         image_checked=to_seconds(image.checked_at_ns) if image else 0,
         running=view.running,
         desired=view.desired,

@@ -16,6 +16,7 @@ from skep.domain.rows.notifications import Notification
 from skep.domain.rows.objects import Service
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import RunSpec, with_digest_of
+from skep.explain.auto_updates import describe_auto_update
 from skep.explain.image_checks import describe_updates
 from skep.explain.text import join_names, pluralize
 from skep.manager.controllers.notifications.core import outbox
@@ -41,6 +42,8 @@ class ImageNews:
     tags: tuple[str, str] = ("", "")
     """The newer tags in the same and in a later major version."""
     services: list[str] = field(default_factory=list)
+    auto_update: str = ""
+    """What the automatic update of the first such service does about a moved tag."""
 
 
 def is_message_allowed(view: View, now_ns: int) -> bool:
@@ -65,6 +68,8 @@ def add_news(view: View, service: Service, news: dict[str, ImageNews], now_ns: i
         item = news.setdefault(check.id, ImageNews(check, tags=(newer, major)))
         item.is_moved |= is_moved
         item.services.append(service.name)
+        if is_moved and not item.auto_update:
+            item.auto_update = describe_auto_update(service.auto_update)
 
 
 def _is_notified(view: View, service: Service, check: ImageCheck) -> bool:
@@ -84,6 +89,7 @@ def enqueue_news(tx: Transaction, id_: str, news: Mapping[str, ImageNews]) -> No
             continue
         names.append(parse_image(item.check.image).familiar)
         updates = describe_updates(*item.tags, is_moved=item.is_moved)
+        updates += item.auto_update and f"; {item.auto_update}"
         lines.append(f"- {names[-1]} ({join_names(sorted(item.services))}): {updates}")
         image = NotifiedImage(digest=item.check.digest, platforms=item.check.platforms)
         images = (*stored.notified_images, *((image,) if item.is_moved else ()))
