@@ -50,7 +50,7 @@ def app(name: str = "web", image_number: int = 1, **changes: Any) -> ServiceSpec
     """Return a service that follows the tag app:stable."""
     settings = {"image": "app:stable", "auto_update": OFTEN, **changes}
     resolved = {"image_digest": digest(image_number), "image_platforms": platforms(image_number)}
-    return service(name, engine=DOCKER, **resolved, **settings)
+    return service(name, 1, engine=DOCKER, **resolved, **settings)
 
 
 def shop(*services: ServiceSpec, **changes: Any) -> StackSpec:
@@ -106,7 +106,8 @@ class UpdateStage(Stage):
         request = DeployStackRequest(request_id="r", spec=spec)
         caller = None
         if user is not None:
-            self.store.commit(lambda tx: tx.get(User, user.id) or tx.create(user))
+            if self.store.tables.get(User, user.id) is None:
+                self.store.commit(lambda tx: tx.create(user))
             caller = act_for(Transaction(self.store.tables, 0), f"{user.role.value} {user.id}")
         notes = self.deploy_as(caller, request).spec_notes
         self.elapse(20)
