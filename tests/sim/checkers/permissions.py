@@ -17,6 +17,7 @@ from skep.domain.identity import Caller, Identity, Role
 from skep.domain.rows.authority import Certificate, identity_id
 from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.git import GitSource, StackKeys
+from skep.domain.rows.image_checks import ImageCheck
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
@@ -341,6 +342,11 @@ def _is_bookkeeping(old: Object | None, new: Object | None, user: Identity) -> b
     if isinstance(old, User) and isinstance(new, User):
         limits = ("role", "stacks", "quota", "images", "ports")
         return old.id == user.name and all(getattr(old, n) == getattr(new, n) for n in limits)
+    if isinstance(new, ImageCheck):
+        # Stacks share the check of a tag. A user may request it, but never write its result.
+        base = old or ImageCheck(id=new.id, image=new.image, credentials_name=new.credentials_name)
+        names = ("version", "created_at_ns", "updated_at_ns", "requested_at_ns")
+        return replace(new, **{name: getattr(base, name) for name in names}) == base
     if isinstance(row, Certificate):
         return row.id == identity_id(user.role, user.name)
     return isinstance(row, IdempotencyRecord | AuditEntry)
