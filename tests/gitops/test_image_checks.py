@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import base64
 import json
-import socket
-import subprocess
 import threading
-import urllib.request
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -16,75 +12,29 @@ from typing import Any
 import pytest
 
 from tests.support.commands import Commands
+from tests.support.distribution import Distribution, distribution
 from tests.support.dockerd import dockerd
-from tests.support.images import MANIFEST, MANIFEST_LIST, Image, list_of, make_image
+from tests.support.images import make_image
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 
 pytestmark = pytest.mark.process
 
 WITHIN_S = 120.0
-# The password is "secret".
-HTPASSWD = "ci:$2b$04$2RO95W0QUZF2djVopOEqze7a/zfKpGkaeTiRnTfj6NVzvrZYA03wK\n"
-AUTHORIZATION = "Basic " + base64.b64encode(b"ci:secret").decode()
 
 
-class Distribution:
-    """A registry process. Its log has a line for each request."""
-
-    def __init__(self, directory: Path, *, is_private: bool) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.server = f"127.0.0.1:{probe.getsockname()[1]}"
-        config, self._log = directory / "registry.yml", directory / "registry.log"
-        storage = {"filesystem": {"rootdirectory": str(directory / "images")}}
-        settings = {"version": "0.1", "storage": storage, "http": {"addr": self.server}}
-        if is_private:
-            (directory / "htpasswd").write_text(HTPASSWD)
-            settings["auth"] = {"htpasswd": {"realm": "tests", "path": str(directory / "htpasswd")}}
-        config.write_text(json.dumps(settings))
-        with self._log.open("w") as log:
-            command = ("docker-registry", "serve", str(config))
-            self._process = subprocess.Popen(command, stdout=log, stderr=log)
-
-    def count(self, request: str) -> int:
-        """Return how often the log contains a text, such as the start of a request line."""
-        return self._log.read_text().count(request)
-
-    def stop(self) -> None:
-        self._process.kill()
-        self._process.wait()
-
-    def push(self, repository: str, tag: str, amd64: str, s390x: str = "1") -> None:
-        """Push an index. The images of its platforms contain the given text."""
-        entries = []
-        for architecture, content in (("amd64", amd64), ("s390x", s390x)):
-            image = make_image({"version": content.encode()}, architecture=architecture)
-            self._push_image(f"http://{self.server}/v2/{repository}", image)
-            entries += json.loads(list_of(image, architecture))["manifests"]
-        index = json.dumps({"schemaVersion": 2, "mediaType": MANIFEST_LIST, "manifests": entries})
-        url = f"http://{self.server}/v2/{repository}/manifests/{tag}"
-        _send("PUT", url, index.encode(), MANIFEST_LIST)
-
-    def _push_image(self, url: str, image: Image) -> None:
-        for digest, blob in image.blobs.items():
-            _send("PUT", f"{_send('POST', f'{url}/blobs/uploads/', b'')}&digest={digest}", blob)
-        _send("PUT", f"{url}/manifests/{image.digest}", image.manifest, MANIFEST)
-
-
-def _send(method: str, url: str, data: bytes, kind: str = "application/octet-stream") -> str:
-    headers = {"Content-Type": kind, "Authorization": AUTHORIZATION}
-    request = urllib.request.Request(url, data, headers, method=method)
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
-        return str(response.headers["Location"])
+def push(registry: Distribution, repository: str, tag: str, amd64: str, s390x: str = "1") -> None:
+    """Push an index. The images of its platforms contain the given text."""
+    images = {
+        f"linux/{name}": make_image({"version": content.encode()}, architecture=name)
+        for name, content in (("amd64", amd64), ("s390x", s390x))
+    }
+    registry.push_index(repository, tag, images)
 
 
 @pytest.fixture
 def registry(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Distribution]:
-    started = Distribution(tmp_path, is_private=getattr(request, "param", "") == "private")
-    try:
-        eventually(lambda: started.count("listening on"), WITHIN_S, "the registry listens")
+    with distribution(tmp_path, is_private=getattr(request, "param", "") == "private") as started:
         yield started
-    finally:
-        started.stop()
 
 
 @pytest.fixture(scope="module")
@@ -140,13 +90,13 @@ def test_moved_tag_is_reported_until_it_is_deployed(
     cluster: LocalCluster, registry: Distribution, messages: list[dict[str, str]]
 ) -> None:
     image = f"{registry.server}/web:latest"
-    registry.push("web", "latest", "1")
+    push(registry, "web", "latest", "1")
     deploy(cluster, "shop", web=image, twin=image)
     fetched = registry.count('"GET /v2/web/manifests/')
     assert summarize(cluster, "shop") == (0, "up_to_date")
-    registry.push("web", "latest", "1", s390x="2")
+    push(registry, "web", "latest", "1", s390x="2")
     assert summarize(cluster, "shop") == (0, "up_to_date")
-    registry.push("web", "latest", "2")
+    push(registry, "web", "latest", "2")
     assert summarize(cluster, "shop") == summarize(cluster, "shop") == (8, "moved")
     assert registry.count('"GET /v2/web/manifests/') == fetched + 2
     assert registry.count("/tags/list") == 0
@@ -162,12 +112,12 @@ def test_moved_tag_is_reported_until_it_is_deployed(
 
 def test_newer_tags_have_the_same_form(cluster: LocalCluster, registry: Distribution) -> None:
     for tag in ("5.1.2", "20.04.1", "5.2", "5.3.0-alpine"):
-        registry.push("db", tag, "1")
+        push(registry, "db", tag, "1")
     deploy(cluster, "data", web=f"{registry.server}/db:5.1.2")
     code, row = check(cluster, "data")
     assert (code, row["state"]) == (0, "up_to_date")
     for tag in ("5.10.0", "5.9.0", "6.0.0"):
-        registry.push("db", tag, "1")
+        push(registry, "db", tag, "1")
     code, newer = check(cluster, "data")
     assert (code, newer["newer_tag"], newer["newer_major_tag"]) == (8, "5.10.0", "6.0.0")
     deploy(cluster, "data", web=f"{registry.server}/db:5.1.2@{row['digest']}")
@@ -175,7 +125,7 @@ def test_newer_tags_have_the_same_form(cluster: LocalCluster, registry: Distribu
 
 
 def test_unknown_is_not_up_to_date(cluster: LocalCluster, registry: Distribution) -> None:
-    registry.push("web", "latest", "1")
+    push(registry, "web", "latest", "1")
     deploy(cluster, "blog", web=f"{registry.server}/web")
     assert summarize(cluster, "blog") == (0, "up_to_date")
 
@@ -198,7 +148,7 @@ def test_credentials_and_results_stay_in_their_stack(
     cluster: LocalCluster, registry: Distribution, tmp_path: Path
 ) -> None:
     for tag in ("1.0", "1.1"):
-        registry.push("web", tag, "1")
+        push(registry, "web", tag, "1")
     cluster.sdk.registries.login(f"bank@{registry.server}", "ci", "secret")
     for stack in ("bank", "cafe"):
         deploy(cluster, stack, web=f"{registry.server}/web:1.0")

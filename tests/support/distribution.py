@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import socket
@@ -16,14 +17,22 @@ from tests.support.local_cluster import eventually
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 _STARTED_WITHIN_S = 60.0
+# The password is "secret".
+_HTPASSWD = "ci:$2b$04$2RO95W0QUZF2djVopOEqze7a/zfKpGkaeTiRnTfj6NVzvrZYA03wK\n"
+_AUTHORIZATION = "Basic " + base64.b64encode(b"ci:secret").decode()
 
 
 class Distribution:
-    """A registry without TLS or authentication on 127.0.0.1."""
+    """A registry without TLS on 127.0.0.1."""
 
-    def __init__(self, server: str, log: Path) -> None:
+    def __init__(self, server: str, log: Path, process: subprocess.Popen[bytes]) -> None:
         self.server = server
         self._log = log
+        self._process = process
+
+    def stop(self) -> None:
+        self._process.kill()
+        self._process.wait()
 
     def count(self, text: str) -> int:
         """Return how often the log contains a text, such as the start of a request line."""
@@ -66,18 +75,22 @@ class Distribution:
 
 
 @contextmanager
-def distribution(directory: Path) -> Iterator[Distribution]:
-    """Run a registry that keeps its files in a directory."""
+def distribution(directory: Path, *, is_private: bool = False) -> Iterator[Distribution]:
+    """Run a registry that keeps its files in a directory. A private one admits ci:secret."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         server = f"127.0.0.1:{probe.getsockname()[1]}"
     config, log = directory / "registry.yml", directory / "registry.log"
     files = {"rootdirectory": str(directory / "registry")}
     storage = {"filesystem": files, "delete": {"enabled": True}}
-    config.write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": server}}))
+    settings = {"version": "0.1", "storage": storage, "http": {"addr": server}}
+    if is_private:
+        (directory / "htpasswd").write_text(_HTPASSWD)
+        settings["auth"] = {"htpasswd": {"realm": "tests", "path": str(directory / "htpasswd")}}
+    config.write_text(json.dumps(settings))
     command = ("docker-registry", "serve", str(config))
     with log.open("w") as out, subprocess.Popen(command, stdout=out, stderr=out) as process:
         try:
-            registry = Distribution(server, log)
+            registry = Distribution(server, log, process)
             eventually(lambda: registry.count("listening on"), _STARTED_WITHIN_S, "it listens")
             yield registry
         finally:
@@ -86,6 +99,7 @@ def distribution(directory: Path) -> Iterator[Distribution]:
 
 def _send(method: str, url: str, data: bytes = b"", kind: str = "application/octet-stream") -> str:
     """Send a request, and return the location in its response."""
-    request = urllib.request.Request(url, data, {"Content-Type": kind}, method=method)
+    headers = {"Content-Type": kind, "Authorization": _AUTHORIZATION}
+    request = urllib.request.Request(url, data, headers, method=method)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
         return str(response.headers["Location"])
