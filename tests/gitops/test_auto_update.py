@@ -11,7 +11,7 @@ from skep.client import sync
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.auto_update import AutoUpdateSpec
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
-from tests.gitops.test_image_checks import check, cluster, messages, push, registry
+from tests.gitops.test_image_checks import check, cluster, messages, push_version, registry
 from tests.support.distribution import Distribution
 from tests.support.local_cluster import LocalCluster, eventually
 
@@ -49,8 +49,8 @@ def test_tag_is_followed_through_a_bad_image_and_its_fix(
     cluster: LocalCluster, registry: Distribution, messages: list[dict[str, str]], tmp_path: Path
 ) -> None:
     def push(version: str, s390x: str = "1") -> None:
-        push(registry, "web", "latest", version, s390x)
-        push(registry, "db", "latest", "2, with another C library")
+        push_version(registry, "web", "latest", version, s390x)
+        push_version(registry, "db", "latest", "2, with another C library")
         check(cluster, "shop")
 
     def wait_for(revision: int, state: UpdateState) -> None:
@@ -70,7 +70,7 @@ def test_tag_is_followed_through_a_bad_image_and_its_fix(
     file.write_text(STACK.format(server=registry.server))
     (tmp_path / "motd").write_text("hello")
     for repository in ("web", "db"):
-        push(registry, repository, "latest", "1")
+        push_version(registry, repository, "latest", "1")
     first = cluster.run("deploy", "-c", str(file), within_s=WITHIN_S)
     assert first.returncode == 0, first.stderr
     assert "only notifies for shop_db: shop_db has writable storage" in first.stderr
@@ -106,7 +106,7 @@ def test_update_needs_the_permissions_of_its_deployer(
     file, identity = tmp_path / "anna.skep", tmp_path / "anna"
     cluster.skep("user", "create", "anna", "--role=deployer", "--stack=blog", f"--file={file}")
     userfile.install_identity(identity, userfile.read(file))
-    push(registry, "blog", "latest", "1")
+    push_version(registry, "blog", "latest", "1")
     task = TaskSpec(run=RunSpec(image=f"{registry.server}/blog"), engine=DOCKER)
     settings = AutoUpdateSpec(schedule="* * * * *", stable_for_ns=0, accept_risk=True)
     web = ServiceSpec(name="blog_web", task=task, replicas=0, auto_update=settings)
@@ -114,13 +114,13 @@ def test_update_needs_the_permissions_of_its_deployer(
     with sync.connect(addresses, identity=str(identity)) as anna:
         anna.stacks.deploy(StackSpec(name="blog", services=(web,), watch_ns=0))
 
-    push(registry, "blog", "latest", "2")
+    push_version(registry, "blog", "latest", "2")
     check(cluster, "blog")
     eventually(lambda: cluster.sdk.stacks.get("blog").revision == 2, WITHIN_S, "it is updated")
     assert cluster.sdk.stacks.history("blog")[0].author == "deployer anna (ImageUpdate of blog)"
 
     cluster.skep("user", "rm", "anna")
-    push(registry, "blog", "latest", "3")
+    push_version(registry, "blog", "latest", "3")
     check(cluster, "blog")
     title = "Automatic update of service blog_web failed"
     eventually(lambda: any(title in str(item) for item in messages), WITHIN_S, "it is reported")

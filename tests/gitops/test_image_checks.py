@@ -22,7 +22,9 @@ pytestmark = pytest.mark.process
 WITHIN_S = 120.0
 
 
-def push(registry: Distribution, repository: str, tag: str, amd64: str, s390x: str = "1") -> None:
+def push_version(
+    registry: Distribution, repository: str, tag: str, amd64: str, s390x: str = "1"
+) -> None:
     """Push an index. The images of its platforms contain the given text."""
     images = {
         f"linux/{name}": make_image({"version": content.encode()}, architecture=name)
@@ -90,13 +92,13 @@ def test_moved_tag_is_reported_until_it_is_deployed(
     cluster: LocalCluster, registry: Distribution, messages: list[dict[str, str]]
 ) -> None:
     image = f"{registry.server}/web:latest"
-    push(registry, "web", "latest", "1")
+    push_version(registry, "web", "latest", "1")
     deploy(cluster, "shop", web=image, twin=image)
     fetched = registry.count('"GET /v2/web/manifests/')
     assert summarize(cluster, "shop") == (0, "up_to_date")
-    push(registry, "web", "latest", "1", s390x="2")
+    push_version(registry, "web", "latest", "1", s390x="2")
     assert summarize(cluster, "shop") == (0, "up_to_date")
-    push(registry, "web", "latest", "2")
+    push_version(registry, "web", "latest", "2")
     assert summarize(cluster, "shop") == summarize(cluster, "shop") == (8, "moved")
     assert registry.count('"GET /v2/web/manifests/') == fetched + 2
     assert registry.count("/tags/list") == 0
@@ -112,12 +114,12 @@ def test_moved_tag_is_reported_until_it_is_deployed(
 
 def test_newer_tags_have_the_same_form(cluster: LocalCluster, registry: Distribution) -> None:
     for tag in ("5.1.2", "20.04.1", "5.2", "5.3.0-alpine"):
-        push(registry, "db", tag, "1")
+        push_version(registry, "db", tag, "1")
     deploy(cluster, "data", web=f"{registry.server}/db:5.1.2")
     code, row = check(cluster, "data")
     assert (code, row["state"]) == (0, "up_to_date")
     for tag in ("5.10.0", "5.9.0", "6.0.0"):
-        push(registry, "db", tag, "1")
+        push_version(registry, "db", tag, "1")
     code, newer = check(cluster, "data")
     assert (code, newer["newer_tag"], newer["newer_major_tag"]) == (8, "5.10.0", "6.0.0")
     deploy(cluster, "data", web=f"{registry.server}/db:5.1.2@{row['digest']}")
@@ -125,7 +127,7 @@ def test_newer_tags_have_the_same_form(cluster: LocalCluster, registry: Distribu
 
 
 def test_unknown_is_not_up_to_date(cluster: LocalCluster, registry: Distribution) -> None:
-    push(registry, "web", "latest", "1")
+    push_version(registry, "web", "latest", "1")
     deploy(cluster, "blog", web=f"{registry.server}/web")
     assert summarize(cluster, "blog") == (0, "up_to_date")
 
@@ -148,7 +150,7 @@ def test_credentials_and_results_stay_in_their_stack(
     cluster: LocalCluster, registry: Distribution, tmp_path: Path
 ) -> None:
     for tag in ("1.0", "1.1"):
-        push(registry, "web", tag, "1")
+        push_version(registry, "web", tag, "1")
     cluster.sdk.registries.login(f"bank@{registry.server}", "ci", "secret")
     for stack in ("bank", "cafe"):
         deploy(cluster, stack, web=f"{registry.server}/web:1.0")
