@@ -30,8 +30,6 @@ class ApiContext(NamedTuple):
     it is authorized, audited and deduplicated by request ID.
     """
     connect: Connect
-    shared: Callable[[Callable[[], Any]], Any]
-    """Returns the object that a factory creates, which is the same for all calls to a manager."""
 
     @property
     def user(self) -> User | None:

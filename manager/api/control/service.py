@@ -159,7 +159,6 @@ class Control:
         self._env = env
         self._execs = execs
         self._connect = connect
-        self._shared = functools.cache(lambda create: create())
         self._meter = meter or UserMeter(env)
         self._note = note
         self._store = store
@@ -204,8 +203,7 @@ class Control:
             return codec.decode(METHODS[method].response, response)
 
         parts = self._env, self._store, self._leader, self._note, self._execs
-        context = ApiContext(*parts, mutate, self._connect, self._shared)
-        return FEATURES[method].load()(context, request)
+        return FEATURES[method].load()(ApiContext(*parts, mutate, self._connect), request)
 
     def _audit_denials(self, method: str, handler: CallHandler) -> dict[str, CallHandler]:
         """Return the leader's handlers for a call, wrapped to record denials in the audit log."""

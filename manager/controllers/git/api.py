@@ -25,12 +25,7 @@ from skep.manager.cluster.context import ApiContext
 from skep.manager.controllers.git.adapters import age, child
 from skep.manager.controllers.git.core import attempts, requests, urls
 from skep.manager.controllers.git.core.deploys import deploy_options
-from skep.manager.controllers.git.core.repositories import (
-    CommitStack,
-    Head,
-    ReadRequest,
-    Repositories,
-)
+from skep.manager.controllers.git.core.repositories import CommitStack, Head, ReadRequest
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
@@ -85,12 +80,6 @@ def _prepare(context: ApiContext, request: FollowStackRequest) -> _Draft:
     return _Draft(source, attempts.build_request(tx, source), warnings)
 
 
-def _get_repositories(context: ApiContext) -> Repositories:
-    """Return the child processes for API calls. They never delay those of the leader's actor."""
-    repositories: Repositories = context.shared(child.ChildRepositories)
-    return repositories
-
-
 def _check_head(draft: _Draft, head: Head) -> None:
     if head.error:
         problem = f"failed to read {draft.source.spec.url}: {head.error}"
@@ -98,7 +87,7 @@ def _check_head(draft: _Draft, head: Head) -> None:
 
 
 async def _check_unmoved(context: ApiContext, draft: _Draft) -> None:
-    poll = _get_repositories(context).poll([draft.read.remote])
+    poll = child.ChildRepositories().poll([draft.read.remote])
     (head,) = await context.env.clock.within(READ_DEADLINE_S, poll)
     _check_head(draft, head)
     source = draft.source
@@ -113,7 +102,7 @@ async def _check_unmoved(context: ApiContext, draft: _Draft) -> None:
 
 async def _plan(context: ApiContext, draft: _Draft) -> FollowStackResponse:
     source = draft.source
-    read = _get_repositories(context).read(draft.read)
+    read = child.ChildRepositories().read(draft.read)
     result = await context.env.clock.within(READ_DEADLINE_S, read)
     head = result.head
     _check_head(draft, head)

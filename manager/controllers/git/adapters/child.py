@@ -59,7 +59,6 @@ class ChildRepositories:
         self, poll_deadline_s: float = POLL_DEADLINE_S, read_deadline_s: float = READ_DEADLINE_S
     ) -> None:
         self._poll_deadline_s, self._read_deadline_s = poll_deadline_s, read_deadline_s
-        self._slots = Slots()
         self._decode = decoder(Report)
 
     async def poll(self, remotes: Sequence[Remote]) -> Sequence[Head]:
@@ -107,7 +106,7 @@ class ChildRepositories:
         deadline_s = self._read_deadline_s if is_read else self._poll_deadline_s
         try:
             async with (
-                self._slots.hold(remotes[0].owner),
+                _SLOTS.hold(remotes[0].owner),
                 _start_child("read" if is_read else "poll", encode(job)) as child,
                 asyncio.timeout(deadline_s),
             ):
@@ -179,6 +178,10 @@ class Slots:
             self._waiting.remove((user, admitted))
             self._running[user] += 1
             admitted.set()
+
+
+# The limit protects the machine's memory, so it covers the API and the actors of all terms.
+_SLOTS = Slots()
 
 
 @contextlib.asynccontextmanager

@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -282,4 +282,23 @@ def test_users_with_slow_servers_leave_slots_for_others() -> None:
         assert running[7:] == ["b2"]
         await cancel(*tasks)
 
+    asyncio.run(run())
+
+
+def test_api_and_actor_share_the_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    started: list[str] = []
+
+    @contextlib.asynccontextmanager
+    async def hang(verb: str, job: bytes) -> AsyncIterator[None]:
+        started.append(verb)
+        await asyncio.Event().wait()
+        yield
+
+    async def run() -> None:
+        polls = (ChildRepositories().poll([replace(REMOTE, owner=str(n))]) for n in range(12))
+        tasks = [asyncio.create_task(call) for call in polls]
+        await asyncio.sleep(0)
+        assert len(started) == child.CHILDREN_LIMIT < len(tasks)
+
+    monkeypatch.setattr(child, "_start_child", hang)
     asyncio.run(run())
