@@ -86,6 +86,7 @@ async def purge_tasks(engines: Engines, assignments: Assignments) -> None:
     """Stop and remove all tasks and their secrets. No agent may be using these engines."""
     all_engines = engines.runtime.engines.values()
     await asyncio.gather(*(_purge_engine(engine, assignments) for engine in all_engines))
+    engines.runtime.dependencies.variables.adopt(())
     if engines.docker is not None:
         engines.docker.unmount_secrets()
 

@@ -16,6 +16,7 @@ from skep.domain.devices import without_reservations
 from skep.domain.fencing import without_default_fencing
 from skep.domain.options.templates import map_strings
 from skep.domain.rows.objects import Task
+from skep.domain.secret_variables import bind_secrets
 from skep.domain.shipping import is_shipped
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import is_same_reference
@@ -298,7 +299,7 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
         name=f"{spec.name}{_STEP_INFIX}{number}",
         task=replace(
             task,
-            run=run,
+            run=bind_secrets(run),
             restart=RestartPolicy(condition=RestartCondition.NONE),
             # The scheduler applies the service's affinity rules to its steps.
             placement=replace(task.placement, max_replicas_per_node=None, affinity=()),

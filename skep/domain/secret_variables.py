@@ -15,7 +15,7 @@ from skep.domain.options.templates import VARIABLE_PATH, list_secret_keys, map_s
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import FileReference
 
-REFERENCE = re.compile(r"\{\{-?\s*(?:urlquery\s*\(\s*)?secret\s*[\"`][\w.-]+[\"`]")
+REFERENCE = re.compile(r"\{\{-?\s*(?:(?:trim|urlquery)\s*\(\s*){0,2}secret\s*[\"`][\w.-]+[\"`]")
 """Finds a reference in text that is not a template. It does not match the paths that Vault uses."""
 _CALL = re.compile(r"([{(\s]secret\s*)[\"`]([^\"`]+)[\"`]")
 
@@ -35,6 +35,11 @@ def variable_secrets(run: RunSpec) -> dict[str, FileReference]:
     return {use.target: use for use in run.secrets if not use.is_mounted}
 
 
+def list_secret_variables(env: Pairs) -> Pairs:
+    """Return the variables that refer to a secret."""
+    return tuple((name, value) for name, value in env if list_secret_keys(value))
+
+
 def iter_environments(run: RunSpec) -> Iterator[tuple[str, Pairs]]:
     """Yield the variables of a task and of each of its hooks, with their paths in the spec."""
     yield "env", run.env
@@ -43,18 +48,24 @@ def iter_environments(run: RunSpec) -> Iterator[tuple[str, Pairs]]:
             yield f"{name}[{index}].env", hook.env
 
 
-def bind_secrets(run: RunSpec, find: Callable[[str, str], FileReference]) -> RunSpec:
+def find_by_name(run: RunSpec, key: str) -> FileReference:
+    """Return the secret that a key means outside a stack file: a mounted one, or else its name."""
+    mounted = (use for use in mounted_secrets(run) if key == (use.target or use.name))
+    return next(mounted, FileReference(name=key))
+
+
+def bind_secrets(run: RunSpec, find: Callable[[str, str], FileReference] | None = None) -> RunSpec:
     """Return the spec with exactly the references that its variables need, sorted by key.
 
     `find` returns the secret for a key that has no reference yet, given the key and the name of
-    the first variable that uses it.
+    the first variable that uses it. The default is `find_by_name`.
     """
     existing, bound = variable_secrets(run), dict[str, FileReference]()
     for _, variables in iter_environments(run):
         for name, value in variables:
             for key in list_secret_keys(value):
                 if key not in bound:
-                    use = existing.get(key) or find(key, name)
+                    use = existing.get(key) or (find(key, name) if find else find_by_name(run, key))
                     bound[key] = FileReference(
                         name=use.name, id=use.id, target=key, is_mounted=False
                     )

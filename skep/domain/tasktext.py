@@ -114,6 +114,11 @@ def edit_text(text: Text, edit: Callable[[str], str]) -> Text:
     return quote(edit(text._task_text), edit(text.summary))
 
 
+def edit_quotation(text: Text, edit: Callable[[str], str]) -> Text:
+    """Apply a pure function to the form with quotations. The summary must not depend on them."""
+    return text if isinstance(text, str) else quote(edit(text._task_text), text.summary)
+
+
 def error_text(error: BaseException) -> Text:
     """Return an exception's message, including the quotations that `str` omits."""
     message = error.args[0] if len(error.args) == 1 else None

@@ -32,7 +32,7 @@ _TASK_TEMPLATE = re.compile(r"\{\{(?:[^{}\n]{0,40}[ (-])?(\.Task\.(?:Slot|Name|I
 _SKEP_NAME = re.compile(
     r"\{\{(?:[^{}]{0,80}[ (-])?(?:\.?(?:Task|Node|Service|Stack)\.|vip\b)"
     # Vault's templates start with `with secret`, and Jinja's may have a variable of that name.
-    r"|\{\{-?\s*(?:urlquery[\s(]*)?\.?secrets?(?:[\s(]*[\"'`\\]|\s+\w)",
+    r"|\{\{-?\s*(?:(?:trim|urlquery)[\s(]*)*\.?secrets?(?:[\s(]*[\"'`\\]|\s+\w)",
     re.IGNORECASE,
 )
 

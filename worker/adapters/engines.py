@@ -18,6 +18,7 @@ from skep.worker.adapters.copies import DiskCopies
 from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import AgentRuntime
 from skep.worker.copies.shipper import ShippedFiles
+from skep.worker.engine.adapters.secret_store import PersistentSecretStore
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.hostpaths import HostPaths
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
@@ -68,13 +69,14 @@ class Engines:
     def __init__(self, env: Env, settings: EngineSettings) -> None:
         names = ENGINES if settings.docker else (PROCESS,)
         network = self.network = TaskNetwork(env, settings.netproxy, settings.plane, names)
-        dependencies = Dependencies()
+        secrets = PersistentSecretStore(settings.node_id)
+        dependencies = Dependencies(secrets)
         directory = Path(settings.tasks)
         # Directories that hold the records of the agent and its engines.
         self.records = (Path(env.disk.directory), directory, _containers_directory(settings))
         self.storage = Storage(DriverPlaces(str(directory.parent), settings.shared))
         defaults = TaskDefaults(
-            settings.process_user, self.storage, settings.launcher, bool(settings.docker)
+            settings.process_user, self.storage, settings.launcher, bool(settings.docker), secrets
         )
         self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
         self.docker: DockerEngine | None = None

@@ -229,6 +229,7 @@ class AgentActor(Actor[AgentMessage]):
             self._runtime.network.assignment_of = self._assignment_of
         engines = self._runtime.engines.values()
         existing = [task for engine in engines for task in await engine.existing()]
+        existing = self._runtime.dependencies.variables.adopt(existing)
         self._core = self._parts.view.core = AgentCore(
             self._store.state, self._parts.copies.find_blocker
         )
@@ -340,12 +341,14 @@ class AgentActor(Actor[AgentMessage]):
                 runtime.check_volumes,
                 self._parts.outages,
                 self._parts.shipper,
+                runtime.dependencies,
             )
         return self._calls[task_id]
 
     def _forget(self, task_id: TaskId) -> None:
         if calls := self._calls.pop(task_id, None):
             calls.close()
+        self._runtime.dependencies.variables.remove(task_id)
         for key in [key for key in self._timers if isinstance(key, tuple) and key[0] == task_id]:
             self._timers.pop(key).cancel()
         log.info("task=%s forgotten", task_id)

@@ -13,12 +13,13 @@ import contextlib
 import logging
 import traceback
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from skep.domain.base import TaskId
 from skep.domain.messages.session import Assignment
-from skep.domain.tasktext import error_text, quote
+from skep.domain.options.templates import Secrets
+from skep.domain.tasktext import TaskText, error_text, quote
 from skep.errors import Rejected, Retryable
 from skep.explain.outages import describe_outage
 from skep.runtime.env import Env
@@ -44,7 +45,12 @@ from skep.worker.core.stopping import has_deployer_hooks, policy_of
 from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.core.causes import cause_of, quote_error
 from skep.worker.engine.core.check_output import NotExecutable
-from skep.worker.engine.core.quoted_values import remove_values
+from skep.worker.engine.core.quoted_values import (
+    remove_secrets,
+    remove_secrets_from_exit,
+    remove_values,
+)
+from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import (
     Engine,
@@ -63,7 +69,11 @@ log = logging.getLogger(__name__)
 _SUMMARIES = dict.fromkeys((Call.PREPARE, Call.START), "the task could not be started")
 # These calls wait for an unavailable engine, so that an outage does not use up their attempts.
 _STARTING_CALLS = frozenset({Call.PREPARE, Call.PRE_START, Call.START, Call.POST_START})
+# A task that was prepared before a reboot has lost its secrets by the time that it starts.
+_PROVIDING_CALLS = frozenset({Call.PREPARE, Call.PRE_START, Call.START})
+_FINAL_CALLS = frozenset({Call.WAIT, Call.STOP, Call.REMOVE})
 
+Outcome = CallSucceeded | CallFailed | CallBlocked
 Result = Prepared | Started | Exit | Healthy | PortState | str | None
 Report = Callable[[TaskEvent], Coroutine[Any, Any, None]]
 
@@ -86,6 +96,8 @@ class EngineCalls:
     check_volumes: CheckVolumes | None = None
     outages: OutageMonitor | None = None
     shipper: Shipper | None = None
+    dependencies: Dependencies = field(default_factory=Dependencies)
+    _secrets: Secrets = field(default_factory=dict, repr=False)
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
     _probing: dict[Call, asyncio.Task[None]] = field(default_factory=dict)
@@ -127,29 +139,37 @@ class EngineCalls:
             task.cancel()
         if cancelled:
             await asyncio.wait(cancelled)
-        task_id, call = effect.assignment.task.id, effect.call
         self.time.meter_output(effect.assignment.principal)
-        event: TaskEvent
+        event = _remove_secrets(await self._attempt(effect), self._secrets)
+        if isinstance(event, CallSucceeded) and effect.call in _FINAL_CALLS:
+            self.dependencies.variables.remove(event.task_id)
+        await self.env.turn()
+        await self.report(event)
+
+    async def _attempt(self, effect: StartCall) -> Outcome:
+        task_id, call = effect.assignment.task.id, effect.call
         try:
-            event = self._find_outage(effect) or _as_event(effect, await self._call(effect))
+            if call in _PROVIDING_CALLS:
+                self.dependencies.provide_variables(effect.assignment)
+            # Calls that are in progress when the task exits still need them for their errors.
+            self._secrets = self.dependencies.variables.get(task_id) or self._secrets
+            return self._find_outage(effect) or _as_event(effect, await self._call(effect))
         except CopyBlocked as error:
-            event = CallBlocked(task_id, call, str(error)[:ERROR_LIMIT])
+            return CallBlocked(task_id, call, str(error)[:ERROR_LIMIT])
         except FileConflict as error:
-            event = CallFailed(task_id, call, str(error)[:ERROR_LIMIT], False, is_unattempted=True)
+            return CallFailed(task_id, call, str(error)[:ERROR_LIMIT], False, is_unattempted=True)
         except (Rejected, Retryable, OSError) as error:
             is_retryable = not isinstance(error, Rejected)
             reason = quote_error(error, _SUMMARIES.get(call, f"{call.value} failed"))
             reason = remove_values(reason, effect.assignment.spec.task.run)
-            event = CallFailed(task_id, call, reason[:ERROR_LIMIT], is_retryable, cause_of(error))
+            return CallFailed(task_id, call, reason[:ERROR_LIMIT], is_retryable, cause_of(error))
         except Exception as error:
             # A bug triggered by one task must not crash the agent. Its message may quote the task.
             name, frames = type(error).__name__, "".join(traceback.format_tb(error.__traceback__))
             log.error("task=%s call=%s crashed why=%s\n%s", task_id, call.value, name, frames)
             message = f"internal error: {name}: " + quote(error_text(error))
             # A bug in running a check is not a failure of the task.
-            event = CallFailed(task_id, call, message[:ERROR_LIMIT], call in CHECK_CALLS)
-        await self.env.turn()
-        await self.report(event)
+            return CallFailed(task_id, call, message[:ERROR_LIMIT], call in CHECK_CALLS)
 
     def _find_outage(self, effect: StartCall) -> CallBlocked | None:
         """Return the event that postpones a call while its engine is unavailable, if it applies."""
@@ -257,6 +277,7 @@ class EngineCalls:
                 name=f"{KEYS[call]}.{number}",
                 hook=hook,
                 is_pre_start=call is Call.PRE_START,
+                secrets=self._secrets,
             )
             running = engine.run_hook(assignment.task.id, run)
             try:
@@ -288,6 +309,18 @@ class EngineCalls:
             raise Rejected(
                 f"engine {name!r} not found on this node; available engines: {available}"
             )
+
+
+def _remove_secrets(event: Outcome, secrets: Secrets) -> Outcome:
+    """Remove a task's secrets from the text that an engine, a hook or a check has returned."""
+    match event:
+        case CallFailed() if secrets:
+            return replace(event, reason=remove_secrets(event.reason, secrets)[:ERROR_LIMIT])
+        case CallSucceeded(result=TaskText() as output):
+            return replace(event, result=remove_secrets(output, secrets))
+        case CallSucceeded(result=Exit() as exit_):
+            return replace(event, result=remove_secrets_from_exit(exit_, secrets))
+    return event
 
 
 def _as_event(effect: StartCall, result: Result) -> CallSucceeded | CallFailed:

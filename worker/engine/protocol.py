@@ -10,7 +10,7 @@ import enum
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from skep.domain.base import Pairs, Struct, TaskId
+from skep.domain.base import Pairs, Struct, TaskId, redacted_repr
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.session import (
@@ -19,6 +19,7 @@ from skep.domain.messages.session import (
     ImageResponse,
     RegistryCredentials,
 )
+from skep.domain.options.templates import Secrets
 from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.problems import Cause
@@ -355,6 +356,12 @@ class HookRun(Struct, frozen=True, kw_only=True):
     hook: Hook
     is_pre_start: bool = False
     """Whether the hook runs before the task's main process rather than alongside it."""
+    secrets: Secrets | None = None
+    """The secrets that the hook's variables may refer to."""
+
+    def __repr__(self) -> str:
+        """Return the representation with the secrets redacted, so that it is safe to log."""
+        return redacted_repr(self, "secrets")
 
 
 class Execution(Protocol):

@@ -28,6 +28,7 @@ from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.users import User
+from skep.domain.secret_variables import REFERENCE
 from skep.errors import (
     NODE_NOT_CONNECTED,
     PORT_CLOSED,
@@ -121,6 +122,12 @@ class ExecProxy:
         request = codec.decode(ExecMessage, frame).request
         if request is None or not request.spec.argv:
             raise invalid_field("spec.argv", "a command is required")
+        if any(REFERENCE.search(value) for _, value in request.spec.env):
+            raise invalid_field(
+                "spec.env",
+                "exec does not expand secrets; the command gets the task's variables, or use "
+                "'skep run'",
+            )
         await self._run(stream, request, sessions)
 
     async def relay(self, stream: Stream, leader: Stream, frame: bytes) -> None:

@@ -19,6 +19,7 @@ from skep.domain.options.option import Option, Shape, parse_key_values, value_at
 from skep.domain.options.ports import format_exposed_port, format_port
 from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
+from skep.domain.secret_variables import format_reference
 from skep.domain.spec.service import ExposedPort, Port, ServiceSpec
 
 # Maximum number of existing items to list in a "not found" warning.
@@ -67,7 +68,8 @@ _KEYS: Mapping[str, Callable[[Any], Any]] = {
     "task.networks": lambda use: use.network,
     "task.run.mounts": lambda mount: mount.target,
     "task.run.configs": lambda use: use.name,
-    "task.run.secrets": lambda use: use.name,
+    # The flags only change mounted secrets. The others follow the variables that use them.
+    "task.run.secrets": lambda use: use.name if use.is_mounted else format_reference(use.target),
     "task.run.container.ulimits": lambda limit: limit.name,
     "task.placement.constraints": _normalize_constraint,
 }

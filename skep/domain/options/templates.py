@@ -1,8 +1,8 @@
 """Swarm-style templates in service specs, such as `{{.Task.Address}}`.
 
 The supported subset is fields, `index` on labels, `if`, `eq`, string literals (`{{"{{"}}` produces
-two braces), `urlquery`, `secret` in environment variables, and `vip` for the virtual IP of a
-service. Docker has no `vip` because its containers can always use DNS. Anything else is rejected
+two braces), `trim`, `urlquery`, `secret` in environment variables, and `vip` for the virtual IP of
+a service. Docker has no `vip` because its containers can always use DNS. Anything else is rejected
 with the list of supported expressions, so that a typo never reaches a running task as an empty
 string.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -83,7 +83,7 @@ _NEVER_EMPTY = frozenset((".Service.ID", ".Service.Name", ".Task.ID", ".Task.Nam
 LABELS = ".Service.Labels"
 KNOWN = (
     ", ".join("{{" + name + "}}" for name in FIELDS)
-    + ', {{.Service.Labels.KEY}}, {{index .Service.Labels "KEY"}}, {{if}}, eq, urlquery'
+    + ', {{.Service.Labels.KEY}}, {{index .Service.Labels "KEY"}}, {{if}}, eq, trim, urlquery'
 )
 # A placeholder for any virtual IP when templates are only validated.
 _ANY_VIP = "127.0.0.1"
@@ -107,6 +107,9 @@ TEMPLATED = (
 Change = Callable[[str, str], str]
 """A function that transforms a string, given the string and its path."""
 
+Secrets = Mapping[str, str]
+"""The values of the secrets that variables refer to, by key."""
+
 Lookup = Callable[[str, str], str]
 """Implements the functions of file templates: returns a variable's value or a file's content."""
 
@@ -126,21 +129,14 @@ def expand(
     return _Scope(values, field, budget).render(_parse(text, field, budget))
 
 
-def _hide_secret(function: str, name: str) -> str:
-    return REDACTED
-
-
-def expand_variable(
-    text: str,
-    values: TemplateValues,
-    field: str,
-    budget: TemplateBudget,
-    look_up: Lookup = _hide_secret,
+def _expand_variable(
+    text: str, values: TemplateValues, field: str, budget: TemplateBudget, secrets: Secrets | None
 ) -> str:
-    """Expand the value of an environment variable. Raises the same errors as `expand`.
+    def look_up(_: str, key: str) -> str:
+        if secrets is not None and key not in secrets:
+            raise Rejected(f"{field}: the task has no secret {key!r}", field=field)
+        return REDACTED if secrets is None else secrets[key]
 
-    By default, a placeholder takes the place of each secret.
-    """
     if "{{" not in text:
         return text
     return _Scope(values, field, budget, look_up).render(_parse(text, field, budget, _IN_VARIABLES))
@@ -262,7 +258,7 @@ def _is_known(functions: tuple[str, ...], value: Value) -> bool:
     names = [argument for argument in value.arguments if isinstance(argument, str) and argument]
     if value.function == "index":
         return value.arguments == (Field(LABELS), *names) and len(names) == 1
-    if value.function == "urlquery":
+    if value.function in ("trim", "urlquery"):
         return len(value.arguments) == 1 and _is_known(functions, value.arguments[0])
     if value.function == "eq":
         are_known = (_is_known(functions, argument) for argument in value.arguments)
@@ -317,6 +313,8 @@ class _Scope(NamedTuple):
             first, *others = map(self._text, arguments)
             return "true" if first in others else "false"
         name = self._text(arguments[-1])
+        if function == "trim":
+            return name.strip(" \t\r\n")
         if function == "urlquery":
             # Go writes a space as "+", which is only correct in the query of a URL.
             return quote(name, safe="", errors="surrogateescape")
@@ -374,8 +372,13 @@ def _map_value(value: Any, change: Change, field: str) -> Any:
     )
 
 
-def expand_run(run: RunSpec, values: TemplateValues, field: str = "spec.task.run") -> RunSpec:
-    """Return the spec with its templates expanded, and a placeholder for each secret.
+def expand_run(
+    run: RunSpec,
+    values: TemplateValues,
+    field: str = "spec.task.run",
+    secrets: Secrets | None = None,
+) -> RunSpec:
+    """Return the spec with its templates expanded. Without `secrets`, each gets a placeholder.
 
     Raises:
         Rejected: A template is unsupported, or the total output exceeds the budget.
@@ -384,7 +387,7 @@ def expand_run(run: RunSpec, values: TemplateValues, field: str = "spec.task.run
 
     def change(text: str, path: str) -> str:
         if VARIABLE_PATH.match(path):
-            return expand_variable(text, values, f"{field}.{path}", budget)
+            return _expand_variable(text, values, f"{field}.{path}", budget, secrets)
         return expand(text, values, f"{field}.{path}", budget)
 
     return map_strings(run, change)
@@ -416,8 +419,13 @@ def check_templates(run: RunSpec, field: str = "spec.task.run", labels: Pairs = 
     """
     if b"{{" not in encode(run):
         return
+    expand_run(run, sample_values(run, labels), field)
+
+
+def sample_values(run: RunSpec, labels: Pairs) -> TemplateValues:
+    """Return values with which a spec's templates can be expanded before it has a task."""
     any_vips = pairs((name, _ANY_VIP) for name in _names_in(run))
-    expand_run(run, TemplateValues(service_labels=labels, vips=any_vips), field)
+    return TemplateValues(service_labels=labels, vips=any_vips)
 
 
 def _names_in(run: RunSpec) -> tuple[str, ...]:

@@ -134,7 +134,7 @@ def update_service(
         spec = groups.with_group_count(tx, joining, unspecified=service.spec.replicas)
     stack = revisions.stack_name(tx, service)
     _check_group(spec, request.stack or revisions.stack_name(tx, replace(service, spec=spec)))
-    spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
+    spec = with_drivers(tx, with_ids(tx, spec, "spec", service.spec), "spec", stack)
     spec = _with_fencing(tx, spec, service.spec)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})

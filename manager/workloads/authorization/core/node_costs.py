@@ -17,6 +17,7 @@ from typing import NamedTuple
 from skep.domain import bundles, node_limits
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.devices import DeviceNeed, list_needs
+from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES
 from skep.domain.options.template_budget import FILES_LIMIT
 from skep.domain.options.types import INT64_MAX
 from skep.domain.rows.devices import DeviceInventory
@@ -24,6 +25,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Revision, Secret, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
+from skep.domain.secret_variables import variable_secrets
 from skep.domain.shipping import list_layers
 from skep.domain.spec.service import RunSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference, Mount, MountKind
@@ -164,6 +166,8 @@ class Meter:
             return total
         values = (len(value.encode()) for _, value in (*run.env, *run.container.labels))
         value_bytes = max((_FIELD_BYTES, *values))
+        if variable_secrets(run):
+            value_bytes = max(value_bytes, ENVIRONMENT_LIMIT_BYTES)
         file_bytes = max(value_bytes, *(len(row.spec.data) for row in files))
         inserted = sum(n * (file_bytes if includes else value_bytes) for n, includes in templates)
         return total + min(inserted, FILES_LIMIT)

@@ -26,6 +26,7 @@ from skep.manager.workloads.authorization.core import (
     oneoffs,
     permissions,
     rollbacks,
+    secret_values,
     spec_limits,
     starts,
 )
@@ -71,7 +72,8 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
     with rejections.attempt(tx):
         admission.check_writes(tx, user)
         external.check_writes(tx, user)
-        # This reads the sizes of files, so it follows the checks of who may use them.
+        # These read files, so they follow the checks of who may use them.
+        secret_values.check_values(tx)
         node_costs.check_costs(tx, user)
     restarts.check_restarts(tx)
 

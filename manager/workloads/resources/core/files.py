@@ -31,6 +31,7 @@ from skep.domain.messages.files import (
 from skep.domain.project import display
 from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.secret_variables import bind_secrets, find_by_name, variable_secrets
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import FileReference, Mount, content_of
 from skep.errors import Rejected
@@ -94,16 +95,21 @@ def remove_secret(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
 # ---------------------------------------------------------------------------- spec references
 
 
-def with_ids(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
+def with_ids(
+    view: View, spec: ServiceSpec, field: str, previous: ServiceSpec | None = None
+) -> ServiceSpec:
     """Fill in the IDs of the configs and secrets that a spec references.
 
-    IDs that are already set, because the spec was read from the cluster, are preserved.
+    IDs that are already set, because the spec was read from the cluster, are preserved. So are
+    the secrets that variables used in the `previous` spec, which Docker's clients cannot send back.
 
     Raises:
         Rejected: A referenced config or secret does not exist.
     """
-    run = spec.task.run
-    if not run.configs and not run.secrets and not content_of(run.mounts):
+    given = spec.task.run
+    kept = {} if previous is None else variable_secrets(previous.task.run)
+    run = bind_secrets(given, lambda key, _: kept.get(key) or find_by_name(given, key))
+    if not (run.configs or given.secrets or run.secrets or content_of(run.mounts)):
         return spec
     path = f"{field}.task.run"
     run = replace(

@@ -111,4 +111,4 @@ def _list_files(view: View, spec: ServiceSpec) -> Iterator[tuple[str, Config | S
             yield file_target(use, is_secret=False), config
     for use in spec.task.run.secrets:
         if secret := view.get(Secret, use.id):
-            yield file_target(use, is_secret=True), secret
+            yield file_target(use, is_secret=True) if use.is_mounted else use.target, secret

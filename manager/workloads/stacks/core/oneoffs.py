@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 
 from skep.domain.base import Pairs, ServiceId, TaskId, pairs, replace
+from skep.domain.checks.secret_variables import MISPLACED
 from skep.domain.groups import owners_of
 from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.messages.oneoffs import (
@@ -14,11 +16,13 @@ from skep.domain.messages.oneoffs import (
     OneOffView,
     StartOneOffRequest,
 )
+from skep.domain.options.templates import check_templates, list_secret_keys
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
+from skep.domain.secret_variables import REFERENCE, bind_secrets, find_by_name
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import (
     DOCKER,
@@ -33,7 +37,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
 )
 from skep.domain.spec.stacklabel import STACK_LABEL
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.domain.storage import has_writable_storage, normalize_path
 from skep.errors import CallError, Code, invalid_field
 from skep.explain.text import join_names
@@ -168,6 +172,12 @@ def _check_request(request: StartOneOffRequest) -> None:
     texts = (*spec.command, *spec.entrypoint, *env, spec.user, spec.working_dir)
     if any("\0" in text for text in texts):
         raise invalid_field("spec", "must not contain a NUL byte")
+    if any(map(REFERENCE.search, (*spec.command, *spec.entrypoint, spec.user, spec.working_dir))):
+        raise invalid_field("spec.command", MISPLACED)
+    # This reports a malformed reference, which would otherwise be passed on as text.
+    check_templates(
+        RunSpec(env=tuple(item for item in spec.env if REFERENCE.search(item[1]))), "spec"
+    )
 
 
 def _find_parent(view: View, ref: str) -> Service:
@@ -270,9 +280,11 @@ def _build_run(parent: ServiceSpec, changes: OneOffSpec, retained: Mapping[str, 
     is_container = parent.task.engine == DOCKER
     if not is_container and run.command == ("",):
         run = replace(run, command=())
-    env = {name: _escape(value) for name, value in changes.env}
+    env = {
+        name: value if list_secret_keys(value) else _escape(value) for name, value in changes.env
+    }
     streams = replace(run.container, is_tty=changes.is_tty, is_stdin_open=changes.has_input)
-    return replace(
+    run = replace(
         run,
         env=pairs({**dict(run.env), **env}),
         user=changes.user or run.user,
@@ -287,6 +299,19 @@ def _build_run(parent: ServiceSpec, changes: OneOffSpec, retained: Mapping[str, 
         post_start=(),
         pre_stop=(),
     )
+    return bind_secrets(run, functools.partial(_find_secret, parent))
+
+
+def _find_secret(parent: ServiceSpec, key: str, variable: str) -> FileReference:
+    """Return the mounted secret that a run's variable refers to. A run gets no other secrets."""
+    use = find_by_name(parent.task.run, key)
+    if not use.id:
+        raise invalid_field(
+            f"spec.env.{variable}",
+            f"service {parent.name!r} has no secret {key!r}; a run can only use the secrets of "
+            "its service",
+        )
+    return use
 
 
 def _escape(text: str) -> str:

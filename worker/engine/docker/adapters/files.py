@@ -18,6 +18,7 @@ from pathlib import Path
 
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
+from skep.worker.engine.adapters.secret_store import is_in_memory
 from skep.worker.engine.docker.adapters.file_ledger import FileLedger
 from skep.worker.engine.docker.core.mounts import FileMount, TaskFile, parse_owner
 from skep.worker.engine.docker.core.records import (
@@ -31,7 +32,6 @@ from skep.worker.engine.docker.runtime.create import AMBIENT, CGROUP_SUFFIX
 RUN_DIR = Path("/run/skep")
 # Skep's OCI runtime reads the links from this directory.
 LINKS_DIR = RUN_DIR / "containers"
-_MEMORY_FILESYSTEMS = frozenset({"tmpfs", "ramfs"})
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
 _MNT_DETACH = 2
 _MOUNT_LOCK = threading.Lock()
@@ -250,7 +250,7 @@ def ensure_tmpfs(directory: Path) -> None:
 
 def _ensure_tmpfs(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True, mode=0o711)
-    if _get_filesystem_type(directory) in _MEMORY_FILESYSTEMS:
+    if is_in_memory(directory):
         return
     _mount_tmpfs(directory, _MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
 
@@ -264,23 +264,8 @@ def _mount_tmpfs(directory: Path, flags: int) -> None:
 
 def unmount_tmpfs(directory: Path) -> None:
     """Unmount a tmpfs mounted by `ensure_tmpfs`."""
-    if (
-        directory.is_dir()
-        and directory.is_mount()
-        and _get_filesystem_type(directory) in _MEMORY_FILESYSTEMS
-    ):
+    if directory.is_dir() and directory.is_mount() and is_in_memory(directory):
         ctypes.CDLL(None).umount2(os.fsencode(directory), _MNT_DETACH)
         with contextlib.suppress(OSError):
             directory.rmdir()
             directory.parent.rmdir()
-
-
-def _get_filesystem_type(directory: Path) -> str:
-    """Return the type of the file system that contains a directory."""
-    device = os.stat(directory).st_dev
-    device_id = f"{os.major(device)}:{os.minor(device)}"
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        head, _, tail = line.partition(" - ")
-        if head.split()[2] == device_id:
-            return tail.split()[0]
-    return ""

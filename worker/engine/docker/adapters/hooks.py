@@ -133,7 +133,8 @@ class HookRunner:
                 await probe.kill(self._api, self._env, previous.exec_id, record.container_id)
         spec = hook.hook
         if record.values is not None:
-            spec = expand_run(RunSpec(post_start=(spec,)), record.values).post_start[0]
+            run = RunSpec(post_start=(spec,))
+            spec = expand_run(run, record.values, secrets=hook.secrets).post_start[0]
         body = {
             "AttachStdout": True,
             "AttachStderr": True,

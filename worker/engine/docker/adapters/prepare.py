@@ -22,6 +22,7 @@ from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.states import DesiredState
+from skep.domain.secret_variables import list_secret_variables, mounted_secrets
 from skep.domain.spec.hooks import Hook, per_replica
 from skep.domain.spec.imagename import parse_image, select_credentials
 from skep.domain.spec.service import RunSpec
@@ -127,7 +128,8 @@ class Preparer:
         values = build_template_values(assignment, node, attached)
         if joined.network is not None and joined.network.values is not None:
             values = replace(values, task_address=joined.network.values.task_address)
-        run = expand_run(assignment.spec.task.run, values)
+        secrets = self.config.dependencies.variables.get(assignment.task.id)
+        run = expand_run(assignment.spec.task.run, values, secrets=secrets)
         if not assignment.principal.is_admin:
             check_expanded_run(assignment.spec.task.run, run)
         reject_unsupported(run, capabilities.unsupported)
@@ -136,7 +138,7 @@ class Preparer:
             run = await confine_router(self.api, assignment.spec, run)
         if self.config.host_paths is not None:
             run = await self.config.host_paths.prepare(assignment, run)
-        files = self._collect_files(run, values)
+        files = self._collect_files(assignment.spec.task.run, run.env, values)
         stack = assignment.stack
         image = await self._ensure_image(run, run.image, run.image_digest, stack, report)
         if attached.namespace:
@@ -310,15 +312,15 @@ class Preparer:
         async with lock:
             return await mounter.provide(creation, record)
 
-    def _collect_files(self, run: RunSpec, values: TemplateValues) -> list[TaskFile]:
-        """Return the container's configs and secrets, with templates expanded.
+    def _collect_files(self, run: RunSpec, env: Pairs, values: TemplateValues) -> list[TaskFile]:
+        """Return the container's configs and secrets, given its expanded variables.
 
         Raises:
             Rejected: A template refers to something that the service does not have.
             Retryable: A config or secret has not been received yet.
         """
         files = []
-        for references, is_secret in ((run.configs, False), (run.secrets, True)):
+        for references, is_secret in ((run.configs, False), (mounted_secrets(run), True)):
             for reference in references:
                 dependency = self.config.dependencies.files.get(reference.id)
                 if dependency is None:
@@ -332,7 +334,7 @@ class Preparer:
                     is_template=dependency.is_template,
                 )
                 files.append(file)
-        return expand_templates(files, values, run.env)
+        return expand_templates(files, values, env, dict(list_secret_variables(run.env)))
 
     async def _create(
         self,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 from skep.domain.base import Pairs, Struct, pairs, replace
@@ -203,12 +203,12 @@ class TaskFile(Struct, frozen=True, kw_only=True):
 
 
 def expand_templates(
-    files: Sequence[TaskFile], values: TemplateValues, env: Pairs
+    files: Sequence[TaskFile], values: TemplateValues, env: Pairs, secret_names: Container[str] = ()
 ) -> list[TaskFile]:
     """Return the files with their templates expanded.
 
     Templates can refer to the task's environment variables and to the unexpanded contents of other
-    files. A config that includes a secret is treated as a secret.
+    files. A config that includes a secret, or a variable in `secret_names`, is treated as a secret.
 
     Raises:
         Rejected: A template is invalid, or the combined output is too large.
@@ -221,9 +221,11 @@ def expand_templates(
         functions_used: list[str] = []
 
         def look_up(function: str, name: str) -> str:
+            functions_used.append(
+                "secret" if function == "env" and name in secret_names else function
+            )
             if function == "env":
                 return variables.get(name, "")
-            functions_used.append(function)
             is_secret = function == "secret"
             for candidate in files:
                 if (candidate.name, candidate.is_secret) == (name, is_secret):

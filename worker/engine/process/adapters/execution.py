@@ -14,7 +14,7 @@ from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected
 from skep.runtime.env import Clock, Env
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.process.adapters import pids, programs
+from skep.worker.engine.process.adapters import files, pids, programs
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess
 from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.process.adapters.task import TrackedTask
@@ -64,7 +64,7 @@ def _spawn(
     environment: int,
 ) -> RunningProcess:
     record = task.record
-    environ = pairs({**dict(record.env), **dict(spec.env)})
+    environ = pairs({**dict(files.read_environment(record)), **dict(spec.env)})
     working_dir = spec.working_dir or record.working_dir
     os.write(
         environment, environment_script(environ, working_dir, tools.python, tools.env).encode()

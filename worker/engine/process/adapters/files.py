@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import shutil
@@ -10,8 +11,11 @@ from pathlib import Path
 
 import msgspec
 
-from skep.domain.base import TaskId, decoder, encode
+from skep.domain.base import Pairs, TaskId, decoder, encode, pairs
+from skep.domain.options.templates import expand_run
+from skep.domain.spec.service import RunSpec
 from skep.runtime import quarantine
+from skep.worker.engine.adapters import secret_store
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.process.core.environment import environment_script
 from skep.worker.engine.process.core.launch import Stdio, Tools, fstab, script
@@ -106,10 +110,30 @@ def write_script(
 
 def write_environment_files(directory: Path, record: TaskRecord, tools: Tools) -> None:
     """Write the environment and fstab files shared by all processes of a task."""
-    text = environment_script(record.env, record.working_dir, tools.python, tools.env)
-    write_world_readable(
-        directory, {FSTAB_FILE: fstab(record, str(directory), tools), ENVIRONMENT_FILE: text}
-    )
+    text = environment_script(read_environment(record), record.working_dir, tools.python, tools.env)
+    write_environment(directory, record, ENVIRONMENT_FILE, text)
+    write_world_readable(directory, {FSTAB_FILE: fstab(record, str(directory), tools)})
+
+
+def read_environment(record: TaskRecord) -> Pairs:
+    """Return a task's variables with their secrets. Raises Rejected if those have been lost."""
+    if not record.secret_env:
+        return record.env
+    secrets = secret_store.read(Path(record.secrets_directory)) if record.secrets_directory else {}
+    run = expand_run(RunSpec(env=record.secret_env), record.values, secrets=secrets)
+    return pairs({**dict(record.env), **dict(run.env)})
+
+
+def write_environment(directory: Path, record: TaskRecord, name: str, text: str) -> None:
+    """Write an environment script. If it may contain secrets, only a symlink is written to disk."""
+    if not record.secrets_directory:
+        write_world_readable(directory, {name: text})
+        return
+    path = Path(record.secrets_directory, name)
+    path.write_text(text, errors="surrogateescape")
+    path.chmod(0o644)
+    with contextlib.suppress(FileExistsError):
+        (directory / name).symlink_to(path)
 
 
 class UnreadableRecord(Exception):

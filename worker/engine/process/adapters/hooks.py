@@ -115,11 +115,12 @@ class HookRunner:
         self, task: TrackedTask, hook: HookRun, path: Path, lock: int
     ) -> programs.RunningProcess:
         record, tools = task.record, self.tools
-        spec = expand_run(RunSpec(pre_start=(hook.hook,)), record.values).pre_start[0]
-        environ = pairs({**dict(record.env), **dict(spec.env)})
+        run = RunSpec(pre_start=(hook.hook,))
+        spec = expand_run(run, record.values, secrets=hook.secrets).pre_start[0]
+        environ = pairs({**dict(files.read_environment(record)), **dict(spec.env)})
         working_dir = spec.working_dir or record.working_dir
         text = environment_script(environ, working_dir, tools.python, tools.env)
-        files.write_world_readable(task.directory, {_file(path, "env").name: text})
+        files.write_environment(task.directory, record, _file(path, "env").name, text)
         if hook.is_pre_start:
             files.write_environment_files(task.directory, record, tools)
         paths = str(path), str(task.directory / STDOUT_FILE)

@@ -15,10 +15,12 @@ from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import expand_run
 from skep.domain.own_names import find_own_names, list_service_names
 from skep.domain.rows.objects import TASK_UIDS
+from skep.domain.secret_variables import list_secret_variables
 from skep.domain.signals import parse_signal
 from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, EndpointMode
 from skep.domain.spec.storage import Mount
 from skep.errors import Rejected, Retryable
+from skep.worker.engine.adapters.secret_store import PersistentSecretStore
 from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.process.adapters import files, host, users
@@ -49,6 +51,8 @@ class TaskDefaults(NamedTuple):
     """Socket of the launcher that starts tasks. See `launch.Tools`."""
     has_containers: bool = False
     """Whether the node is configured with a container engine, even if it is unavailable."""
+    secrets: PersistentSecretStore | None = None
+    """Has the secrets that the tasks' variables refer to."""
 
 
 def _is_unprivileged(user: UserIds | None) -> bool:
@@ -84,7 +88,7 @@ class Preparer:
             host.check_working_dir(record.working_dir, record.user)
         needed = [str(directory), *(mount.device for mount in record.mounts)]
         host.check_nesting([mount.target for mount in record.mounts], needed)
-        path = lookup(record.env, "PATH") or DEFAULT_PATH
+        path = lookup(files.read_environment(record), "PATH") or DEFAULT_PATH
         host.check_executable(record.argv[0], path, record.working_dir, record.user)
         try:
             if has_default_user(assignment.spec):
@@ -142,6 +146,10 @@ class Preparer:
             ),
             oom_score_adj=choose_oom_score_adj(assignment),
             denies_unix_sockets=is_restricted and self.defaults.has_containers,
+            secret_env=list_secret_variables(spec.run.env),
+            secrets_directory=self.defaults.secrets.locate(task_id)
+            if self.defaults.secrets
+            else "",
         )
 
     def check_confined_program(self, record: TaskRecord) -> None:

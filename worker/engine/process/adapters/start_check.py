@@ -40,7 +40,7 @@ async def check_start(
 
     await CommandChecker(
         inspect=inspect,
-        search_path=lookup(record.env, "PATH") or DEFAULT_PATH,
+        search_path=lookup(files.read_environment(record), "PATH") or DEFAULT_PATH,
         working_dir=record.working_dir,
         place="on this node",
         code=ProblemCode.NO_EXECUTABLE,

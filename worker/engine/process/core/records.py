@@ -2,7 +2,7 @@
 
 task.msgpack  TaskRecord: everything needed to start, stop and probe the task
 run.sh        the shim script, generated from the record when the task starts
-environment   working directory and environment (see environment.py)
+environment   working directory and environment (see environment.py); with secrets, a symlink
 lock          flocked by the shim while it runs
 main          identity of the main process, written before it execs the command
 exit          the task's exit status
@@ -117,6 +117,10 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
     """The only capabilities of its processes, or None for the defaults of its user."""
     exposed: tuple[ExposedPath, ...] = ()
     """At most six paths that are made accessible in its mount namespace."""
+    secret_env: Pairs = ()
+    """The variables that refer to secrets, unexpanded. `env` has placeholders for those secrets."""
+    secrets_directory: str = ""
+    """The in-memory directory with the task's secrets and environment files, if it has secrets."""
 
 
 class MainProcess(Struct, frozen=True, kw_only=True):
