@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from skep.domain.secret_variables import REFERENCE
 from skep.domain.spec.imagename import BUILTIN_REGISTRY, DEFAULT_TAG, parse_image
 from skep.errors import Rejected
 from skep.stackfile import keys
@@ -101,6 +102,11 @@ def read_build(cursor: Cursor, service: str, stack: str, secrets: Files) -> Imag
     options = {
         name: _READERS.get(name, _read_untyped)(child) for name, child in fields.by_key.items()
     }
+    if any(REFERENCE.search(value) for value in options.get("args", {}).values()):
+        fields["args"].add_deploy_error(
+            '{{secret "KEY"}} is not supported in build arguments, which are stored in the image; '
+            "use the build's 'secrets'"
+        )
     if "context" not in options:
         options["context"] = resolve_path(cursor, ".")
     if not _PART.fullmatch(stack):

@@ -27,6 +27,7 @@ _HOMES = {
     **dict.fromkeys(keys.SECTIONS["deploy.update_config"].extensions, "deploy.update_config"),
     **dict.fromkeys(keys.SECTIONS["deploy.placement"].extensions, "deploy.placement"),
     **dict.fromkeys(keys.VOLUME.extensions, "a volume or a mount"),
+    **dict.fromkeys(keys.SECRET.extensions, "a secret in the top-level 'secrets' section"),
     **dict.fromkeys(("x-balance", "x-proxy-protocol"), "a port in the long syntax"),
 }
 

@@ -7,6 +7,7 @@ stack name as in Swarm. By default, a config is mounted at /KEY and a secret at 
 from __future__ import annotations
 
 import functools
+import shlex
 from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
@@ -39,7 +40,8 @@ F = TypeVar("F", ConfigSpec, SecretSpec)
 NAME_LIMIT = 64
 TEMPLATE_DRIVER = "golang"
 _SECRETS = "/run/secrets/"
-_SOURCES = ("file", "content", "environment")
+COMMAND = "x-command"
+_SOURCES = ("file", "content", "environment", COMMAND)
 # A placeholder for unreadable content, so that the error is reported only once.
 UNKNOWN = b"?"
 
@@ -48,12 +50,14 @@ class Origin(NamedTuple):
     """The source of a config's or secret's content."""
 
     key: str
-    """The kind of source: "file", "content" or "environment"."""
+    """The kind of source: "file", "content", "environment" or "x-command"."""
     value: str
     """The value of that key. Paths are absolute."""
     labels: Pairs = ()
     is_template: bool = False
     """Whether the content is a template that is expanded for each task."""
+    directory: str = ""
+    """The directory in which a command runs."""
 
 
 class ParsedFile(NamedTuple):
@@ -120,6 +124,11 @@ class Files:
             file = ParsedFile(f"{self.stack_name}_{key}", cursor)
         return file
 
+    def list_commands(self) -> dict[str, ParsedFile]:
+        """Return the secrets that get their content from a command, by key."""
+        items = self.by_key.items()
+        return {key: file for key, file in items if file.origin and file.origin.key == COMMAND}
+
     def select_used(
         self, names: Set[str], other_used_keys: Set[str] = frozenset()
     ) -> list[ParsedFile]:
@@ -185,9 +194,10 @@ def _file(
     if is_external:
         warn_ignored_external_keys(fields, section.name.removeprefix("a "))
         return ParsedFile(name or key, default.cursor)
-    sources = [source for source in _SOURCES if source in fields]
+    known = [source for source in _SOURCES if source in section.supported]
+    sources = [source for source in known if source in fields]
     if len(sources) != 1:
-        choices = "one of 'file', 'content', 'environment' or 'external: true'"
+        choices = f"one of {', '.join(map(repr, known))} or 'external: true'"
         raise cursor.error(
             f"'{key[:60]}' requires {choices}" + (", but has more than one" if sources else "")
         )
@@ -245,6 +255,11 @@ def _content(section: keys.Section, source: str, cursor: Cursor) -> tuple[Origin
 
 
 def _read_source(section: keys.Section, source: str, cursor: Cursor) -> tuple[Origin, bytes]:
+    if source == COMMAND:
+        command = cursor.text() if cursor.is_scalar else shlex.join(cursor.texts())
+        if not command.strip():
+            raise cursor.error(f"'{COMMAND}' is empty; specify a command that prints the secret")
+        return Origin(source, command, directory=cursor.directory), UNKNOWN
     text = cursor.text()
     if source == "file":
         path = resolve_path(cursor, text.strip())

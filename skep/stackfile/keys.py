@@ -220,7 +220,9 @@ CONFIG = Section(
     supported=_set("file content environment external name labels template_driver"),
 )
 SECRET = Section(
-    "a secret", supported=CONFIG.supported, unsupported=_unsupported("driver driver_opts")
+    "a secret",
+    supported=CONFIG.supported | {"x-command"},
+    unsupported=_unsupported("driver driver_opts"),
 )
 NETWORK = Section(
     "a network",
@@ -255,6 +257,7 @@ EXTENSIONS = (
     SERVICE.extensions
     | HEALTHCHECK.extensions
     | VOLUME.extensions
+    | SECRET.extensions
     | SECTIONS["deploy.update_config"].extensions
     | SCHEDULE.extensions
     | _set("x-balance x-deploy x-proxy-protocol x-previews x-release-watch")

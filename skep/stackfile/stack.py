@@ -32,8 +32,9 @@ from skep.stackfile import jobs, keys, nodes
 from skep.stackfile.affinity import check_rules
 from skep.stackfile.budgets import check_groups
 from skep.stackfile.build import ImageBuild
+from skep.stackfile.commands import RunCommand, reject_command, run_commands
 from skep.stackfile.errors import ErrorCollector, Mark, StackFileError, error_at
-from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
+from skep.stackfile.files import Origin, ParsedFile, read_configs, read_secrets, specs_of
 from skep.stackfile.links import WHOLE_FILE, IncludeResolver, parse_documents
 from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_all
@@ -44,6 +45,7 @@ from skep.stackfile.peers import connect_peers
 from skep.stackfile.project import ProjectPaths, Scanner, scan_nothing
 from skep.stackfile.reader import Cursor
 from skep.stackfile.remainder import find_valid_part
+from skep.stackfile.secret_warnings import list_warnings
 from skep.stackfile.service import (
     ParsedService,
     StackContext,
@@ -110,6 +112,10 @@ class ReadOptions:
     """Decrypts sops files. It must be the instance that `read_variables` used for `environ`."""
     scan: Scanner = scan_nothing
     """Inspects and packs a path that is mounted from the project directory."""
+    run_command: RunCommand = reject_command
+    """Runs the `x-command` of a secret. Only deploys of the user's own files may allow this."""
+    select: Callable[[ParsedStack], ParsedStack] = lambda stack: stack
+    """Returns the part of the stack that will be deployed. Other secrets' commands do not run."""
     default_engine: str = PROCESS
     """The engine for services that specify neither an engine nor an image."""
     has_containers: bool = True
@@ -143,6 +149,8 @@ class ParsedStack(NamedTuple):
     """Objects that services use but the files do not define, such as ("network", full name)."""
     builds: tuple[ImageBuild, ...] = ()
     """The images to build before deploying."""
+    commands: Mapping[str, ParsedFile] = MappingProxyType({})
+    """The secrets that have an `x-command`, by key. Empty once the files have been read."""
 
 
 def raw_values(files: Sequence[StackText], options: ReadOptions) -> dict[str, Any]:
@@ -260,6 +268,11 @@ def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
     else:
         deploy_errors = problems.check_displayable(names)
     assert stack is not None
+    if stack.commands and options.for_deploy:
+        stack = run_commands(stack, options.select(stack), options.run_command)
+    for warning in list_warnings(stack):
+        options.warn(warning)
+    stack = stack._replace(commands={})
     return stack._replace(is_named=bool(explicit_name), deploy_errors=deploy_errors)
 
 
@@ -465,6 +478,7 @@ def _build_stack(
         {key: item.origin for key, item in files.items() if item.origin},
         undefined=_undefined(runs, networks_used, context),
         builds=builds,
+        commands=context.secrets.list_commands(),
     )
 
 

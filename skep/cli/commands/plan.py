@@ -20,11 +20,14 @@ from skep.domain.base import replace
 from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
+from skep.domain.options.option import with_value
 from skep.explain import diff as differ
 from skep.explain.canary import describe_strategy
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
 from skep.listing.fields import Field, Fields
+from skep.stackfile import ParsedStack
+from skep.stackfile.files import COMMAND
 
 
 def plan(options: StackPlanOptions) -> None:
@@ -65,15 +68,21 @@ async def print_plan(
 
 
 def make_planner(
-    options: StackChangeOptions,
+    options: StackChangeOptions, *, run_commands: bool = True
 ) -> tuple[str, Callable[[Cluster], Awaitable[PlanStackResponse]]]:
     """Return the project's name, and a function that requests its deploy plan from a cluster.
 
-    Both this function and the returned one raise Failure.
+    Without `run_commands`, the specs in the plan keep the secrets that come from commands. Both
+    this function and the returned one raise Failure.
     """
     preview.check_options(options)
     project, sources = load_files(options)
-    read = stack_reader(sources)
+
+    def select_needed(whole: ParsedStack) -> ParsedStack:
+        part = selection.select(whole, options)
+        return part if run_commands else part._replace(secrets=(), builds=())
+
+    read = stack_reader(sources, select_needed)
 
     async def plan(cluster: Cluster) -> PlanStackResponse:
         stack = await stack_errors.read_stack(
@@ -87,7 +96,7 @@ def make_planner(
             else:
                 stack = await plan_images(cluster, stack)
         try:
-            return await cluster.stacks.plan(
+            response = await cluster.stacks.plan(
                 stack.spec,
                 configs=stack.configs,
                 secrets=stack.secrets,
@@ -101,8 +110,27 @@ def make_planner(
             )
         except ClientError as error:
             raise stack_errors.describe_rejection(error, stack, sources, options) from None
+        if run_commands:
+            return response
+        kept = (_keep_command_secrets(service, stack) for service in response.services)
+        return replace(response, services=tuple(kept))
 
     return project.name, plan
+
+
+def _keep_command_secrets(service: PlannedService, stack: ParsedStack) -> PlannedService:
+    """Return a planned service with its current secrets instead of the commands' placeholders."""
+    if service.old is None or service.new is None:
+        return service
+    names = {name for (_, name), origin in stack.origins.items() if origin.key == COMMAND}
+    specs = (spec for spec in stack.spec.services if spec.name == service.name)
+    targets = {use.target for spec in specs for use in spec.task.run.secrets if use.name in names}
+    old = {(use.target, use.is_mounted): use for use in service.old.task.run.secrets}
+    secrets = tuple(
+        old.get((use.target, use.is_mounted), use) if use.target in targets else use
+        for use in service.new.task.run.secrets
+    )
+    return replace(service, new=with_value(service.new, "task.run.secrets", secrets))
 
 
 def _changed_fields(service: PlannedService) -> str:

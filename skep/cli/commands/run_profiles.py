@@ -29,7 +29,7 @@ async def check_deployed(cluster: Cluster, scope: Scope, options: RunOptions) ->
     """
     project, word = scope.require_project(), options.service
     try:
-        _, plan = make_planner(_select(options))
+        _, plan = make_planner(_select(options), run_commands=False)
         services = (await plan(cluster)).services
     except Failure as error:
         warn(f"cannot check that {word} is deployed as the files define it: {error}")
@@ -61,7 +61,8 @@ async def warn_if_changed(cluster: Cluster, scope: Scope, options: RunOptions) -
     planned: dict[str, PlannedService] = {}
     # A run needs neither the variables nor the rights of a deploy, nor its warnings.
     with contextlib.suppress(Failure, ClientError), contextlib.redirect_stderr(io.StringIO()):
-        planned = {row.name: row for row in (await make_planner(selection)[1](cluster)).services}
+        _, plan = make_planner(selection, run_commands=False)
+        planned = {row.name: row for row in (await plan(cluster)).services}
     row = planned.get(f"{name}_{word}")
     if row and row.old and row.new and row.old.task != row.new.task:
         warn(

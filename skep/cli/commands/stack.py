@@ -73,7 +73,12 @@ def deploy(options: StackDeployOptions) -> None:
     else:
         project, sources = load_files(options)
         options.quiet = options.quiet or project.settings.quiet
-    read = stack_reader(sources)
+
+    def select_needed(whole: ParsedStack) -> ParsedStack:
+        part = selection.select(whole, options)
+        return part._replace(secrets=()) if options.build_only else part
+
+    read = stack_reader(sources, select_needed)
 
     async def script(cluster: Cluster) -> None:
         stack = await stack_errors.read_stack(

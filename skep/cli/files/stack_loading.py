@@ -33,6 +33,7 @@ from skep.stackfile import (
     StackWarning,
     summarize,
 )
+from skep.stackfile.commands import skip_command
 
 
 class InvalidStack(Failure):
@@ -52,11 +53,13 @@ def read_stack(sources: Sources, engine: str = PROCESS) -> ParsedStack:
     return stack_reader(sources)(engine, engine == DOCKER)
 
 
-def stack_reader(sources: Sources) -> Callable[[str, bool], ParsedStack]:
+def stack_reader(
+    sources: Sources, select: Callable[[ParsedStack], ParsedStack] = lambda stack: stack
+) -> Callable[[str, bool], ParsedStack]:
     """Load the stack files, and return a function that finishes reading them.
 
     The returned function takes the cluster's default engine and whether any node runs containers.
-    Both functions raise Failure.
+    It runs the commands of the secrets that `select` leaves in the stack. Both raise Failure.
     """
     warnings: list[StackWarning] = []
     try:
@@ -67,7 +70,7 @@ def stack_reader(sources: Sources) -> Callable[[str, bool], ParsedStack]:
     def read(engine: str, has_containers: bool) -> ParsedStack:
         try:
             settings = replace(reading, default_engine=engine, has_containers=has_containers)
-            stack = read_loaded(files, replace(settings, can_build=True), sources)
+            stack = read_loaded(files, replace(settings, can_build=True, select=select), sources)
         except Rejected as error:
             raise _failure(error, warnings) from None
         _print_warnings(warnings)
@@ -87,7 +90,7 @@ def read_for_display(sources: Sources, engine: str, *, strict: bool) -> ParsedSt
         files, reading = load(sources, loading.append, decrypt=False)
     except Rejected as error:
         raise _failure(error, loading) from None
-    reading = replace(reading, for_deploy=strict, can_build=True)
+    reading = replace(reading, for_deploy=strict, can_build=True, run_command=skip_command)
     results: list[tuple[ParsedStack, list[StackWarning]]] = []
     errors: list[StackFileError] = []
     for candidate in (engine,) if engine else (PROCESS, DOCKER):

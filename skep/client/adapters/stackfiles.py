@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import re
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from skep import stackfile
+from skep.client.adapters.commands import run_command
 from skep.client.adapters.git import find_project_checkout
 from skep.client.adapters.project import Project
 from skep.client.adapters.scanning import scan
@@ -135,12 +137,15 @@ def _warn_about_withheld_variables(
 
 
 def read(files: Sequence[StackText], reading: ReadOptions, sources: Sources) -> ParsedStack:
-    """Parse loaded stack files. Raises Rejected if they are invalid."""
+    """Parse loaded stack files for a deploy or a plan. Raises Rejected if they are invalid.
+
+    This runs the commands of secrets, except for a preview, which anyone may have written.
+    """
     if sources.preview:
         stack = stackfile.read_preview(files, reading, sources.preview)
         builds = map(Project(reading.directory).confine_build, stack.builds)
         return stack._replace(builds=tuple(builds))
-    return stackfile.read(files, reading)
+    return stackfile.read(files, dataclasses.replace(reading, run_command=run_command))
 
 
 def _default_stack_name(path: str) -> str:

@@ -175,9 +175,8 @@ def _check_request(request: StartOneOffRequest) -> None:
     if any(map(REFERENCE.search, (*spec.command, *spec.entrypoint, spec.user, spec.working_dir))):
         raise invalid_field("spec.command", MISPLACED)
     # This reports a malformed reference, which would otherwise be passed on as text.
-    check_templates(
-        RunSpec(env=tuple(item for item in spec.env if REFERENCE.search(item[1]))), "spec"
-    )
+    references = tuple(item for item in spec.env if REFERENCE.search(item[1]))
+    check_templates(RunSpec(env=references), "spec")
 
 
 def _find_parent(view: View, ref: str) -> Service:
