@@ -110,7 +110,8 @@ def test_a_secret_reaches_everything_that_runs_in_a_task(
     assert [row["id"] for row in cluster.running(f"{engine}_web")] == [task["id"]]
 
     (tmp_path / "db").write_text(AWKWARD + "rotated")
-    assert CANARY not in cluster.run("diff", "-c", path).stdout
+    difference = cluster.run("plan", "--diff", "-f", path).stdout
+    assert ("secrets.db (variable)" in difference, CANARY in difference) == (True, False)
     cluster.skep("deploy", "-c", path, within_s=WITHIN_S)
     assert read_variable(cluster, engine) == AWKWARD + "rotated"
     assert "same-at-stop" in cluster.skep("logs", f"service/{engine}_web")
@@ -174,13 +175,13 @@ def test_a_command_runs_once_for_each_deploy_or_plan(cluster: LocalCluster, tmp_
 
     cluster.skep("deploy", "-c", path, within_s=WITHIN_S)
     assert (read_variable(cluster, "cmd"), count_runs()) == (CANARY, 1)
-    cluster.skep("stack", "plan", "-c", path)
+    cluster.skep("plan", "-f", path)
     assert not cluster.sdk.stacks.deploy_file(path).updated
     assert count_runs() == 3
     assert "echo >>runs" in cluster.skep("stack", "config", "-c", path)
     cluster.skep("stack", "config", "--quiet", "-c", path)
     cluster.skep("ps", "-f", path)
-    run = cluster.run("-f", path, "run", "--rm", "web", "true")
+    run = cluster.run("run", "-f", path, "--rm", "web", "true")
     assert (run.returncode, "warning" in run.stderr) == (0, False), run.stderr
     assert "does not run for previews" in cluster.run("deploy", "-c", path, "--preview", "a").stderr
     assert count_runs() == 3

@@ -58,6 +58,7 @@ SCENARIOS = {
     "shipped-files": "tests.sim.scenarios.shipped_files:shipped_files",
     "shipped-moves": "tests.sim.scenarios.shipped_moves:shipped_moves",
     "project-mounts": "tests.sim.scenarios.project_mounts:project_mounts",
+    "secret-variables": "tests.sim.scenarios.files:secret_variables",
     "lost-volumes": "tests.sim.scenarios.files:lost_volumes",
     "removed-volumes": "tests.sim.scenarios.files:removed_volumes",
     "data": "tests.sim.scenarios.data:data_storm",

@@ -38,6 +38,10 @@ class SecretStore:
         """Return a task's secrets by key. The result is empty if it has none."""
         return self._tasks.get(task_id, {})
 
+    def list_tasks(self) -> list[TaskId]:
+        """Return the tasks that have secrets."""
+        return list(self._tasks)
+
     def save(self, task_id: TaskId, secrets: Secrets) -> None:
         """Store a task's secrets. Raises Rejected or OSError on failure."""
         self._tasks[task_id] = secrets
@@ -54,7 +58,7 @@ class SecretStore:
             else task
             for task in tasks
         ]
-        for task_id in self._tasks.keys() - {task.task_id for task in tasks if not task.exit}:
+        for task_id in set(self.list_tasks()) - {task.task_id for task in tasks if not task.exit}:
             self.remove(task_id)
         return adopted
 

@@ -543,6 +543,14 @@ ABLATIONS = {
     ),
     # A worker keeps configs and secrets only in memory.
     "files in memory": Ablation(storage.persist_files, "files", range(5), ("to its disk",)),
+    # A worker removes the secrets of variables from the errors that it reports.
+    "secrets are not quoted": Ablation(
+        storage.quote_secrets, "secret-variables", range(5), ("contains its secret",)
+    ),
+    # A worker drops the secrets of a task's variables when the task exits.
+    "variables are dropped": Ablation(
+        storage.retain_variables, "secret-variables", range(5), ("only the current task",)
+    ),
     # Managers encrypt configs and secrets on disk.
     "encrypted disks": Ablation(storage.encrypted, "files", range(5), ("to its disk",)),
     # A slot stays on the node that has its volume.

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from skep.worker.agent import engine_calls
+from skep.worker.engine.dependencies import SecretStore
 from skep.domain.base import replace
 from skep.domain.messages.session import AssignmentSet, FileDependency, FileKind
 from skep.domain.rows.objects import Config
@@ -95,6 +97,16 @@ def persist_files(patch: pytest.MonkeyPatch) -> None:
             self.env.disk.open("written").append(data)
 
     patch.setattr(AgentActor, "_execute_one", execute_and_persist)
+
+
+def quote_secrets(patch: pytest.MonkeyPatch) -> None:
+    """Report the text of engines and checks as it is."""
+    patch.setattr(engine_calls, "_remove_secrets", lambda event, _: event)
+
+
+def retain_variables(patch: pytest.MonkeyPatch) -> None:
+    """Keep the secrets of a task's variables after it has exited."""
+    patch.setattr(SecretStore, "remove", lambda *_: None)
 
 
 def encrypted(patch: pytest.MonkeyPatch) -> None:

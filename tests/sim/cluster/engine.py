@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
+from skep.domain.secret_variables import variable_secrets
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.groups import network_owner_of, owner_in, owners_of
 from skep.domain.messages.execution import ExecSpec
@@ -659,7 +660,8 @@ class FakeEngine:
         if health.test not in (READY_CHECK.test, LEADER_CHECK.test, STOP_CHECK.test):
             await host.call(task_id, delay_s, lambda: None)
             if host.is_sick(task_id):
-                return "sick"
+                # Real checks, such as `mysqladmin ping`, may print the password.
+                return " ".join(("sick", *self._dependencies.variables.get(task_id).values()))
             if (task := host.find(task_id)) is not None:
                 task.has_passed_check = True
             return None
@@ -744,6 +746,9 @@ class FakeEngine:
             if file is None:
                 raise Retryable(f"{use.name} has not arrived yet")
             files[use.id] = file.data
+        variables = self._dependencies.variables.get(assignment.task.id)
+        for key, use in variable_secrets(run).items():
+            files[use.id] = variables[key].encode()
         return files
 
     async def _ended(self, task: _Process) -> None:

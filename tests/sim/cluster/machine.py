@@ -350,7 +350,8 @@ class Worker:
         return plane
 
     def _agent_died(self, is_power_lost: bool) -> None:
-        self.dependencies = Dependencies()
+        # The secrets of variables are on a tmpfs.
+        self.dependencies = Dependencies(None if is_power_lost else self.dependencies.variables)
         self.host.agent_died(is_power_lost)
 
     def _proxy_died(self, is_power_lost: bool) -> None:

@@ -9,6 +9,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from skep.domain.options.option import with_value
+from skep.domain.secret_variables import bind_secrets, format_reference
+from skep.domain.spec.service import HealthCheck
+from tests.sim.cluster.machine import SimWorker
 from skep.client import Cluster
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import SECOND_NS, NodeId, replace
@@ -100,6 +104,51 @@ async def _volumes(cluster: SimCluster, client: Cluster) -> None:
     await replace_only_task(cluster, client, "database")
     await client.services.create(_spec("reader", mounts=(replace(mount, target="/source"),)))
     await wait_for_services(cluster)
+
+
+async def secret_variables(world: World) -> None:
+    """Rotate the secret of a variable, roll it back, and let a check print it after a restart."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, is_calm=True, has_storage=True)
+        client = await start_cluster(cluster)
+        app = with_value(_spec("app"), "task.run.env", (("PASSWORD", format_reference("key")),))
+        check = HealthCheck(test=("CMD", "check"), interval_ns=SECOND_NS, retries=1)
+        app = with_value(app, "task.run.health", check)
+        app = with_value(app, "task.run", bind_secrets(app.task.run))
+
+        async def expect(value: bytes) -> None:
+            await wait_for_services(cluster)
+            await world.eventually(
+                "only the current task has a secret",
+                lambda: _list_variables(cluster) == [value.decode()],
+                within_s=WAITS_S,
+            )
+
+        for value in (SECRET_MARKER + b"old", SECRET_MARKER + b"new"):
+            secrets = (SecretSpec(name="key", data=value),)
+            await client.stacks.deploy(StackSpec(name=STACK, services=(app,)), secrets=secrets)
+            await expect(value)
+        await client.stacks.rollback(STACK)
+        await expect(SECRET_MARKER + b"old")
+        worker = next(candidate for candidate in cluster.workers if _list_secrets(candidate))
+        worker.agent.crash()
+        worker.host.behavior.sick = 1.0
+        worker.agent.start()
+        await asyncio.sleep(WAITS_S)
+        errors = [str(task.status.error) for task in await client.tasks.list(all=True)]
+        if not any("sick" in error for error in errors):
+            raise Violation(f"no task has the output of its check: {errors}")
+        if any(SECRET_MARKER.decode() in error for error in errors):
+            raise Violation("the error of a task contains its secret")
+
+
+def _list_secrets(worker: SimWorker) -> list[str]:
+    store = worker.dependencies.variables
+    return [value for task_id in store.list_tasks() for value in store.get(task_id).values()]
+
+
+def _list_variables(cluster: SimCluster) -> list[str]:
+    return [value for worker in cluster.workers for value in _list_secrets(worker)]
 
 
 async def lost_volumes(world: World) -> None:
