@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.secret_variables import REFERENCE
 from skep.domain.spec.service import ServiceSpec, StackSpec
 
 # Crashes in one slot that make a crash loop.
@@ -78,7 +79,8 @@ class CrashFinder:
         """
         run = spec.task.run
         text = " ".join((*(value for _, value in run.env), *run.command, *run.args))
-        words = set(_HOSTNAME.findall(text[:SEARCH_LIMIT]))
+        # The key of a secret, such as "db", is not a hostname.
+        words = set(_HOSTNAME.findall(REFERENCE.sub(" ", text[:SEARCH_LIMIT])))
         edges = [(edge.service, edge.on) for edge in self.stack.dependencies]
         edges += ((row.name, owner) for row in self.stack.services for owner in owners_of(row))
         dependents = _reachable([spec.name], [(on, service) for service, on in edges])

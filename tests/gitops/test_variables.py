@@ -13,9 +13,10 @@ import pytest
 
 from skep.worker.engine.adapters.secret_store import PARENTS
 from tests.support.dockerd import BUSYBOX, dockerd
-from tests.support.imageshop import WITHIN_S, cluster_on
+from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually
 
+WITHIN_S = 90.0
 CANARY = "canary-7f3a9c"
 AWKWARD = CANARY + ' {{.Task.ID}} {{secret "x"}} $HOME `id` \'a\' "b" \\n é\nsecond@/line\n'
 REFERENCE = '{{secret "db"}}'
@@ -115,7 +116,7 @@ def test_a_secret_reaches_everything_that_runs_in_a_task(
     cluster.skep("deploy", "-c", path, within_s=WITHIN_S)
     assert read_variable(cluster, engine) == AWKWARD + "rotated"
     assert "same-at-stop" in cluster.skep("logs", f"service/{engine}_web")
-    cluster.skep("stack", "rollback", engine, within_s=WITHIN_S)
+    cluster.skep("rollback", "-p", engine, within_s=WITHIN_S)
     assert read_variable(cluster, engine) == AWKWARD
     cluster.skep("stack", "rm", engine, within_s=WITHIN_S)
     eventually(lambda: not any(list_stores(node["id"]) for node in cluster.nodes()), WITHIN_S)

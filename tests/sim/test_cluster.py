@@ -269,6 +269,7 @@ STEPS = (
     "one-refuses",
     "open-order",
     "lost-volumes",
+    "secret-variables",
     "removed-volumes",
     "original-returns",
     "outages",

@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-from skep.worker.agent import engine_calls
-from skep.worker.engine.dependencies import SecretStore
 from skep.domain.base import replace
 from skep.domain.messages.session import AssignmentSet, FileDependency, FileKind
 from skep.domain.rows.objects import Config
@@ -27,9 +25,11 @@ from skep.manager.workloads.stacks.core import removal
 from skep.manager.workloads.stacks.core.adoption import rule
 from skep.manager.workloads.stacks.core.project_layout import Layout
 from skep.worker.adapters.removals import VolumeRemovals
+from skep.worker.agent import engine_calls
 from skep.worker.agent.actor import AgentActor
 from skep.worker.core.events import AgentEffect, UpdateDependencies
 from skep.worker.engine.dependencies import Dependencies as WorkerDependencies
+from skep.worker.engine.dependencies import SecretStore
 
 
 def mutate_configs(patch: pytest.MonkeyPatch) -> None:

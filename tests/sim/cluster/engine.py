@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from skep.domain.secret_variables import variable_secrets
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.groups import network_owner_of, owner_in, owners_of
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.listening import Listening
+from skep.domain.secret_variables import variable_secrets
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy, stop_policy

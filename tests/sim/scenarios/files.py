@@ -9,17 +9,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from skep.domain.options.option import with_value
-from skep.domain.secret_variables import bind_secrets, format_reference
-from skep.domain.spec.service import HealthCheck
-from tests.sim.cluster.machine import SimWorker
 from skep.client import Cluster
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Secret, Service
+from skep.domain.secret_variables import bind_secrets, format_reference
 from skep.domain.spec.service import (
     DOCKER,
+    HealthCheck,
     Placement,
     RestartPolicy,
     RunSpec,
@@ -30,6 +29,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.operator_storage import SECRET_MARKER
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.updates import replace_only_task, start_cluster, wait_for_services
@@ -133,7 +133,7 @@ async def secret_variables(world: World) -> None:
         worker = next(candidate for candidate in cluster.workers if _list_secrets(candidate))
         worker.agent.crash()
         worker.host.behavior.sick = 1.0
-        worker.agent.start()
+        worker.agent.boot()
         await asyncio.sleep(WAITS_S)
         errors = [str(task.status.error) for task in await client.tasks.list(all=True)]
         if not any("sick" in error for error in errors):
@@ -142,7 +142,7 @@ async def secret_variables(world: World) -> None:
             raise Violation("the error of a task contains its secret")
 
 
-def _list_secrets(worker: SimWorker) -> list[str]:
+def _list_secrets(worker: Worker) -> list[str]:
     store = worker.dependencies.variables
     return [value for task_id in store.list_tasks() for value in store.get(task_id).values()]
 

@@ -98,3 +98,27 @@ def test_services_that_use_one_key_for_different_secrets_are_rendered_with_two_k
     spec = replace(stack.spec, services=(stack.only, replace(other, name="shop_b")))
     services = load(json.dumps(stack_values(spec))).spec.services
     assert [item.task.run.secrets[0].name for item in services] == ["shop_db", "shop_db-2"]
+
+
+@pytest.mark.parametrize(
+    ("value", "content", "advice"),
+    [
+        ('{{secret "db"}}', "hunter2\n", "| trim"),
+        ('{{secret "db" | trim}}', "hunter2\n", ""),
+        ('{{secret "db"}}', "hunter2\nline\n", ""),
+        ('db://app:{{secret "db"}}@db/app', "hunter2/@", "| urlquery"),
+        ('db://app:{{secret "db"}}@db/app', "hunter2%40", ""),
+        ('db://app:{{secret "db" | urlquery}}@db/app', "hunter2/@", ""),
+        ('https://hooks/{{secret "db"}}', "hunter2/a", ""),
+    ],
+)
+def test_a_value_that_is_probably_unintended_causes_a_warning(
+    value: str, content: str, advice: str
+) -> None:
+    top = f"secrets: {{db: {{content: {json.dumps(content)}}}}}"
+    warnings = "".join(load(container(f"environment: {{A: '{value}'}}", top=top)).warnings)
+    assert (advice in warnings, bool(warnings), "hunter2" in warnings) == (
+        True,
+        bool(advice),
+        False,
+    )
