@@ -129,9 +129,13 @@ def test_a_check_that_prints_the_secret_does_not_put_it_in_errors(
     check = {"test": "echo wrong password $$PASSWORD; false", "interval": "200ms", "retries": 1}
     name = f"sick{engine}"
     path = write_stack(tmp_path, name, {"content": CANARY}, healthcheck=check, **ENGINES[engine])
-    result = cluster.run("deploy", "--keep", "-c", path, within_s=WITHIN_S)
-    assert "wrong password [skep:redacted]" in result.stdout + result.stderr
-    assert CANARY not in result.stdout + result.stderr
+    cluster.sdk.stacks.deploy_file(path)
+
+    def list_errors() -> str:
+        return " ".join(str(task["error"]) for task in cluster.tasks(f"{name}_web"))
+
+    eventually(lambda: "wrong password" in list_errors(), WITHIN_S / 3)
+    assert "wrong password [skep:redacted]" in list_errors()
     check_hidden(cluster, name, tmp_path)
     cluster.skep("stack", "rm", name, within_s=WITHIN_S)
 
