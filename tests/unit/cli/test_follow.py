@@ -259,6 +259,7 @@ def test_deployer_inherits_nothing_from_an_admin(shell: Shell, git: GitServer) -
         ("--privileged", "only admins may use --privileged"),
         ("--branch other", "give your own credentials"),
         ("--env-file bank.env", "give your own credentials"),
+        ("--profile bank", "give your own credentials"),
     ):
         assert shell.skep(f"stack follow shop -y {flags}") == 5
         assert message in shell.err

@@ -113,7 +113,7 @@ def _resolve_credentials(
     if is_borrowed and _identify_files(source.spec) != _identify_files(request.spec):
         raise denied(
             f"the stored credentials belong to {keys.credentials_owner}; to follow another "
-            "branch, tag or file, give your own credentials"
+            "branch, tag, file or profile, give your own credentials"
         )
     return keys
 
@@ -123,7 +123,7 @@ def _identify_server(spec: GitSpec) -> tuple[object, ...]:
 
 
 def _identify_files(spec: GitSpec) -> tuple[object, ...]:
-    return spec.reference, spec.files, spec.env_files
+    return spec.reference, spec.files, spec.env_files, spec.profiles
 
 
 def _resolve_grant(tx: Transaction, old: GitSource | None, request: FollowStackRequest) -> bool:
