@@ -169,7 +169,8 @@ def _follows_tag(service: Service) -> bool:
 def _create_auto_updater(connect: Connect, execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.controllers.auto_update.actor import AutoUpdater
 
-    return AutoUpdater(execs.env, keys, execs.store, term, connect=connect)
+    awaits = execs.leader.awaits_nodes
+    return AutoUpdater(execs.env, keys, execs.store, term, connect=connect, awaits_nodes=awaits)
 
 
 def _create_sleep_controller(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

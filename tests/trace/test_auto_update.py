@@ -17,6 +17,7 @@ from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.image_checks import ImageCheck
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
+from skep.domain.rows.positions import NewerState, StatePosition
 from skep.domain.rows.users import User
 from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, UpdateStrategy
 from skep.domain.spec.hooks import Hook
@@ -256,6 +257,14 @@ def pause_cluster(stage: UpdateStage) -> _Unblock:
     return lambda: stage.store.commit(lambda tx: tx.remove(BackupSettings, SETTINGS_ID))
 
 
+def revert_managers(stage: UpdateStage) -> _Unblock:
+    def report(state: NewerState | None) -> None:
+        stage.store.commit(lambda tx: tx.update(replace(stage.node("n1"), newer_state=state)))
+
+    report(NewerState(position=StatePosition(epoch_id="lost")))
+    return lambda: report(None)
+
+
 def claim_service(stage: UpdateStage) -> _Unblock:
     claims = (replace(on_service("web"), is_granted=True),)
     row = Operation(id="o", kind=OperationKind.BACKUP, phase=OperationPhase.QUEUED, claims=claims)
@@ -285,7 +294,8 @@ CANARY = CanaryPolicy(strategy=UpdateStrategy.CANARY, promote=CanaryPromotion.MA
 @pytest.mark.parametrize(
     ("block", "reason"),
     [
-        (pause_cluster, "the cluster is paused after a restore"),
+        (pause_cluster, "the cluster is paused after a restore or a revert"),
+        (revert_managers, "the cluster is paused after a restore or a revert"),
         (claim_service, "an operation is in progress: backup"),
         (stop_dependency, "its dependency db is stopped"),
         (change_other(image_number=BAD, update=PAUSE), "the release of revision 2 is paused"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 from skep.client.errors import ClientError, OutcomeUnknown, Unavailable
 from skep.domain.base import SECOND_NS
@@ -48,11 +48,19 @@ class AutoUpdater(Reconciler):
     # A deploy waits for its author's rate limit, which must not delay the other stacks.
     max_concurrent_keys = 8
 
-    def __init__(
-        self, env: Env, keys: Mailbox[Hashable], store: Store, term: int, *, connect: Connect
+    def __init__(  # noqa: PLR0913
+        self,
+        env: Env,
+        keys: Mailbox[Hashable],
+        store: Store,
+        term: int,
+        *,
+        connect: Connect,
+        awaits_nodes: Callable[[], bool] = bool,
     ) -> None:
         super().__init__(env, keys, store, term)
         self._connect = connect
+        self._awaits_nodes = awaits_nodes
         self._tags: dict[Hashable, set[str]] = {}
 
     def all_keys(self) -> tuple[Hashable, ...]:
@@ -86,7 +94,8 @@ class AutoUpdater(Reconciler):
             if tags := {get_tag(row.spec) for row in plan.services if row.spec.auto_update}:
                 self._tags[key] = tags
                 self.requeue_after(key, _find_delay_s(plan, self.store.wall_ns))
-            if plan.update is not None:
+            # Only the nodes can tell that the managers were reverted, and have forgotten failures.
+            if plan.update is not None and not self._awaits_nodes():
                 await self._release(name, plan.update)
 
     async def _release(self, stack: str, update: Update) -> None:

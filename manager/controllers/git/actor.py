@@ -9,8 +9,7 @@ from functools import partial
 from typing import TypeVar
 
 from skep.client.errors import ClientError, to_call
-from skep.domain.identity import Delegation
-from skep.domain.rows.git import GIT_DEPLOY, AttemptState, GitSource
+from skep.domain.rows.git import AttemptState, GitSource
 from skep.errors import Rejected, Retryable
 from skep.manager.cluster.delegation import Connect
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
@@ -174,8 +173,7 @@ class GitController(Reconciler):
 
     async def _deploy(self, read: Lookup, options: DeployOptions, subject: str) -> Failure | None:
         source = read.source
-        scope = Delegation(action=GIT_DEPLOY, stack=source.id, is_privileged=source.is_privileged)
-        stacks = self._connect(source.owner, scope).stacks
+        stacks = self._connect(source.owner, source.delegation).stacks
         try:
             await stacks.deploy(**options, message=subject, git_commit=read.head.commit)
         except ClientError as error:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from skep.client.errors import ClientError, PermissionDenied, to_call
 from skep.domain.address import parse_address, web_ui_url
 from skep.domain.base import pairs, replace
-from skep.domain.identity import Delegation, current_caller
+from skep.domain.identity import current_caller
 from skep.domain.messages.git import (
     WEBHOOK_PATH,
     FollowStackRequest,
@@ -18,7 +18,7 @@ from skep.domain.messages.git import (
     RequestPollsResponse,
 )
 from skep.domain.messages.planning import PlanError, PlanStackResponse
-from skep.domain.rows.git import GIT_DEPLOY, GitSource, StackKeys
+from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.objects import IdempotencyRecord
 from skep.errors import CallError, Code, Rejected
 from skep.manager.cluster.context import ApiContext
@@ -134,10 +134,9 @@ async def _plan_deploy(
     context: ApiContext, source: GitSource, stack: CommitStack
 ) -> PlanStackResponse:
     """Plan with the permissions of later deploys. The response has the errors of the commit."""
-    scope = Delegation(action=GIT_DEPLOY, stack=source.id, is_privileged=source.is_privileged)
     try:
         options = deploy_options(source.id, source.spec, stack)
-        return await context.connect(source.owner, scope).stacks.plan(**options)
+        return await context.connect(source.owner, source.delegation).stacks.plan(**options)
     except Rejected as error:
         code, messages = Code.INVALID_ARGUMENT.name, stack.errors or (str(error),)
         return PlanStackResponse(errors=tuple(PlanError(code=code, message=m) for m in messages))

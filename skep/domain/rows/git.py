@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct, redacted_repr
+from skep.domain.identity import Delegation
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.tasktext import Text
@@ -104,6 +105,11 @@ class GitSource(Object, frozen=True, kw_only=True):
     """The last attempt that the stack has accepted. Its revision may have failed since."""
     release_outcome: RevisionOutcome | None = None
     """The outcome of `release`, saved before later revisions push it out of the history."""
+
+    @property
+    def delegation(self) -> Delegation:
+        """The limits within which commits are deployed on behalf of `owner`."""
+        return Delegation(action=GIT_DEPLOY, stack=self.id, is_privileged=self.is_privileged)
 
     @property
     def current_release(self) -> GitAttempt | None:

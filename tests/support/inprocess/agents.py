@@ -104,6 +104,8 @@ class Agents:
         """Whether tasks keep running after the manager tells them to stop."""
         self.registry_error = ""
         """The error of every image lookup. If empty, each image resolves to a digest."""
+        self.image_builds = 0
+        """Increase it to move every tag."""
         self.is_frozen = False
         """Whether agents ignore their assignments. They still send heartbeats."""
         self._rules: list[_Rule] = []
@@ -232,7 +234,8 @@ class Agent:
             self._env.spawn("logs", self._publish_logs(message.logs, address))
         if message.image is not None:
             error = self._agents.registry_error
-            digest = f"sha256:{hashlib.sha256(message.image.image.encode()).hexdigest()}"
+            content = message.image.image.encode() + bytes(self._agents.image_builds)
+            digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
             response = session.ImageResponse(
                 request_id=message.image.request_id, digest="" if error else digest, error=error
             )

@@ -15,8 +15,8 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import architectures_of
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core.following.status import is_awaiting_resume
 
 
 def find_blocker(
@@ -26,8 +26,8 @@ def find_blocker(
 
     `services` are all services of the stack.
     """
-    if is_cluster_paused(view):
-        return "the cluster is paused after a restore"
+    if is_awaiting_resume(view):
+        return "the cluster is paused after a restore or a revert"
     return (
         next(_list_undecided(stack, services), "")
         or next(_list_operations(view, moving), "")

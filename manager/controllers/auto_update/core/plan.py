@@ -13,6 +13,7 @@ from skep.domain.base import replace
 from skep.domain.image_platforms import is_same_image
 from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
 from skep.domain.rows.auto_updates import AutoUpdateState, AutoUpdateStatus, FailedImage
+from skep.domain.rows.git import GitSource
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack
@@ -20,6 +21,7 @@ from skep.domain.spec.auto_update import AutoUpdateSpec
 from skep.domain.spec.schedules import next_run_ns
 from skep.domain.spec.service import RunSpec, ServiceSpec, with_digest_of
 from skep.manager.controllers.auto_update.core import blockers, failures, risks
+from skep.manager.database.store.core.authors import caller_principal, delegate
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.images.core import checks
@@ -187,7 +189,7 @@ class _Planner:
             reason = f"the update of {self.update.specs[0].name} comes first"
         if reason:
             return replace(_waiting(reason), due_at_ns=due_at_ns)
-        self.update = Update(specs, _find_author(view, moving))
+        self.update = Update(specs, _find_author(view, self._stack, moving))
         return AutoUpdateStatus(state=AutoUpdateState.SCHEDULED, due_at_ns=due_at_ns)
 
 
@@ -224,12 +226,15 @@ def _find_enabled_at_ns(view: View, service: Service) -> int:
     return since_ns
 
 
-def _find_author(view: View, moving: Sequence[Service]) -> Principal:
+def _find_author(view: View, stack: Stack, moving: Sequence[Service]) -> Principal:
     """Return who last deployed one of the services. A deployer takes precedence over an admin.
 
     This is the author of the whole spec, because `Revision.principal` stays with a user who has
-    been removed, and does not record who added the key.
+    been removed, and does not record who added the key. While a repository defines the services,
+    an update has the same permissions as a commit, so it follows a new owner or a revoked grant.
     """
+    if (source := view.get(GitSource, stack.name)) is not None and not source.paused_by:
+        return caller_principal(delegate(source.owner, source.delegation))
     rows = filter(None, (_get_revision(view, service) for service in moving))
     authors = [row.spec_author for row in sorted(rows, key=lambda row: -row.number)]
     limited = (author for author in authors if not author.is_admin)
