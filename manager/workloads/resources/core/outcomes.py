@@ -17,10 +17,14 @@ from skep.domain.stackhistory import with_outcomes
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.stack_revisions import list_pending
 
-_OPEN = (RevisionOutcome.PAUSED, RevisionOutcome.AWAITING_PROMOTION, RevisionOutcome.IN_PROGRESS)
+OPEN_OUTCOMES = (
+    RevisionOutcome.PAUSED,
+    RevisionOutcome.AWAITING_PROMOTION,
+    RevisionOutcome.IN_PROGRESS,
+)
 _UNRELEASED = (RevisionOutcome.ABORTED, RevisionOutcome.NEVER_PROMOTED)
 # The outcomes of a service that also apply to an unfinished stack revision, by precedence.
-_DECISIVE = (*_UNRELEASED, RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED, *_OPEN)
+_DECISIVE = (*_UNRELEASED, RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED, *OPEN_OUTCOMES)
 
 
 def list_service_history(view: View, service: Service) -> list[Revision]:
@@ -30,7 +34,7 @@ def list_service_history(view: View, service: Service) -> list[Revision]:
     for row in sorted(view.revisions_of(service.id), key=lambda row: -row.number):
         outcome: RevisionOutcome | None
         if not history:
-            outcome = ending = _evaluate_service(service)
+            outcome = ending = evaluate_service(service)
         elif (successor := history[-1]).predecessor != row.number:
             outcome = ending = None  # The revision that replaced it is no longer retained.
         else:
@@ -66,7 +70,8 @@ def list_stack_history(
     return tuple(history)
 
 
-def _evaluate_service(service: Service) -> RevisionOutcome:
+def evaluate_service(service: Service) -> RevisionOutcome:
+    """Return the outcome of a service's latest revision."""
     update, canary = service.update, service.canary
     if update is None:
         return RevisionOutcome.CURRENT
@@ -132,7 +137,7 @@ def _evaluate_latest(
         return decisive or RevisionOutcome.CURRENT
     if stack.complete_revision == stack.revision and not update.state.is_rollback:
         return RevisionOutcome.CURRENT
-    if update.state is UpdateState.UPDATING and decisive in _OPEN[:2]:
+    if update.state is UpdateState.UPDATING and decisive in OPEN_OUTCOMES[:2]:
         assert decisive is not None
         return decisive
     blocking = (*update.awaiting_promotion, update.failed)

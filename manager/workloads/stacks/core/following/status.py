@@ -5,12 +5,17 @@ from __future__ import annotations
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.git import AttemptState, GitSource, GitState, GitStatus
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.manager.database.store.core.authors import find_user, principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.pause import is_cluster_paused
-from skep.manager.workloads.resources.core.outcomes import list_stack_history
+from skep.manager.workloads.resources.core.outcomes import (
+    OPEN_OUTCOMES,
+    evaluate_service,
+    list_stack_history,
+)
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
 # Five polls, which is much longer than a leader change or a restart of the Git server takes.
@@ -114,9 +119,24 @@ def find_outcome(view: View, source: GitSource) -> RevisionOutcome | None:
     is_complete = update is not None and update.state is UpdateState.COMPLETED
     is_latest = stack.revision == stack.complete_revision == number and not stack.is_down
     if is_complete and is_latest and row.abandoned_at_ns is None:
-        return RevisionOutcome.CURRENT  # This is the common case, and the history is costly.
+        # This is the common case, and the history is costly.
+        return _find_undecided(view, stack, number) or RevisionOutcome.CURRENT
     history = list_stack_history(view, stack, revisions_of(view, stack))
-    return next(item.outcome for item in history if item.number == number)
+    outcome = next(item.outcome for item in history if item.number == number)
+    if outcome not in _RELEASED:
+        return outcome
+    # A commit also contains the changes of earlier ones, whose releases can end after its own.
+    for later in (item for item in history if item.number > number):
+        if any(undone < number for undone in later.undoes):
+            return RevisionOutcome.PARTIALLY_ROLLED_BACK
+    return _find_undecided(view, stack, number) or outcome
+
+
+def _find_undecided(view: View, stack: Stack, number: int) -> RevisionOutcome | None:
+    """Return the state of a service that is still rolling out a revision before `number`."""
+    services = (view.named(Service, spec.name) for spec in stack.spec.services)
+    outcomes = {evaluate_service(row) for row in services if row and row.revision < number}
+    return next((outcome for outcome in OPEN_OUTCOMES if outcome in outcomes), None)
 
 
 def describe_commit(commit: str) -> str:

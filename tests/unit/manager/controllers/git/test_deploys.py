@@ -117,6 +117,29 @@ def test_release_never_blocks_its_fix(shop: Following, obstacle: str) -> None:
     shop.wait_for("following")
 
 
+@pytest.mark.parametrize(
+    ("web", "version", "expected"),
+    [
+        ("", "v2", "was partially rolled back"),
+        ("deploy: {update_config: {failure_action: pause}}", "bad", "is paused"),
+        (MANUAL_CANARY, "v3", "is awaiting promotion"),
+    ],
+)
+def test_commit_for_another_service_does_not_hide_an_earlier_release(
+    shop: Following, web: str, version: str, expected: str
+) -> None:
+    worker = "  worker: {image: base, command: [work, '%d']}\n"
+    shop.start(compose("v1", web, worker % 1))
+    shop.cluster.agents.script(None, Exit(1, 25), command="v2")
+    shop.push(compose(version, web, worker % 1))
+    shop.cluster.advance(3)
+    shop.push(compose(version, web, worker % 2))
+    shop.cluster.advance(110)
+    assert expected in str(shop.status.message)
+    shop.push(compose("v1", web, worker % 3))
+    shop.wait_for("following")
+
+
 def test_missing_image_is_retried_and_leaves_nothing_behind(shop: Following) -> None:
     shop.start(compose(web="image: 'app:1', secrets: [key]", rest=SECRET), key="1")
     shop.cluster.agents.registry_error = "manifest unknown"
