@@ -87,7 +87,9 @@ def _compare_digests(view: View, service: Service, check: ImageCheck) -> ImageSt
     )
     digest = service.spec.task.run.image_digest
     if not digest:
-        return replace(status, reason="the service has no recorded digest; deploy it again")
+        # An ordinary deploy does not record one for a service with storage.
+        command = f"skep service update --image {service.spec.task.run.image} {service.name}"
+        return replace(status, reason=f"the service has no recorded digest; run: {command}")
     if digest == check.digest:
         return replace(status, state=ImageState.UP_TO_DATE)
     if not check.has_platforms:
