@@ -1,7 +1,8 @@
 """Finds the digest that a service's image reference had before a change.
 
 For a service with storage, this outlives the service: its data is still there after `skep down`, a
-removal or a rename, and is as sensitive to another image as before.
+removal or a rename, and is as sensitive to another image as before. It also outlives another
+reference that was never released, such as a mistyped tag.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from itertools import chain
 
 from skep.domain.base import Pairs, Struct
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.rows.objects import RecordedImage, Service, Volume
+from skep.domain.rows.objects import RecordedImage, Revision, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import ImageName, is_same_reference, parse_image
@@ -21,6 +22,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import has_writable_storage, write_same_storage, writes_to_any
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.downgrades import last_started
+from skep.manager.orchestration.volumes.writer_images import list_recent_revisions
 
 
 @dataclass(frozen=True)
@@ -46,8 +48,16 @@ class PreviousImages:
         old = self._find_deployed(spec.name)
         if old is not None:
             run = old.task.run
-            is_same = is_same_reference(run.image, spec.task.run.image)
-            return Previous(run.image_digest, run.image_platforms, True) if is_same else None
+            if is_same_reference(run.image, spec.task.run.image):
+                return Previous(run.image_digest, run.image_platforms, True)
+            if not (has_writable_storage(spec) or spec.name in self._anonymous_owners):
+                return None
+        recent = self._list_recent(spec.name)
+        for run in (row.spec.task.run for row in recent):
+            if run.image_digest and is_same_reference(run.image, spec.task.run.image):
+                return Previous(run.image_digest, run.image_platforms)
+        if recent and recent[-1].predecessor:
+            return None  # The service has released an update since it took over the data.
         if self._deploy is not None and self._deploy.preview is not None:
             return None  # Its volumes are not yet isolated from those of other stacks.
         record = next(
@@ -74,6 +84,15 @@ class PreviousImages:
         """Return a service's spec, or the spec that a deploy in progress is about to give it."""
         service = self._view.named(Service, name)
         return self._waiting.get(name) or (None if service is None else service.spec)
+
+    def _list_recent(self, name: str) -> list[Revision]:
+        """Return a service's revisions since the last one that was both released and started."""
+        service = self._view.named(Service, name)
+        if service is None:
+            return []
+        started = last_started(self._view, service)
+        settled = 0 if started is None else min(started.number, service.released_revision)
+        return list_recent_revisions(self._view, service, settled)
 
     def _list_other_writers(self, spec: ServiceSpec, stack_name: str) -> Iterator[RecordedImage]:
         """Yield the images of the services whose storage a new service takes over or shares."""

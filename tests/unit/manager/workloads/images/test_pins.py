@@ -250,6 +250,57 @@ async def test_the_digest_stays_with_the_volume(tag: Tag) -> None:
 
 
 @with_tag
+async def test_correcting_a_mistyped_tag_restores_the_digest(tag: Tag) -> None:
+    await tag.deploy(db(), web())
+    tag.move("b")
+    for typo in ("web:11", "wbe:1"):
+        await tag.deploy(db(image=typo), web(typo))
+    assert await tag.deploy(db(), web(), resolve_image=CHANGED) == {"db": "a", "web": "b"}
+    assert "db keeps its image because it has storage" in tag.notes[0]
+
+
+@with_tag
+async def test_a_mistyped_tag_that_waits_for_a_step_changes_nothing(tag: Tag) -> None:
+    service = db(pre_start=(Hook(command=("migrate",)),))
+    await tag.deploy(db())
+    tag.move("b")
+    await tag.deploy(with_value(service, "task.run.image", "web:11"))
+    assert set((await tag.deploy(service)).values()) == {"a"}
+
+
+@with_tag
+async def test_the_digest_survives_mistyped_tags_and_removals(tag: Tag) -> None:
+    await tag.setup.put(Volume(id=VolumeId("v"), name="data", stack="shop"))
+    specs = db(), db("nfs", replace(NFS, source="nfs"))
+    typos = [with_value(spec, "task.run.image", "web:11") for spec in specs]
+    await tag.deploy(*specs)
+    tag.move("b")
+    for mode in (ResolveImage.NEVER, ResolveImage.AUTO):
+        await tag.deploy(*typos, resolve_image=mode)
+        for spec in specs:
+            await tag.remove(spec.name)
+    await tag.deploy(*typos)
+    assert await tag.deploy(*specs) == {"db": "a", "nfs": "a"}
+
+
+@with_tag
+async def test_a_tag_is_new_again_once_another_has_been_released(tag: Tag) -> None:
+    await tag.setup.put(Volume(id=VolumeId("v"), name="data", stack="shop"))
+    for is_removed, latest in ((False, "b"), (True, "c")):
+        await tag.deploy(db())
+        await tag.remove("db")
+        await tag.deploy(db())
+        await tag.deploy(db(image="web:2"))
+        service = tag.setup.store.tables.named(Service, "db")
+        assert service is not None
+        await tag.setup.put(replace(service, update=None, started_revision=service.revision))
+        if is_removed:
+            await tag.remove("db")
+        tag.move(latest)
+        assert await tag.deploy(db()) == {"db": latest}
+
+
+@with_tag
 async def test_the_stack_remembers_for_storage_without_a_row(tag: Tag) -> None:
     await tag.deploy(db(mount=NFS))
     await tag.remove("db")
