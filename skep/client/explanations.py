@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from skep.client import conflicts, slowness
 from skep.client.calls import Caller
 from skep.client.errors import NotFound
+from skep.client.git_sources import GitSources
 from skep.client.history import History
 from skep.client.images import Images
 from skep.client.objects import Networks, Nodes, Services, Tasks
@@ -83,7 +84,12 @@ async def diagnose_stack(caller: Caller, ref: str, cli_flags: str = "") -> Stack
         for view in stack_view.services
     ]
     regressions = await _fetch_regressions(caller, stack_view, tasks, nodes)
-    return explain(stack_view, diagnoses, caller.clock.wall(), cli_flags, regressions)
+    diagnosis = explain(stack_view, diagnoses, caller.clock.wall(), cli_flags, regressions)
+    for source in await GitSources(caller).status(stack_view.stack.name):
+        from skep.explain.following import extend_diagnosis
+
+        diagnosis = extend_diagnosis(diagnosis, source, caller.clock.wall(), cli_flags)
+    return diagnosis
 
 
 async def _fetch_encryption_findings(

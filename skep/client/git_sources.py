@@ -25,7 +25,14 @@ from skep.domain.messages.git import (
     ListGitSourcesResponse,
     UnfollowStackResponse,
 )
-from skep.domain.rows.git import AttemptState, GitAttempt, GitCredentials, GitSource, GitSpec
+from skep.domain.rows.git import (
+    AttemptState,
+    GitAttempt,
+    GitCredentials,
+    GitSource,
+    GitSpec,
+    GitView,
+)
 
 # The leader waits up to 100 seconds for the repository, and then plans the deploy.
 DEADLINE_S = 130.0
@@ -50,6 +57,23 @@ class GitSources(ResourceClient):
         """
         request = ListGitSourcesRequest(allow_stale=allow_stale)
         return (await self._caller.call("ListGitSources", request, ListGitSourcesResponse)).sources
+
+    async def status(self, name: str = "", *, allow_stale: bool = False) -> tuple[GitView, ...]:
+        """Get the deployed commit, the last poll and the errors of stacks that follow a repository.
+
+        Args:
+            name: Name or ID of a stack, which need not exist. Defaults to all stacks.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The views, sorted by stack. A stack that follows nothing has none.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
+        request = ListGitSourcesRequest(stack=name, as_views=True, allow_stale=allow_stale)
+        return (await self._caller.call("ListGitSources", request, ListGitSourcesResponse)).views
 
     async def get(self, name: str) -> GitSource:
         """Get the repository that a stack follows.

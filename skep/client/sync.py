@@ -334,6 +334,7 @@ class GitSources(Blocking[git_sources.GitSources]):
     """Operations on the Git repositories that stacks follow."""
 
     list = blocking(git_sources.GitSources.list)
+    status = blocking(git_sources.GitSources.status)
     get = blocking(git_sources.GitSources.get)
     plan = blocking(git_sources.GitSources.plan)
     follow = blocking(git_sources.GitSources.follow)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from skep.domain.base import SECOND_NS
 from skep.domain.crashes import CrashFinder, is_crash
 from skep.domain.releases import release_identity, with_preserved_fields
+from skep.domain.rows.auto_updates import IMAGE_UPDATE
+from skep.domain.rows.git import GIT_DEPLOY
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import RevisionOutcome
@@ -17,6 +20,9 @@ from skep.explain.text import format_duration, times
 
 # A problem that starts later than this after a release is not attributed to it.
 ONSET_NS = 3600 * SECOND_NS
+# The end of the author of an unattended change, such as " (GitDeploy limited to shop)".
+_DELEGATION = re.compile(r" \((\w+) (?:of|limited to) \S+\)$")
+_TRIGGERS = {GIT_DEPLOY: "Git", IMAGE_UPDATE: "image update"}
 
 
 def describe_outcome(outcome: RevisionOutcome | None) -> str:
@@ -36,8 +42,28 @@ def author_name(row: StackRevision | Release) -> str:
 
     A request on a manager's local socket has no user, and is attributed to that manager.
     """
-    role, _, name = row.author.partition(" (")[0].rpartition(" ")
+    role, _, name = _DELEGATION.sub("", row.author).rpartition(" ")
     return f"{role} {name[:12]}" if role == "manager" else name
+
+
+def find_trigger(author: str) -> str:
+    """Return what made an unattended change, such as "Git", or "" if a user made it."""
+    match = _DELEGATION.search(author)
+    return _TRIGGERS.get(match[1], match[1]) if match else ""
+
+
+def describe_author(row: StackRevision | Release) -> str:
+    """Return text such as "anna", or "anna via Git" for an unattended release."""
+    return _with_trigger(author_name(row), row.author)
+
+
+def format_author(author: str) -> str:
+    """Like `describe_author`, but with the role, as in "deployer anna via Git"."""
+    return _with_trigger(_DELEGATION.sub("", author), author)
+
+
+def _with_trigger(name: str, author: str) -> str:
+    return f"{name} via {trigger}" if (trigger := find_trigger(author)) else name
 
 
 def find_introduction(revisions: Sequence[StackRevision], service: Service) -> StackRevision | None:
@@ -123,7 +149,7 @@ def watch_findings(stack: Stack, now_ns: int) -> list[Observation]:
 def _describe(release: StackRevision) -> str:
     """Return text such as 'revision 4 (by anna, commit 1a2b3c4, "Add search")'."""
     details = (
-        release.author and f"by {author_name(release)}",
+        release.author and f"by {describe_author(release)}",
         release.git_commit and f"commit {describe_commit(release)}",
         release.message and f'"{release.message}"',
     )

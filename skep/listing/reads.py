@@ -41,7 +41,8 @@ async def _services(cluster: Cluster, request: GetTableRequest) -> Listing:
 async def _stack_services(cluster: Cluster, request: GetTableRequest) -> Listing:
     (stack,) = request.refs
     views = await cluster.services.list(stack=stack)
-    return listing(filters.services(views, _filters(request)), services.FIELDS)
+    table = listing(filters.services(views, _filters(request)), services.FIELDS)
+    return await with_git_notes(cluster, table, stack, request)
 
 
 async def _nodes(cluster: Cluster, request: GetTableRequest) -> Listing:
@@ -107,7 +108,8 @@ async def _tasks_of_project(cluster: Cluster, request: GetTableRequest) -> Listi
         all=_includes_terminated(request),
         allow_stale=request.allow_stale,
     )
-    return await list_current(cluster, candidates, request)
+    table = await list_current(cluster, candidates, request)
+    return await with_git_notes(cluster, table, request.refs[0] if request.refs else "", request)
 
 
 async def list_current(
@@ -137,7 +139,8 @@ async def _tasks_of_nodes(cluster: Cluster, request: GetTableRequest) -> Listing
 
 async def _tasks_of_stack(cluster: Cluster, request: GetTableRequest) -> Listing:
     (stack,) = request.refs
-    return await _tasks(cluster, await cluster.tasks.list(stack=stack, all=True), request)
+    table = await _tasks(cluster, await cluster.tasks.list(stack=stack, all=True), request)
+    return await with_git_notes(cluster, table, stack, request)
 
 
 async def _tasks(
@@ -173,7 +176,28 @@ async def _inspect_nodes(cluster: Cluster, request: GetTableRequest) -> list[Any
 
 async def _stacks(cluster: Cluster, request: GetTableRequest) -> Listing:
     overview = await cluster.stacks.overview(allow_stale=request.allow_stale)
+    if sources := await cluster.git.status(allow_stale=request.allow_stale):
+        from skep.listing.following import list_stacks
+
+        return list_stacks(overview.stacks, sources)
     return listing(overview.stacks, stacks.FIELDS, key="name")
+
+
+async def read_git_notes(cluster: Cluster, stack: str, *, allow_stale: bool) -> list[str]:
+    """Return the lines about the repository that a stack follows, if any."""
+    for view in await cluster.git.status(stack, allow_stale=allow_stale) if stack else ():
+        from skep.explain.following import list_notes
+
+        return list_notes(view, cluster.clock.wall())
+    return []
+
+
+async def with_git_notes(
+    cluster: Cluster, table: Listing, stack: str, request: GetTableRequest
+) -> Listing:
+    """Add the result of `read_git_notes` to a list of a stack's objects."""
+    notes = await read_git_notes(cluster, stack, allow_stale=request.allow_stale)
+    return table._replace(notes=[*table.notes, *notes]) if notes else table
 
 
 async def _networks(cluster: Cluster, request: GetTableRequest) -> Listing:

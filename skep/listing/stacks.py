@@ -34,4 +34,6 @@ FIELDS: Fields[StackView] = (
     # Docker has this column because it once supported Kubernetes as well.
     Field("", "ORCHESTRATOR", lambda view: "Swarm", is_hidden=True),
     Field("id", "", lambda view: view.stack.id),
+    # See `skep.listing.following`.
+    Field("git", "", lambda view: None),
 )

@@ -75,3 +75,5 @@ class Plan:
     """Whether the change is irreversible."""
     details: object = None
     """Additional data for the view that displays this change."""
+    redefines: str | None = None
+    """The name or ID of the stack whose definition changes, which pauses its deploys from Git."""

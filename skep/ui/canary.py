@@ -30,6 +30,7 @@ async def abort(cluster: Cluster, params: Params) -> Plan:
     return Plan(
         effects=tuple(effects),
         command=f"skep service rollback {service.name}",
+        redefines=service.stack_id,
         apply=lambda: cluster.services.abort(service.id, revision=number),
     )
 

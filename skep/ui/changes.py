@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 
 from skep.client import Cluster
-from skep.domain.rows.git import PAUSE_WARNING
+from skep.domain.rows.git import PAUSE_WARNING, GitState
 from skep.ui import canary, files, nodes, operations, services, stacks
 from skep.ui.calls import BadRequest, Params, Plan
 
@@ -49,7 +49,7 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> object:
     plan = await PLANNERS[name](cluster, params)
     if not params.get("is_confirmed"):
         return {
-            "effects": plan.effects,
+            "effects": (*await _warn_of_pause(cluster, plan), *plan.effects),
             "command": plan.command and plan.command + str(params.get("at", "")),
             "is_dangerous": plan.is_dangerous,
             "details": plan.details,
@@ -58,3 +58,15 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> object:
     # The plan has shown every other effect.
     notes = (*getattr(response, "notes", ()), *getattr(response, "spec_notes", ()))
     return {"notes": [note for note in notes if note.startswith(PAUSE_WARNING)]}
+
+
+async def _warn_of_pause(cluster: Cluster, plan: Plan) -> list[str]:
+    """Return a warning if a change will pause the deploys of a stack from Git."""
+    if not plan.redefines:
+        return []
+    return [
+        f"warning: this will pause deploys from Git for stack {view.stack}, so that the next "
+        f"commit does not undo it; to resume them later: skep stack follow {view.stack}"
+        for view in await cluster.git.status(plan.redefines)
+        if view.state is not GitState.PAUSED
+    ]

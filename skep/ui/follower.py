@@ -1,7 +1,7 @@
 """Watches the cluster while the web UI is open and sends updates to each viewer.
 
-Object changes come from the watch stream. Service status, manager status and resource usage are not
-part of that stream and are polled.
+Object changes come from the watch stream. Service status, manager status, resource usage and the
+status of Git repositories are not part of that stream and are polled.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ SEND_PERIOD_S = 0.1
 # Managers report a service's full status only on request.
 PROGRESS_PERIOD_S = 0.3
 MANAGERS_PERIOD_S = 2.0
+GIT_PERIOD_S = 2.0
 QUIET_PERIOD_S = 5.0
 RETRY_DELAY_S = 1.0
 READ_DEADLINE_S = 3.0
@@ -161,6 +162,7 @@ class Follower:
             ("progress", self._read_progress),
             ("managers", self._read_managers),
             ("usage", self._read_usage),
+            ("git", self._read_git),
             ("send", self._send),
         )
         spawn = self._env.tasks.spawn
@@ -273,6 +275,18 @@ class Follower:
         if self.state.has_changes:
             self._changed.set()
         await self._env.clock.sleep(USAGE_PERIOD_S)
+
+    async def _read_git(self) -> None:
+        await self._has_objects.wait()
+        if views := await self._cluster.git.status():
+            from skep.ui.core.following import build_git
+
+            self.state.set_git([build_git(view) for view in views])
+        else:
+            self.state.set_git(())
+        if self.state.has_changes:
+            self._changed.set()
+        await self._env.clock.sleep(GIT_PERIOD_S if views else QUIET_PERIOD_S)
 
     async def _read_series(self, kind: HistoryScope) -> tuple[Series, ...]:
         response = await self._cluster.history.get(kind, since_s=USAGE_WINDOW_S, step_s=STEP_S)

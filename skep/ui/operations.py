@@ -9,6 +9,7 @@ from skep.explain.backup_status import describe_backup, describe_series, list_wa
 from skep.explain.notifications import PAUSED, describe_channel, describe_delivery
 from skep.explain.operations import describe_status, display_id
 from skep.explain.rebalance import describe_plan, describe_skipped
+from skep.explain.releases import format_author
 from skep.explain.text import format_duration, to_seconds
 from skep.ui.calls import BadRequest, Params, Plan, require_str
 
@@ -43,7 +44,7 @@ def _build_operation(operation: Operation) -> dict[str, object]:
         "id": display_id(operation),
         "title": operation.title,
         "stack": operation.stack,
-        "author": operation.author,
+        "author": format_author(operation.author),
         "started": to_seconds(operation.created_at_ns),
         "status": (_SEVERITIES.get(operation.phase, "busy"), text),
         "can_cancel": not (operation.is_finished or operation.kind.is_derived),

@@ -224,7 +224,7 @@ def _build_release(entry: Release, current: int, permissions: Permissions) -> Re
         created=viewmodels.to_seconds(entry.created_at_ns),
         image="",
         what=entry.changes,
-        author=releases.author_name(entry),
+        author=releases.describe_author(entry),
         commit=releases.describe_commit(row),
         message="" if row is None else row.message,
         outcome=releases.describe_outcome(entry.outcome),

@@ -66,6 +66,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
             *await storage_notes(cluster, restored, [service.spec]),
         ),
         command=f"skep service rollback {service.name}{option}",
+        redefines=service.stack_id,
         apply=lambda: cluster.services.rollback(
             service.id, revision=revision, version=service.version
         ),
@@ -98,14 +99,18 @@ async def remove(cluster: Cluster, params: Params) -> Plan:
     """Plan the removal of a service."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     effects = [f"{service.name} and its revisions will be removed, and its tasks will be stopped"]
+    is_listed = False
     if service.stack_id:
-        stack = (await cluster.stacks.get(service.stack_id)).name
+        stack = await cluster.stacks.get(service.stack_id)
+        is_listed = any(spec.name == service.name for spec in stack.spec.services)
         effects.append(
-            f"the next deploy of stack {stack} will recreate it if it is still in the stack file"
+            f"the next deploy of stack {stack.name} will recreate it if it is still in the "
+            "stack file"
         )
     return Plan(
         effects=tuple(effects),
         command=f"skep service rm {service.name}",
+        redefines=service.stack_id if is_listed else None,
         is_dangerous=True,
         apply=lambda: cluster.services.remove(service.id),
     )
@@ -142,11 +147,13 @@ async def edit(cluster: Cluster, params: Params) -> Plan:
         return Plan(
             effects=(*differ.lines(differences), steps, replaced),
             command=command,
+            redefines=stack_id,
             apply=lambda: cluster.stacks.release(stack_id, new),
         )
     return Plan(
         effects=(*differ.lines(differences), replaced),
         command=command,
+        redefines=stack_id,
         apply=lambda: cluster.services.change(service.id, change),
     )
 

@@ -313,6 +313,7 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
             *(line.removeprefix("skep: warning: ") for line in routes),
         ),
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
+        redefines=stack.spec.name,
         is_dangerous=_removes_services(plan),
         details={"stack": stack.spec.name, "services": services, "warnings": warnings},
         apply=lambda: send(cluster.stacks.deploy),
@@ -356,6 +357,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
             ),
         ),
         command=rollback_command(stack.name, target or 0),
+        redefines=stack.name,
         is_dangerous=_removes_services(plan) or bool(downgrades),
         # The user has confirmed the effects above, including the warning.
         apply=lambda: cluster.stacks.rollback(
@@ -372,6 +374,10 @@ async def remove(cluster: Cluster, params: Params) -> Plan:
         effects=(
             f"{stack.name} will be removed with its services, networks, configs and secrets",
             f"tasks will be stopped for {join_names(services) or 'no services'}",
+            *(
+                f"it will stop following {view.url}, and its age key will be deleted"
+                for view in await cluster.git.status(stack.name)
+            ),
             "volume data will be preserved",
         ),
         command=f"skep stack rm {stack.name}",

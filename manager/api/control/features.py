@@ -128,12 +128,6 @@ def _load_git() -> Sequence[Handler]:
     return *calls, requests.unfollow_stack
 
 
-def _load_git_sources() -> Sequence[Handler]:
-    from skep.manager.controllers.git.reads import list_git_sources
-
-    return (list_git_sources,)
-
-
 def _load_certificates() -> Sequence[Handler]:
     from skep.manager.cluster.certificates.core.plan import retry_certificates
 
@@ -178,7 +172,6 @@ FEATURES: Mapping[str, FeatureMethod] = {
     ),
     **_declare(_load_image_checks, calls="CheckImages"),
     **_declare(_load_git, writes="UnfollowStack", calls="FollowStack GetRecipient RequestPolls"),
-    **_declare(_load_git_sources, reads="ListGitSources"),
     **_declare(_load_certificates, writes="RetryCertificates"),
     **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster"),
     **_declare(

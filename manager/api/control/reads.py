@@ -12,9 +12,11 @@ from skep.domain.identity import Caller, current_caller
 from skep.domain.messages import control
 from skep.domain.messages import files as filecalls
 from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
+from skep.domain.messages.git import ListGitSourcesRequest, ListGitSourcesResponse
 from skep.domain.messages.images import ListImagesRequest, ListImagesResponse
 from skep.domain.messages.oneoffs import ListOneOffsRequest, ListOneOffsResponse, OneOffView
 from skep.domain.rows import users as people
+from skep.domain.rows.git import GitSource
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Config, Network, Secret, Service, Task, Volume
@@ -102,6 +104,7 @@ class Reads:
                 self._get_stack,
                 self._list_stacks,
                 self._list_stack_revisions,
+                self._list_git_sources,
                 self._get_network,
                 self._list_networks,
                 self._get_config,
@@ -308,6 +311,19 @@ class Reads:
             if target is None
             else downgraded_services(self._tables, stack, target, written),
         )
+
+    async def _list_git_sources(self, request: ListGitSourcesRequest) -> ListGitSourcesResponse:
+        stack = self._tables.get(Stack, request.stack)
+        name = request.stack if stack is None else stack.name
+        rows = (row for row in self._tables.all(GitSource) if name in ("", row.id))
+        sources = tuple(sorted(rows, key=lambda row: row.id))
+        if not (request.as_views and sources):
+            return ListGitSourcesResponse(sources=sources)
+        # Front ends make this call in every cluster, and most clusters follow nothing.
+        from skep.manager.workloads.stacks.core.following.views import iterate_views
+
+        views = iterate_views(self._tables, [row.id for row in sources], self._store.wall_ns)
+        return ListGitSourcesResponse(views=tuple([v async for v in with_pauses(self._env, views)]))
 
     # -------------------------------------------------------------------------- resources
 

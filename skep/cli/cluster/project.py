@@ -54,6 +54,8 @@ class Scope:
         self.project: Project | None = find_project(options) if is_needed else None
         self._flags = _format_flags(options)
         self._cluster_flags = contextfile.cluster_flags(options)
+        self.is_deployed = False
+        """Whether `list_services` has found the project."""
         self._allow_stale = isinstance(options, StaleOptions) and options.stale
         if self.project is not None and isinstance(options, RolloutOptions):
             options.quiet = options.quiet or self.project.settings.quiet
@@ -80,6 +82,14 @@ class Scope:
         try:
             views = await cluster.services.list(stack=name, allow_stale=self._allow_stale)
         except NotFound:
+            for view in await cluster.git.status(name, allow_stale=self._allow_stale):
+                from skep.explain import following
+
+                reasons = (f"it follows {following.describe_source(view)}",)
+                raise NotDeployed(
+                    f"project {name} is not deployed yet; "
+                    + "; ".join((*reasons, *following.list_messages(view)))
+                ) from None
             remedy = f"deploy it with 'skep up{self._flags}'"
             if self.require_project().sources is None:
                 remedy += " in its directory"
@@ -87,6 +97,7 @@ class Scope:
                 f"project {printable(name)} is not deployed; {remedy}, or select another with "
                 f"-p NAME (see 'skep stack ls{self._cluster_flags}')"
             ) from None
+        self.is_deployed = True
         return {view.service.name.removeprefix(f"{name}_"): view.service for view in views}
 
     async def split_by_profile(self, cluster: Cluster) -> tuple[list[Service], list[Service]]:

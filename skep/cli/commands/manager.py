@@ -21,6 +21,7 @@ from skep.client import Cluster
 from skep.discovery.local import core
 from skep.domain.rows.objects import ProcessPolicy
 from skep.domain.rows.pool import StorageView
+from skep.explain import following
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import PAUSED_NOTICE, list_revert_warnings
 
@@ -104,6 +105,9 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
                 output.note(PAUSED_NOTICE)
             nodes = await cluster.nodes.list(allow_stale=True)
             for text in list_revert_warnings(info.cluster, nodes) + list_mass_loss_warnings(nodes):
+                output.warn(text)
+            sources = await cluster.git.status(allow_stale=True)
+            for text in following.list_warnings(filter(following.has_problem, sources)):
                 output.warn(text)
             with contextlib.suppress(client.NotFound):
                 storage = await cluster.volumes.shared(allow_stale=True)

@@ -17,6 +17,7 @@ from skep.cli.views.table import show
 from skep.client import Cluster, OperationFailed
 from skep.domain.rows.operations import Operation
 from skep.explain.operations import describe_status, display_id
+from skep.explain.releases import format_author
 from skep.explain.text import ago, printable, to_seconds
 from skep.listing.fields import Field, Fields
 from skep.listing.objects import to_json_value
@@ -32,7 +33,7 @@ async def ls(cluster: Cluster, options: OperationListOptions) -> None:
         Field("subject", "SUBJECT", lambda row: row.subject),
         Field("stack", "", lambda row: row.stack),
         Field("parent_id", "", lambda row: row.parent_id),
-        Field("author", "AUTHOR", lambda row: row.author),
+        Field("author", "AUTHOR", lambda row: row.author, format_author),
         Field("created_at", "STARTED", _get_start_s, lambda at_s: ago(at_s) if at_s else ""),
         Field("phase", "PHASE", lambda row: row.phase.value),
         Field("message", "MESSAGE", describe_status),

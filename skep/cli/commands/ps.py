@@ -31,7 +31,9 @@ def ps(options: TaskListOptions) -> None:
             for name in dict.fromkeys(row["service"] for row in listing.as_json):
                 print(name.removeprefix(prefix))
         else:
-            table.write(listing, options)
+            # The note about a project that is not deployed has already said this.
+            stack = project.name if project and scope.is_deployed else ""
+            table.write(await reads.with_git_notes(cluster, listing, stack, request), options)
 
     session.run(options, script)
 

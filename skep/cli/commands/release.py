@@ -24,6 +24,7 @@ from skep.explain.mounts import mount_notes
 from skep.explain.stacks import describe_kept, downgrade_warning, missing_revision
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
+from skep.listing.reads import read_git_notes
 
 # JSON output has the whole message.
 MESSAGE_WIDTH = 50
@@ -43,7 +44,9 @@ async def history(cluster: Cluster, name: str, options: HistoryOptions) -> None:
     fields: Fields[Release] = (
         Field("revision", "REVISION", lambda entry: entry.number),
         Field("created", "CREATED", lambda entry: to_seconds(entry.created_at_ns), ago),
-        Field("author", "AUTHOR", releases.author_name),
+        Field("", "AUTHOR", releases.describe_author),
+        Field("author", "", releases.author_name),
+        Field("trigger", "", lambda entry: releases.find_trigger(entry.author) or None),
         Field("", "COMMIT", lambda entry: releases.describe_commit(entry.revision)),
         Field("commit", "", read(lambda row: row.git_commit, "")),
         Field("dirty", "", read(lambda row: row.is_dirty, False)),
@@ -62,9 +65,13 @@ async def history(cluster: Cluster, name: str, options: HistoryOptions) -> None:
         Field("failure", "", read(lambda row: row.failure, "")),
     )
     show(entries, fields, options, key="revision")
-    for entry in entries if options.format == "table" and not options.quiet else ():
+    if options.format != "table" or options.quiet:
+        return
+    for entry in entries:
         if entry.revision is not None and entry.revision.failure:
             output.note(text.printable(f"revision {entry.number}: {entry.revision.failure}"))
+    for note in await read_git_notes(cluster, name, allow_stale=options.stale):
+        output.note(note)
 
 
 async def diff(cluster: Cluster, name: str, options: HistoryOptions) -> None:

@@ -18,6 +18,7 @@ from skep.domain.spec.jobs import JobStatus, RunState
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.tasktext import Text
 from skep.explain.jobs import schedule_text
+from skep.explain.releases import format_author
 from skep.explain.text import age, format_time, to_seconds
 from skep.listing.fields import Field, Fields
 
@@ -99,7 +100,7 @@ def _to_row(view: OneOffView) -> _Row:
         view.one_off.origin.service_name,
         view.name,
         "lost" if view.is_lost else view.task.status.state.value,
-        f"{format_time(created_at_ns)} ({view.one_off.author or 'manual'})",
+        f"{format_time(created_at_ns)} ({format_author(view.one_off.author) or 'manual'})",
         view.problem or view.task.status.error,
         started_at_ns=created_at_ns,
         finished_at_ns=view.one_off.finished_at_ns,

@@ -35,6 +35,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import size_text
 from skep.domain.rows.users import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
+from skep.explain.releases import format_author
 from skep.explain.text import age, ago, format_time, printable, to_seconds
 from skep.identity import certificates
 from skep.identity.adapters.credentials import write_identity
@@ -249,7 +250,7 @@ _ENTRY_FIELDS: Fields[AuditEntry] = (
         lambda entry: to_seconds(entry.created_at_ns),
         lambda at: format_time(round(at * SECOND_NS)),
     ),
-    Field("caller", "CALLER", lambda entry: entry.caller),
+    Field("caller", "CALLER", lambda entry: entry.caller, format_author),
     Field(
         "", "CALL", lambda entry: _call(entry) + (f" (x{entry.count})" if entry.count > 1 else "")
     ),

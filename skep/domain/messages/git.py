@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import Struct, redacted_repr
 from skep.domain.messages.planning import PlanStackResponse
-from skep.domain.rows.git import GitCredentials, GitSource, GitSpec
+from skep.domain.rows.git import GitCredentials, GitSource, GitSpec, GitView
 
 WEBHOOK_PATH = "/hooks/git/"
 """Followed by the name of a stack, the path of its webhook on the managers' web UI port."""
@@ -77,7 +77,9 @@ class ListGitSourcesRequest(Struct, frozen=True, kw_only=True):
     """Requests the repositories that stacks follow."""
 
     stack: str = ""
-    """Only return the source of the stack with this name, which need not exist yet."""
+    """Only return the source of the stack with this name or ID. The stack need not exist yet."""
+    as_views: bool = False
+    """Return `views` instead of `sources`."""
     allow_stale: bool = False
     paginate: bool = False
     """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
@@ -89,6 +91,7 @@ class ListGitSourcesResponse(Struct, frozen=True, kw_only=True):
     """Sources, sorted by the name of their stack."""
 
     sources: tuple[GitSource, ...] = ()
+    views: tuple[GitView, ...] = ()
     next_page_token: str = ""
     """If set, pass it as `page_token` to get the rest of the list."""
 

@@ -159,6 +159,24 @@ class GitStatus(Struct, frozen=True, kw_only=True):
     """The outcome of that commit's `revision`, whatever the `state`."""
 
 
+class GitView(Struct, frozen=True, kw_only=True):
+    """What front ends display of a stack that follows a repository. Its text is printable."""
+
+    stack: str
+    """The name of the stack, which does not exist before its first deploy."""
+    url: str
+    reference: str
+    state: GitState
+    messages: tuple[Text, ...] = ()
+    """The reason for the state and, if it differs, why the last commit was not deployed."""
+    deployed_commit: str = ""
+    """The commit of the last release that has completed and was not undone, or "" if unknown."""
+    head: str = ""
+    """The commit of the reference at the last successful poll."""
+    polled_at_ns: int | None = None
+    """The time of the last successful poll."""
+
+
 class PendingDeploy(Struct, frozen=True, kw_only=True):
     """Permits one deploy of a commit. The transaction that deploys the commit removes it."""
 

@@ -93,6 +93,7 @@ class ViewState:
         self._views: dict[str, ServiceView] = {}
         self._stack_views: dict[str, StackView] = {}
         self._managers: dict[str, ManagerView] = {}
+        self._git_ids: set[str] = set()
         self._palette = Palette()
         self._cluster = ClusterModel(id="cluster")
         self._documents: dict[str, ViewModel] = {}
@@ -203,6 +204,14 @@ class ViewState:
                 self._show_or_hide(f"{row.id}/usage", usage.for_node(row) if is_ready else None)
             elif isinstance(row, Service):
                 self._show_or_hide(f"{row.id}/usage", usage.for_service(row.id, row.name))
+
+    def set_git(self, documents: Sequence[ViewModel]) -> None:
+        """Replace the documents of the stacks that follow a repository."""
+        before, self._git_ids = self._git_ids, {document.id for document in documents}
+        for document_id in before - self._git_ids:
+            self._hide(document_id)
+        for document in documents:
+            self._show(document)
 
     def set_cluster_info(self, *, name: str | None = None, release: str | None = None) -> None:
         """Set the cluster's name and Skep version."""

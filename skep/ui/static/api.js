@@ -145,7 +145,7 @@ export function action(may, text, endpoint, run) {
 /** Renders one line of a plan, highlighting diff lines that start with "+" or "-". */
 function planLine(text) {
   const look = { "- ": "removed", "+ ": "added" }[text.slice(0, 2)];
-  return el("p", { class: look ? `difference ${look}` : null }, text);
+  return el("p", { class: look ? `difference ${look}` : text.startsWith("warning: ") ? "warning-line" : null }, text);
 }
 
 /** Shows lines in a dialog. */

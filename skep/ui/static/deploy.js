@@ -54,7 +54,7 @@ export function deploy(main, live, ref) {
       file.show((result.details.warnings ?? []).map((warning) => ({ ...warning, isWarning: true })));
       fill(
         plan,
-        result.effects.map((effect) => el("p", {}, effect)),
+        result.effects.map((effect) => el("p", { class: effect.startsWith("warning: ") ? "warning-line" : null }, effect)),
         result.details.services.map(serviceChange),
         el("div", { class: "command" }, el("code", {}, result.command), copyButton(result.command)),
       );

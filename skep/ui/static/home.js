@@ -4,6 +4,7 @@ import { draw, sortTasks } from "./cells.js";
 import { byName, pluralize, el, fill, setText, size } from "./dom.js";
 import { sparkline } from "./charts.js";
 import { action, change, edit, query, createLoader } from "./api.js";
+import { gitOverview, isNews } from "./git.js";
 import { nodeView } from "./map.js";
 import { timeline } from "./timeline.js";
 
@@ -19,9 +20,11 @@ export function home(main, live) {
   const nodes = nodeView(live);
   const services = serviceTable(live, nodes.focus);
   const events = timeline(live);
+  const git = gitOverview(live);
   fill(
     main,
     el("section", { class: "headline" }, headline, summary),
+    git.element,
     el(
       "div",
       { class: "columns" },
@@ -34,7 +37,11 @@ export function home(main, live) {
       ),
     ),
   );
-  const update = (changes) => {
+  const update = (batch) => {
+    // Each stack is polled every minute, and this page does not show when.
+    const changes = batch && batch.filter((change) => change.kind !== "git" || isNews(change));
+    if (batch?.length && !changes.length) return;
+    if (changes === null || changes.some(({ kind }) => kind === "git")) git.update();
     main.classList.toggle("past", live.isPast);
     setText(headline, healthSummary(live));
     setText(summary, totals(live));
@@ -69,6 +76,8 @@ export function healthSummary(live) {
   const parts = [];
   if (bad.length) parts.push(bad.length === 1 ? `${bad[0].name} needs attention` : `${bad.length} services need attention`);
   if (down.length) parts.push(down.length === 1 ? `${down[0].name} is down` : `${down.length} nodes are down`);
+  const stuck = [...live.all("git").values()].filter((git) => git.look === "bad");
+  if (stuck.length) parts.push(stuck.length === 1 ? `${stuck[0].name} is not keeping up with Git` : `${stuck.length} stacks are not keeping up with Git`);
   if (!parts.length && busy.length) parts.push(busy.length === 1 ? `${busy[0].name} is converging` : `${busy.length} services are converging`);
   if (parts.length) return parts.join(" and ");
   if (!live.all("node").size) return "Managers are not responding";

@@ -3,6 +3,7 @@
 import { REFRESH_DELAY_MS, action, query, change, edit, createLoader } from "./api.js";
 import { sortTasks } from "./cells.js";
 import { age, byName, el, fill, setText, size, table } from "./dom.js";
+import { gitMark } from "./git.js";
 import { summarizeTasks, nodeStatus } from "./nodes.js";
 
 /** Creates a table from rows of cells. The first cell of each row is its header. */
@@ -14,6 +15,13 @@ export function dataTable(heads, rows) {
 /** Returns a link to an object's detail page. */
 export function linkTo(kind, name, text = name) {
   return name ? el("a", { href: `/${kind}/${encodeURIComponent(name)}` }, text) : "";
+}
+
+/** Returns all stacks, including those that are waiting for their first deploy from Git. */
+function listStacks(live) {
+  const stacks = new Map([...live.all("stack").values()].map((stack) => [stack.name, stack]));
+  for (const git of live.all("git").values()) stacks.set(git.name, { name: git.name, look: "", words: "Not deployed", ...stacks.get(git.name), git });
+  return [...stacks.values()];
 }
 
 /** List definitions by path. `parts` names the other kinds of objects that the rows depend on. */
@@ -34,13 +42,17 @@ const LISTS = {
   stacks: {
     title: "Stacks",
     kind: "stack",
+    parts: ["git"],
+    items: listStacks,
     heads: ["Stack", "State", "Services", "Revision", "Updated"],
+    extraHeads: (live) => (live.all("git").size ? ["Git"] : []),
     row: (live, stack) => [
       linkTo("stack", stack.name),
       el("span", { data: { look: stack.look } }, el("span", { class: "words" }, stack.words)),
       String(stack.services ?? 0),
-      String(stack.revision ?? 1),
-      `${age(stack.updated)} ago`,
+      stack.id ? String(stack.revision ?? 1) : "",
+      stack.id ? `${age(stack.updated)} ago` : "",
+      ...(live.all("git").size ? [stack.git ? gitMark(stack.git) : ""] : []),
     ],
   },
   networks: {
@@ -77,15 +89,15 @@ const CREATE_BUTTONS = {
 
 /** Returns the view for a list of live objects. */
 export function list(what) {
-  const { title, kind, parts = [], heads, row } = LISTS[what];
+  const { title, kind, parts = [], items = (live) => [...live.all(kind).values()], heads, extraHeads, row } = LISTS[what];
   return (main, live) => {
     const body = el("section");
     fill(main, el("h1", {}, title), el("div", { class: "buttons" }, CREATE_BUTTONS[what]?.(live.me.may)), body);
     let timer = 0;
     const show = () => {
       timer = 0;
-      const rows = [...live.all(kind).values()].sort((a, b) => byName(a.name, b.name)).map((item) => row(live, item));
-      fill(body, rows.length ? dataTable(heads, rows) : el("p", { class: "summary" }, "Nothing to display."));
+      const rows = items(live).sort((a, b) => byName(a.name, b.name)).map((item) => row(live, item));
+      fill(body, rows.length ? dataTable([...heads, ...(extraHeads?.(live) ?? [])], rows) : el("p", { class: "summary" }, "Nothing to display."));
     };
     show();
     const update = (changes) => {

@@ -5,6 +5,7 @@ import { action, query, change, createLoader } from "./api.js";
 import { age, byName, el, fill, setText, table } from "./dom.js";
 import { dataTable, linkTo } from "./lists.js";
 import { charts } from "./charts.js";
+import { gitDetails } from "./git.js";
 import { logView } from "./logs.js";
 
 const RETRY_MS = 3000;
@@ -22,10 +23,12 @@ export function stack(main, live, ref) {
   const file = el("pre", { class: "file", tabindex: 0 });
   const fileTitle = el("summary");
   const usage = charts([["stacks", ref]]);
+  const git = gitDetails(live, ref);
   fill(
     main,
     el("nav", { "aria-label": "Breadcrumb" }, el("a", { href: "/stacks" }, "Stacks")),
     el("section", { class: "headline" }, el("h1", {}, ref), state, expiry, actions, problem),
+    git.element,
     findings,
     services,
     usage.element,
@@ -59,7 +62,9 @@ export function stack(main, live, ref) {
       details.revisions.length > 1 ? action(may, "Roll back", "rollback-stack", rollBack) : null,
       action(may, "Remove", "remove-stack", () => change("Remove", "remove-stack", { ref })),
     );
-    fill(findings, details.story.findings.map((item) => finding(live, item, may, ref)), details.story.services.map((item) => serviceFindings(live, item, may)));
+    // The section on Git has the same information, and is live.
+    const own = details.story.findings.filter((item) => item.subject !== "git");
+    fill(findings, own.map((item) => finding(live, item, may, ref)), details.story.services.map((item) => serviceFindings(live, item, may)));
     fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision)));
     setText(fileTitle, `Stack file (revision ${details.revision})`);
     setText(file, details.file);
@@ -73,7 +78,7 @@ export function stack(main, live, ref) {
   const loader = createLoader(
     async () => {
       if (live.named("stack", ref)) return query("stack", { ref });
-      throw new Error(`Stack "${ref}" not found.`);
+      throw new Error(live.named("git", ref) ? `Stack "${ref}" is not deployed yet.` : `Stack "${ref}" not found.`);
     },
     show,
     (error) => {
@@ -83,12 +88,15 @@ export function stack(main, live, ref) {
   );
   const update = (changes) => {
     const isRelevant = ({ kind, now, before }) => (kind === "stack" && (now ?? before).name === ref) || (kind === "service" && (now ?? before).stack === ref);
-    if (!changes.some(isRelevant)) return;
+    const source = changes.find(({ kind, now, before }) => kind === "git" && (now ?? before).name === ref);
+    if (source) git.update();
+    if (!changes.some(isRelevant) && !(source && !live.named("stack", ref))) return;
     showLive();
     loader.refresh();
   };
   update.close = () => {
     loader.close();
+    git.close();
     usage.close();
     logs?.close();
   };

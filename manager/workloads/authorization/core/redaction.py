@@ -27,6 +27,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.messages.files import SecretView
 from skep.domain.messages.history import Annotation
 from skep.domain.messages.planning import PlannedService
+from skep.domain.rows.git import GitView
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -44,7 +45,7 @@ R = TypeVar("R", bound=Object)
 
 _MAY_HOLD_TEXT = (str, tuple, Struct)
 # The types for which `Redactor.get_access` finds an owner. Others inherit the access.
-_OWNED = (Object, ServiceView, SecretView, Annotation, PlannedService)
+_OWNED = (Object, ServiceView, SecretView, GitView, Annotation, PlannedService)
 
 
 class Access(enum.IntEnum):
@@ -178,7 +179,7 @@ class Redactor:
                 return self._get_row_access(value)
             case ServiceView():
                 return self._get_row_access(value.service)
-            case SecretView():
+            case SecretView() | GitView():
                 return self._get_stack_access(value.stack)
             case Annotation():
                 # An annotation outlives its service, and another stack may have reused the name.

@@ -1,0 +1,71 @@
+// The stacks that follow a Git repository: their marks on the overview, and the section on a stack's page.
+
+import { age, byName, el, fill, pluralize, setText } from "./dom.js";
+
+// With more stacks than this, the overview only counts those that are up to date.
+const MARK_LIMIT = 6;
+const RANKS = { bad: 0, busy: 1, good: 2 };
+
+const state = (git) => el("span", { data: { look: git.look }, title: git.messages?.join("\n") }, el("span", { class: "words" }, git.words));
+
+/** Renders a stack's reference, deployed commit and state on one line. */
+export function gitMark(git) {
+  return [git.commit ? `${git.reference} at ${git.commit}` : git.reference, " · ", state(git)];
+}
+
+/** Returns whether a change to a document is more than a new time of its last poll. */
+export function isNews({ now, before }) {
+  return JSON.stringify({ ...now, polled: 0 }) !== JSON.stringify({ ...before, polled: 0 });
+}
+
+/** Creates the overview's list of stacks that follow a repository, with problems first. */
+export function gitOverview(live) {
+  const list = el("ul");
+  const element = el("section", { class: "git", "aria-labelledby": "git-title" }, el("h2", { id: "git-title" }, "Deploys from Git"), list);
+  function update() {
+    const all = [...live.all("git").values()].sort((a, b) => RANKS[a.look] - RANKS[b.look] || byName(a.name, b.name));
+    const shown = all.length > MARK_LIMIT ? all.filter((git) => git.look !== "good").slice(0, MARK_LIMIT) : all;
+    const behind = all.slice(shown.length).filter((git) => git.look !== "good").length;
+    const current = all.length - shown.length - behind;
+    const rest = [behind && `${behind} more not up to date`, current && `${pluralize(current, "stack")} up to date`].filter(Boolean);
+    element.hidden = !all.length;
+    fill(
+      list,
+      shown.map((git) => el("li", {}, el("a", { href: `/stack/${encodeURIComponent(git.name)}` }, git.name), " ", gitMark(git))),
+      rest.length ? el("li", {}, el("a", { href: "/stacks" }, rest.join(", "))) : null,
+    );
+  }
+  return { element, update };
+}
+
+/** Creates the section of a stack's page. The caller must call `close`. */
+export function gitDetails(live, name) {
+  const element = el("section", { class: "git", "aria-label": "Deploys from Git" });
+  const polled = el("span");
+  function showAge() {
+    const time = live.named("git", name)?.polled;
+    setText(polled, time ? `${age(time)} ago` : "none");
+  }
+  function update() {
+    const git = live.named("git", name);
+    element.hidden = !git;
+    if (!git) return fill(element);
+    const facts = [
+      ["State", state(git)],
+      ["Follows", git.source],
+      ["Deployed commit", git.commit ?? "none"],
+      ["Latest commit", git.head ?? "unknown"],
+      ["Last successful poll", polled],
+    ];
+    showAge();
+    fill(
+      element,
+      el("h2", {}, "Deploys from Git"),
+      el("dl", { class: "facts" }, facts.map(([title, value]) => el("div", {}, el("dt", {}, title), el("dd", {}, value)))),
+      (git.messages ?? []).map((text) => el("p", { class: git.look === "bad" ? "problem" : null }, text)),
+    );
+  }
+  const timer = setInterval(showAge, 1000);
+  update();
+  return { element, update, close: () => clearInterval(timer) };
+}
