@@ -318,7 +318,7 @@ class Reads:
         rows = (row for row in self._tables.all(GitSource) if name in ("", row.id))
         sources = tuple(sorted(rows, key=lambda row: row.id))
         if not (request.as_views and sources):
-            return ListGitSourcesResponse(sources=sources)
+            return ListGitSourcesResponse(sources=tuple(row.with_quoted_error() for row in sources))
         # Front ends make this call in every cluster, and most clusters follow nothing.
         from skep.manager.workloads.stacks.core.following.views import iterate_views
 

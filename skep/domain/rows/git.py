@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import Struct, redacted_repr
+from skep.domain.base import Struct, redacted_repr, replace
 from skep.domain.identity import Delegation
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import RevisionOutcome
-from skep.domain.tasktext import Text
+from skep.domain.tasktext import Text, quote
 
 GIT_DEPLOY = "GitDeploy"
 """The `Delegation.action` of deploys from Git."""
@@ -116,6 +116,10 @@ class GitSource(Object, frozen=True, kw_only=True):
         """`release`, unless a user has made a request since."""
         is_current = self.release is not None and self.release.generation == self.generation
         return self.release if is_current else None
+
+    def with_quoted_error(self) -> GitSource:
+        """Mark `poll_error` as task text for an API response, because it may quote the server."""
+        return replace(self, poll_error=quote(self.poll_error))
 
     def has_tried(self, commit: str) -> bool:
         """Return whether a commit needs no further attempt until the reference changes."""

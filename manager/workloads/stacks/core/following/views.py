@@ -21,7 +21,7 @@ def iterate_views(view: View, names: Iterable[str], now_ns: int) -> Iterator[Git
     for name in names:
         if (source := view.get(GitSource, name)) is None:
             continue
-        status = evaluate_source(view, source, now_ns)
+        status = evaluate_source(view, source.with_quoted_error(), now_ns)
         # A pause or a failed poll must not hide a rejected commit.
         problem = find_commit_problem(source)
         hidden = "" if problem is None or problem.state is status.state else problem.message

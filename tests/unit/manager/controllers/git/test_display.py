@@ -15,7 +15,6 @@ from skep.domain.identity import Delegation
 from skep.domain.messages.git import ListGitSourcesResponse
 from skep.domain.rows.git import GitState, GitView
 from skep.domain.rows.users import User, UserRole
-from skep.domain.tasktext import quote
 from skep.explain.releases import format_author
 from skep.manager.database.store.core.authors import delegate
 from skep.manager.workloads.authorization.core.redaction import Redactor
@@ -115,7 +114,7 @@ def test_pause_is_announced_and_shown(shop: Following, shell: Shell) -> None:
 
 def test_errors_are_printable_and_redacted(shop: Following) -> None:
     shop.start()
-    cluster, error = shop.cluster, "the server says: " + quote("canary\x1b[2J\x9b\nend")
+    cluster, error = shop.cluster, "canary\x1b[2J\x9b\nend"
     cluster.write(lambda tx: tx.update(replace(shop.source, poll_error=error)))
     views = tuple(iterate_views(cluster.tables, ["shop"], cluster.wall_ns()))
     for user, expected in (
@@ -129,7 +128,7 @@ def test_errors_are_printable_and_redacted(shop: Following) -> None:
         redactor = Redactor(cluster.tables, replace(caller, identity=identity, delegation=None))
         data = codec.encode(redactor.apply(ListGitSourcesResponse(views=views)))
         (view,) = codec.decode_revealed(ListGitSourcesResponse, data).views
-        assert view.messages == (f"the server says: {expected}",)
+        assert view.messages == (expected,)
 
 
 def test_poll_changes_only_its_own_document() -> None:
