@@ -493,6 +493,7 @@ def test_stack_lifecycle(shell: Shell) -> None:
     assert {**row, "id": ""} == {
         "id": "", "name": "shop", "services": 2, "revision": 1, "status": "Converged",
         "expires": None, "is_healthy": True, "verdict": "succeeded", "warnings": [],
+        "git": None,
     }  # fmt: skip
     assert len(shell.rows("stack ps shop")) == 4
     assert [row["name"] for row in shell.rows("stack services shop")] == ["shop_clock", "shop_web"]
