@@ -23,11 +23,14 @@ from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.notifications import Incident, Notification
 from skep.domain.rows.objects import Cluster, Registry, Service
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.container import ContainerSpec, PullPolicy
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.manager.controllers.image_checks.core import limits, results, schedule
 from skep.manager.controllers.notifications.core import images
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core.redaction import Access, redact
 from skep.manager.workloads.images.core import checks
 from tests.unit.manager.api.control.memorystore import MemoryStore
@@ -267,3 +270,17 @@ def test_previews_are_not_reported() -> None:
     preview = PreviewSpec(stack="main", name="pr-1")
     stage.transact(lambda tx: tx.update(replace(stack, preview=preview)))
     assert list_reported() == []
+
+
+def test_an_image_whose_rollout_is_paused_is_not_up_to_date() -> None:
+    stage = Stage()
+
+    def pause(tx: Transaction) -> None:
+        service = revisions.change(tx, stage.service(), spec(digest=B))
+        assert service.update is not None
+        tx.update(replace(service, update=replace(service.update, state=UpdateState.PAUSED)))
+
+    stage.transact(pause)
+    stage.check(B)
+    status = stage.get_status()
+    assert (status.state, "paused" in status.reason) == (ImageState.UNKNOWN, True)
