@@ -156,12 +156,25 @@ class Parser(argparse.ArgumentParser):
             parsed.rest = command
         for name, is_on in switches.items():
             setattr(parsed, name, is_on)
-        if rest and "services" in parsed and not any(word.startswith("-") for word in rest):
-            # argparse stops collecting arguments at the first flag between them.
-            parsed.services, rest = [*parsed.services, *rest], []
+        if rest and not any(word.startswith("-") for word in rest):
+            rest = self._take_late_arguments(parsed, rest)
         if rest:
             self.error(f"unrecognized arguments: {' '.join(rest)}")
         return parsed, rest
+
+    def _take_late_arguments(self, parsed: argparse.Namespace, words: list[str]) -> list[str]:
+        """Assign arguments that argparse has left because a flag precedes them. Return the rest."""
+        if "services" in parsed:
+            parsed.services = [*parsed.services, *words]
+            return []
+        for action in self._get_positional_actions():
+            if words and action.nargs == "?" and getattr(parsed, action.dest) is action.default:
+                try:
+                    setattr(parsed, action.dest, self._get_values(action, words[:1]))
+                except argparse.ArgumentError as error:
+                    self.error(str(error))
+                words = words[1:]
+        return words
 
     def _check_first(self, words: Sequence[str]) -> None:
         """Reject an option that precedes the command, as global options do in Docker and kubectl.
