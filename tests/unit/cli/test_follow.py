@@ -129,7 +129,7 @@ def test_follow_shows_the_plan_and_waits_for_the_release(shell: Shell, git: GitS
     )
 
     # Nothing would change, so it needs no terminal.
-    assert shell.skep(FOLLOW) == 0, shell.err
+    assert shell.skep(f"stack follow shop --branch main {URL}") == 0, shell.err
     assert "is up to date at revision 1" in shell.err
 
 
