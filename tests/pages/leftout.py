@@ -15,6 +15,7 @@ KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and w
 SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
 UNKNOWN_COPY = "requires an engine on each node: tests/compose/test_existing_volumes.py has them"
 DATA_ROOT = "requires an engine on each node: tests/backups/test_missing_volumes.py moves its root"
+GITOPS = "`make test SUITE=gitops` covers it"
 
 EXAMPLE = "an illustration that requires containers: tests/unit/test_documents.py validates it"
 
@@ -85,6 +86,9 @@ LEFT_OUT = {
     ("members.md", "*"): "requires three nodes with separate engines: see tests/compose/",
     ("data-plane.md", "*"): KERNEL,
     ("mesh.md", "*"): "requires NATs and VPNs: `make test SUITE=topologies` uses these flags",
+    ("git.md", "*"): f"requires a Git server: {GITOPS}",
+    ("secrets.md", "*"): f"requires sops or a password manager: {GITOPS}",
+    ("image-updates.md", "*"): f"requires tags that move: {GITOPS}",
     ("from-swarm.md", "*"): SWARM,
 }
 

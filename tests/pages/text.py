@@ -18,7 +18,7 @@ PROGRAMS = (
     *("skep", "docker", "curl", "apt", "apt-get", "make", "systemctl", "tar", "cat", "cp", "echo"),
     *("openssl", "pass", "gluster", "ss", "nft", "sh", "sed", "nsenter", "bpftool", "python3"),
     *("pip", "git", "mkdir", "export", "slug", "sha256sum", "ln", "dig", "psql", "traefik"),
-    *("journalctl", "uname"),
+    *("journalctl", "uname", "sops"),
 )
 _CALLS = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:{'|'.join(PROGRAMS)})(?:[ =]|$)")
 
