@@ -19,12 +19,14 @@ from tests.pages import text
 from tests.pages.player import Scene
 from tests.pages.reader import Reader, take_through
 from tests.pages.shell import KeyInput
+from tests.support.gitea import gitea
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.pebble import IS_INSTALLED, SKIP_REASON, pebble
 from tests.support.s3 import S3Server, s3_server
 from tests.support.testmachines import (
     ADDRESSES,
     HOST_ADDRESS,
+    PAGES_DIR,
     PROGRAM,
     clean,
     inside,
@@ -33,6 +35,7 @@ from tests.support.testmachines import (
 
 SERVERS = ("m1", "m2", "m3")
 NAME = "git.example.org"
+REPOSITORY = "https://github.com/example/infra.git"
 USER = ("anna", "correct-horse-battery")
 # A machine may be slowed down by the other machines' containers.
 RESPONSE_TIMEOUT_S = 120.0
@@ -133,7 +136,8 @@ def test_tutorial_and_disaster_recovery(s3: S3Server, tmp_path: Path) -> None:
         turn_off_each_server(site)
     # From here on there is no CA, so HTTPS works only if the certificate is restored.
     inside("m1", "sh", "-ec", EXTRAS)
-    reader.play(tutorial)
+    reader.play(take_through(tutorial, "skep backup ls"))
+    follow_repository(reader, tutorial, site, tmp_path / "gitea")
     key = inside("m1", "skep", "backup", "key").strip()
     old_token = inside("m1", "skep", "join-token", "worker", "-q").strip()
     create_repository(site, "scheduled")
@@ -167,6 +171,27 @@ def create_repository(site: Site, name: str) -> None:
     body = json.dumps({"name": name, "auto_init": True, "readme": "Default"})
     sent = ("-u", ":".join(USER), "-H", "Content-Type: application/json", "-d", body)
     assert f'"{name}"' in site.request("m2", "/api/v1/user/repos", *sent)
+
+
+def follow_repository(reader: Reader, steps: list[text.Step], site: Site, root: Path) -> None:
+    """Follow a repository on this host, and wait until a poll has deployed a push."""
+    compose = inside("m1", "cat", f"{PAGES_DIR}/compose.yaml")
+    with gitea(root, HOST_ADDRESS) as server:
+        repository = server.create_repository("infra", private=False)
+        repository.commit({"compose.yaml": compose})
+        scene = Scene(
+            files={"git-ca.pem": server.ca_certificate},
+            names={REPOSITORY: f"{repository.https_url} --ca-file git-ca.pem"},
+            inputs={"skep stack follow *": (KeyInput("every later one?", "y\n"),)},
+        )
+        Reader(scene).play(take_through(steps, "skep stack follow"))
+        setting = "      GITEA__ui.meta__AUTHOR: pushed-author\n      GITEA__server__"
+        commit = repository.commit(
+            {"compose.yaml": compose.replace("      GITEA__server__", setting)}
+        )
+        eventually(lambda: "pushed-author" in site.request("m1", "/"), LOST_S, "the push")
+        eventually(lambda: commit[:7] in inside("m1", "skep", "stack", "ls"), LOST_S, commit)
+        reader.play(steps)
 
 
 def check_data(site: Site, server: str) -> None:
