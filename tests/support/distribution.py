@@ -23,7 +23,7 @@ _AUTHORIZATION = "Basic " + base64.b64encode(b"ci:secret").decode()
 
 
 class Distribution:
-    """A registry without TLS on 127.0.0.1."""
+    """A registry without TLS."""
 
     def __init__(self, server: str, log: Path, process: subprocess.Popen[bytes]) -> None:
         self.server = server
@@ -75,10 +75,12 @@ class Distribution:
 
 
 @contextmanager
-def distribution(directory: Path, *, is_private: bool = False) -> Iterator[Distribution]:
+def distribution(
+    directory: Path, host: str = "127.0.0.1", *, is_private: bool = False
+) -> Iterator[Distribution]:
     """Run a registry that keeps its files in a directory. A private one admits ci:secret."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        server = f"127.0.0.1:{probe.getsockname()[1]}"
+    with socket.create_server((host, 0)) as probe:
+        server = f"{host}:{probe.getsockname()[1]}"
     config, log = directory / "registry.yml", directory / "registry.log"
     files = {"rootdirectory": str(directory / "registry")}
     storage = {"filesystem": files, "delete": {"enabled": True}}

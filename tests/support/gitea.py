@@ -15,6 +15,7 @@ import getpass
 import itertools
 import json
 import os
+import signal
 import ssl
 import subprocess
 import urllib.request
@@ -29,6 +30,7 @@ from skep.runtime.routes import find_source_address
 from tests.support import conda
 from tests.support.local_cluster import eventually
 from tests.support.pebble import find_free_ports, write_identity
+from tests.support.suspended import suspend
 
 ADMIN, PASSWORD = "ada", "correct-horse-battery"
 """The user that owns repositories by default, and the password of every user."""
@@ -129,6 +131,16 @@ class Gitea:
             self._process.kill()
             self._process.wait()
             self._process = None
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Suspend the server, so that connections are established but get no response."""
+        assert self._process is not None
+        suspend(self._process.pid)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
 
     def _is_ready(self) -> bool:
         assert self._process is not None

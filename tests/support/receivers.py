@@ -40,7 +40,7 @@ class Receiver:
 
 
 @contextmanager
-def http_receiver() -> Iterator[Receiver]:
+def http_receiver(host: str = "127.0.0.1") -> Iterator[Receiver]:
     """Run an HTTP server. GET requests always succeed."""
     receiver = Receiver(200)
 
@@ -63,8 +63,8 @@ def http_receiver() -> Iterator[Receiver]:
         def log_message(self, *arguments: object) -> None:
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        receiver.address = f"127.0.0.1:{server.server_port}"
+    with ThreadingHTTPServer((host, 0), Handler) as server:
+        receiver.address = f"{host}:{server.server_port}"
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield receiver
