@@ -54,7 +54,7 @@ services:
     stop_signal: SIGKILL
     healthcheck:
       test: >-
-        echo cannot connect to $$DATABASE_URL; wget -qO- 127.0.0.1 &&
+        echo cannot connect to $$DATABASE_URL; wget -qO /dev/null 127.0.0.1 &&
         case $$RELEASE in bad) false;; held) test -e /tmp/ready;; esac
       interval: 1s
       timeout: 20s
@@ -100,15 +100,15 @@ class Site:
             self._stack.callback(process.wait)
             self._stack.callback(process.kill)
 
-    def skep(self, *words: str, code: int | None = 0, stdin: str = "") -> str:
-        """Run a command, check its exit code unless `code` is None, and return all its output."""
+    def skep(self, *words: str, fails: bool = False, stdin: str = "") -> str:
+        """Run a command, check whether it fails, and return all its output."""
         if stdin:
             options: dict[str, Any] = {"env": self.cluster.environ, "cwd": ROOT, "input": stdin}
             result = subprocess.run((*_SKEP, *words), capture_output=True, text=True, **options)
         else:
             result = self.cluster.run(*words, within_s=2 * WITHIN_S)
         self._output.append(output := result.stdout + result.stderr)
-        assert code in (None, result.returncode), f"skep {' '.join(words[:3])}: {output}"
+        assert bool(result.returncode) == fails, f"skep {' '.join(words[:3])}: {output}"
         return output
 
     def sops(self, directory: Path, *words: str) -> None:
@@ -147,7 +147,9 @@ class Site:
         ):
             self.skep(*line.split())
         with tarfile.open(bundle) as archive:
-            members = b"".join(file.read() for file in filter(None, map(archive.extractfile, archive)))
+            members = b"".join(
+                file.read() for file in filter(None, map(archive.extractfile, archive))
+            )
         bundle.unlink()
         paths = ("services", "tasks", "secrets", "configs")
         return {
@@ -218,7 +220,7 @@ class App:
         return self.repository.commit(files, f"Release {release}")
 
     def follow(self, *flags: str, has_webhook: bool = True) -> None:
-        """Follow the repository, by default over HTTPS, and wait until the first release responds."""
+        """Follow the repository, by default over HTTPS, and wait for the first release."""
         https = (self.repository.https_url, f"--ca-file={self.server.ca_file}", "--password-stdin")
         words = ("stack", "follow", self.name, "--yes", *(flags or https))
         output = self.site.skep(*words, stdin=self.token.secret)

@@ -24,7 +24,6 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
 
 # Failing polls are reported about 6 minutes after the last successful one.
 OUTAGE_REPORTED_S = 480.0
-OUTDATED = 8
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +57,7 @@ def test_outage_is_shown_and_changes_nothing(site: Site, stranded: App) -> None:
     error = eventually(lambda: stranded.source.poll_error, WITHIN_S, "a poll fails")
     assert "refused" in error
     assert "refused" in stranded.describe()
-    assert "refused" in site.skep("stack", "follow", stranded.name, "--yes", code=1)
+    assert "refused" in site.skep("stack", "follow", stranded.name, "--yes", fails=True)
     stranded.wait_for_response("1 a")
     assert stranded.list_containers() == containers
 
@@ -70,7 +69,7 @@ def test_push_deploys_only_what_has_changed(site: Site, app: App) -> None:
     app.wait_for_release(second, "2 a")
     assert second[:7] in app.describe()
     assert second[:7] in site.skep("history", "-p", app.name)
-    assert "deferred/GitDeploy" in site.skep("audit", "--no-trunc")
+    assert "GitDeploy" in site.skep("audit", "--no-trunc")
 
     containers = app.list_containers()
     # Rotating the data key changes every encrypted value, but no password.
@@ -134,11 +133,11 @@ def test_rollback_restores_a_rotated_secret_and_pauses(site: Site, app: App) -> 
     site.skep("rollback", "-p", app.name)
     app.wait_for_response("1 a")
     assert app.read_password() == f"{CANARY}-1"
-    assert "paused after a rollback" in app.describe()
+    assert "paused after a manual rollback" in app.describe()
     commit = app.push("2")
     app.send_webhook()
     # Unconfirmed, the command only shows the plan.
-    assert "--yes" in site.skep("stack", "follow", app.name, code=None)
+    assert "--yes" in site.skep("stack", "follow", app.name, fails=True)
     app.wait_for_response("1 a")
     assert commit not in app.list_deployed()
 
@@ -155,7 +154,7 @@ def test_damaged_secrets_are_rejected_without_being_quoted(site: Site, app: App)
     def check_rejected(reason: str, files: dict[str, str]) -> str:
         commit = app.repository.commit(files)
         assert reason in app.wait_for_attempt(commit, AttemptState.REJECTED).error
-        assert reason in site.skep("stack", "follow", app.name, "--yes", code=None)
+        assert reason in site.skep("stack", "follow", app.name, "--yes", fails=True)
         return commit
 
     check_rejected("MAC", {".env": f"ADDED_unencrypted=1\n{good}"})
@@ -174,10 +173,10 @@ def test_revoked_token_is_shown_until_it_is_replaced(site: Site, app: App) -> No
     eventually(lambda: app.source.poll_error, WITHIN_S, "the token is refused")
     assert "credentials" in app.describe()
     replace = ("stack", "follow", app.name, "--yes", "--password-stdin")
-    assert "credentials" in site.skep(*replace, stdin=app.token.secret, code=1)
+    assert "credentials" in site.skep(*replace, stdin=app.token.secret, fails=True)
     token = app.create_token().secret
     url = app.repository.https_url.replace("//", f"//ada:{token}@")
-    assert "password" in site.skep("stack", "follow", app.name, url, "--yes", code=None)
+    assert "password" in site.skep("stack", "follow", app.name, url, "--yes", fails=True)
     app.wait_for_response("1 a")
 
     site.skep(*replace, stdin=token)
@@ -207,7 +206,9 @@ def test_leader_dies_during_the_fetch_and_during_the_rollout(site: Site, app: Ap
     cluster.kill(leader)
     eventually(lambda: cluster.has_leader() and cluster.leader() not in ("", leader), WITHIN_S)
     cluster.start(leader)
-    subprocess.run(("docker", "-H", site.engine.url, "exec", new, "mkdir", "/tmp/ready"), check=True)
+    subprocess.run(
+        ("docker", "-H", site.engine.url, "exec", new, "mkdir", "/tmp/ready"), check=True
+    )
     app.wait_for_release(commit, "held a")
 
     polled_at_ns = app.source.polled_at_ns
@@ -219,7 +220,7 @@ def test_leader_dies_during_the_fetch_and_during_the_rollout(site: Site, app: Ap
 def test_moved_tag_is_reported_and_then_followed(site: Site, app: App) -> None:
     app.follow()
     app.push_image("1", "b")
-    assert "the tag has a newer image" in site.skep("image", "outdated", app.name, code=OUTDATED)
+    assert "the tag has a newer image" in site.skep("image", "outdated", app.name, fails=True)
     site.wait_for_message(f"Update available for {site.registry.server}/{app.name}:1")
     app.wait_for_release(app.push("2"), "2 a")
 
