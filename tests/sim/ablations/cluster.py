@@ -545,7 +545,7 @@ ABLATIONS = {
     "files in memory": Ablation(storage.persist_files, "files", range(5), ("to its disk",)),
     # A worker removes the secrets of variables from the errors that it reports.
     "secrets are not quoted": Ablation(
-        storage.quote_secrets, "secret-variables", range(5), ("contains its secret",)
+        storage.quote_secrets, "secret-variables", range(5), ("to its disk", "contains its secret")
     ),
     # A worker drops the secrets of a task's variables when the task exits.
     "variables are dropped": Ablation(
