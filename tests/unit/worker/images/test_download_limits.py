@@ -308,7 +308,9 @@ def test_daemons_have_no_other_http_client() -> None:
     ]
     # Probes connect only to a task, from a separate process that limits the response.
     # A queue URL is fetched by a separate process, with limits on its output and run time.
+    # So is a Git repository, with limits on the download and on memory.
     assert sorted(files) == [
+        "manager/controllers/git/adapters/https.py",
         "skep/rpc/boundedhttp.py",
         "worker/adapters/fetch.py",
         "worker/engine/adapters/http_probe.py",

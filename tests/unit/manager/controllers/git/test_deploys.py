@@ -256,7 +256,7 @@ def test_deploy_in_flight_yields_to_a_user(
     assert not shop.cluster.all(Secret)
     assert all(row.spec.task.run.image != "app" for row in shop.cluster.all(Service))
     if command == "stack rm shop":
-        assert not any(map(shop.cluster.tables.count, (Stack, GitSource, StackKeys)))
+        assert not any(shop.cluster.tables.count(kind) for kind in (Stack, GitSource, StackKeys))
 
 
 async def _idle(*_: object) -> None:
@@ -312,7 +312,7 @@ def test_docker_clients_pause_following_and_remove_the_source(shop: Following) -
     assert NOTE in notes[-1]
     remove = RemoveRequest(request_id="remove", ref=spec.name, stack="shop")
     cluster.call("RemoveService", remove, RemoveResponse)
-    assert not any(map(cluster.tables.count, (Stack, GitSource, StackKeys)))
+    assert not any(cluster.tables.count(kind) for kind in (Stack, GitSource, StackKeys))
 
 
 def test_web_ui_reports_the_pause(shop: Following) -> None:
