@@ -54,7 +54,9 @@ def refer_to_secrets(cursor: Cursor, run: RunSpec, secrets: Files) -> RunSpec:
 def _add_secret(cursor: Cursor, hidden: HiddenValue, secrets: Files) -> str:
     """Define the secret for a variable if necessary, and return its key."""
     data = UNKNOWN if hidden.value is None else hidden.value.encode(errors="surrogateescape")
-    origin = Origin("environment", hidden.name)
+    # `skep stack config` prints this. The bare name could find another value, such as in `.env`.
+    variable = f"{hidden.origin}:{hidden.name}" if hidden.origin else hidden.name
+    origin = Origin("environment", variable)
     for number in itertools.count(1):
         key = _make_key(hidden, number, NAME_LIMIT - len(secrets.stack_name) - 1)
         name, existing = f"{secrets.stack_name}_{key}", secrets.by_key.get(key)

@@ -8,7 +8,8 @@ from base64 import b64encode
 import pytest
 
 from skep import client
-from skep.cli.errors import Exit
+from skep.cli.cluster import stack_wait
+from skep.cli.errors import Exit, Failure
 from skep.client.adapters import stackfiles
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.spec.service import DOCKER
@@ -119,3 +120,25 @@ def test_ciphertext_is_rejected_where_it_cannot_be_decrypted(project: Shell) -> 
 
     with pytest.raises(client.InvalidArgument, match="still encrypted"):
         asyncio.run(create())
+
+
+def test_the_printed_stack_does_not_take_a_value_from_another_file(project: Shell) -> None:
+    project.file(encrypt_dotenv("PW=production").decode(), "prod.env")
+    project.file("name: shop\nservices: {web: {command: x, env_file: prod.env}}", "compose.yaml")
+    assert project.skep("stack config") == 0, project.err
+    project.file(project.out, "compose.yaml")
+    assert project.skep(PREVIEW) == Exit.USAGE
+    assert "variable 'prod.env:PW' is not set" in project.err
+
+
+def test_a_failed_deploy_quotes_logs_without_secrets(
+    project: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object, **__: object) -> None:
+        failure = Failure("web failed")
+        failure.evidence = ("recent logs of web.1:", "    cannot reach db://app:canary@db")
+        raise failure
+
+    monkeypatch.setattr(stack_wait, "wait", fail)
+    assert project.skep(PREVIEW) == Exit.ERROR
+    assert "cannot reach db://app:[skep:redacted]@db" in project.err

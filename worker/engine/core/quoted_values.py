@@ -6,32 +6,22 @@ printed in CI logs.
 
 from __future__ import annotations
 
-import itertools
-import json
-import urllib.parse
 from collections.abc import Iterator
 from functools import partial
 
 from skep.domain.base import replace
 from skep.domain.confidential import REDACTED
 from skep.domain.options.templates import Secrets
+from skep.domain.redaction import MIN_LENGTH, redact
 from skep.domain.spec.service import RunSpec
 from skep.domain.tasktext import Text, edit_quotation, edit_text
 from skep.worker.engine.core.causes import quote_with_cause
 from skep.worker.engine.protocol import Exit
 
-# Shorter values, such as "10m", also occur in other words.
-_MIN_LENGTH = 4
-# Errors may have only part of a secret: one line, a truncated value, or the password in a URL.
-_PART_LENGTH = 8
-# Longer secrets are compared in blocks rather than at every offset, which bounds the work.
-_LONG_SECRET = 256
-_TEXT_LIMIT = 8192
-
 
 def remove_secrets(text: Text, secrets: Secrets) -> Text:
     """Replace the secrets of a task's variables, and their recognizable parts, in quoted text."""
-    return edit_quotation(text, partial(_remove_secrets, secrets)) if secrets else text
+    return edit_quotation(text, partial(redact, secrets.values())) if secrets else text
 
 
 def remove_secrets_from_exit(exit_: Exit, secrets: Secrets) -> Exit:
@@ -42,30 +32,6 @@ def remove_secrets_from_exit(exit_: Exit, secrets: Secrets) -> Exit:
     return replace(exit_, reason=reason)
 
 
-def _remove_secrets(secrets: Secrets, text: str) -> str:
-    text = text[:_TEXT_LIMIT]
-    parts = {part for value in secrets.values() for part in _list_parts(value)}
-    is_secret = [False] * len(text)
-    for length in {len(part) for part in parts}:
-        for start in range(len(text) - length + 1):
-            if text[start : start + length] in parts:
-                is_secret[start : start + length] = [True] * length
-    runs = itertools.groupby(zip(text, is_secret, strict=True), key=lambda pair: pair[1])
-    return "".join(REDACTED if is_hit else "".join(c for c, _ in run) for is_hit, run in runs)
-
-
-def _list_parts(value: str) -> Iterator[str]:
-    """Yield the short strings that reveal a value, as it is and as programs commonly print it."""
-    value = value.strip()
-    escaped = (json.dumps(value, ensure_ascii=False)[1:-1], urllib.parse.quote(value, safe=""))
-    for form in {value, " ".join(value.split()), *escaped}:
-        step = _PART_LENGTH if len(form) > _LONG_SECRET else 1
-        starts = range(0, len(form) - _PART_LENGTH, step)
-        yield from (form[start : start + _PART_LENGTH] for start in starts)
-        if len(value) >= _MIN_LENGTH and len(form) >= _MIN_LENGTH:
-            yield form[-_PART_LENGTH:]
-
-
 def remove_values(error: Text, run: RunSpec) -> Text:
     """Replace the values of options and variables in an error. An executable's name remains."""
     replacements = sorted(set(_list_replacements(run)), key=lambda pair: (-len(pair[0]), pair))
@@ -74,7 +40,7 @@ def remove_values(error: Text, run: RunSpec) -> Text:
 
 def _replace_all(replacements: list[tuple[str, str]], text: str) -> str:
     for old, new in replacements:
-        if len(old) >= _MIN_LENGTH:
+        if len(old) >= MIN_LENGTH:
             text = text.replace(old, new)
     return text
 
