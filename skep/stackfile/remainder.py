@@ -13,6 +13,8 @@ from skep.domain.base import replace
 from skep.domain.checks.groups import find_problems
 from skep.domain.checks.service import check_service, check_shared_ports, check_stack
 from skep.domain.options.option import with_value
+from skep.domain.options.templates import list_secret_keys, map_strings
+from skep.domain.secret_variables import bind_secrets, variable_secrets
 from skep.domain.spec.service import DOCKER, Port, ServiceSpec, StackSpec
 from skep.domain.spec.storage import MountKind
 from skep.errors import Rejected
@@ -120,7 +122,13 @@ def _is_unknown(spec: ServiceSpec, cursor: Cursor) -> bool:
 
 
 def _without(spec: ServiceSpec, invalid: Objects) -> ServiceSpec:
-    run = spec.task.run
+    uses = variable_secrets(spec.task.run)
+    keys = {key for key, use in uses.items() if ("secret", use.name) in invalid}
+    # Managers would look for the secret of a variable that has lost its reference.
+    run = map_strings(
+        spec.task.run, lambda text, _: "" if keys.intersection(list_secret_keys(text)) else text
+    )
+    run = bind_secrets(run)
     run = replace(
         run,
         image=run.image or (_UNKNOWN_IMAGE if spec.task.engine == DOCKER else ""),

@@ -142,3 +142,16 @@ def test_a_failed_deploy_quotes_logs_without_secrets(
     monkeypatch.setattr(stack_wait, "wait", fail)
     assert project.skep(PREVIEW) == Exit.ERROR
     assert "cannot reach db://app:[skep:redacted]@db" in project.err
+
+
+@pytest.mark.parametrize("secrets", ["{}", "{db: {file: missing}}", "{db: {environment: UNSET}}"])
+@pytest.mark.parametrize("place", ["%s", "post_start: [{command: x, %s}]"])
+def test_an_invalid_secret_in_a_variable_is_one_error(
+    project: Shell, secrets: str, place: str
+) -> None:
+    setting = place % """environment: {A: '{{secret "db"}}$PW'}"""
+    text = f"name: shop\nservices: {{web: {{command: x, {setting}}}}}\nsecrets: {secrets}"
+    project.file(text, "compose.yaml")
+    assert project.skep(PREVIEW) == Exit.USAGE
+    assert project.err.count("error:") == 1
+    assert "skep secret create" not in project.err
