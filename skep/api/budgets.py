@@ -185,6 +185,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "platforms": _PER_IMAGE,
         "deleted_digests": _PER_IMAGE,
     },
+    "TagList": {"newer_tag": WORD, "newer_major_tag": WORD, "problem": TEXT},
     "PathResponse": {
         "request_id": WORD,
         "statuses": Budget(items=PATHS_LIMIT),

@@ -65,4 +65,4 @@ def _run_until(name: str, scenario: Scenario, expected: Counter[str]) -> None:
         reached += simulate(name, scenario, seed).faults
         if reached >= expected:
             break
-    assert not expected - reached
+    assert not (missing := expected - reached), missing

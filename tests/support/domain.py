@@ -46,6 +46,7 @@ from skep.domain.messages import (
     sleep,
     tables,
 )
+from skep.domain.messages import git as gitmessages
 from skep.domain.rows import (
     analysis,
     auto_updates,
@@ -105,6 +106,7 @@ MODULES = (
     principal,
     image_checks,
     git,
+    gitmessages,
     netproxy_errors,
     rebootsrows,
     upgrades,

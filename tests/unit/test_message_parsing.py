@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("skep", "manager", "worker", "netproxy")
 
 THIRD_PARTY = {
+    "manager/controllers/git/adapters/https.py:_connect",
     "manager/database/raft/adapters/engine_transport.py:_send_append",
     "netproxy/kernel/nft/adapters/nft.py:_list",
     "skep/api/codec.py:_locate_error",
@@ -37,6 +38,11 @@ THIRD_PARTY = {
 """The functions that classify the messages of another program."""
 
 WORDING_ONLY = {
+    "manager/controllers/git/api.py:_recall_rejection",
+    "manager/controllers/git/core/attempts.py:classify_error",
+    "manager/controllers/git/core/stack_files.py:read_stack",
+    "skep/cli/commands/follow.py:_describe_error",
+    "skep/explain/following.py:_to_finding",
     "skep/cli/main.py:_report_failure",
     "skep/domain/tasktext.py:__contains__",
     "skep/errors.py:relabel_field",
@@ -45,6 +51,7 @@ WORDING_ONLY = {
     "skep/stackfile/reader.py:describe",
     "skep/support/redaction.py:redact_log_line",
     "skep/swarmimport/services.py:read_leniently",
+    "skep/ui/changes.py:plan_or_apply",
     "skep/ui/stacks.py:parse_problem",
 }
 """The functions that only adjust how a message is displayed, such as to avoid a repetition."""

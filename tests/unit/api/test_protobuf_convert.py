@@ -17,6 +17,7 @@ from skep.domain.messages.control import CreateServiceRequest, GetRequest
 from skep.domain.messages.joining import JoinToken
 from skep.domain.messages.session import AssignmentSet
 from skep.domain.rows.backups import BackupDestination, BackupSettings
+from skep.domain.rows.git import GitStatus, PendingDeploy, StackKeys
 from skep.domain.rows.image_checks import (
     ImageCheck,
     ManifestFetch,
@@ -45,6 +46,7 @@ from tests.support.domain import all_structs, any_of, minimal_instance
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
 UNSENT |= {BackupDestination, BackupJobFailure, BackupResult, BackupSettings, RetainedFiles}
 UNSENT |= {CachedImage, ImageCheck, ManifestFetch, NotifiedImage, RegistryBackoff, RegistryUsage}
+UNSENT |= {GitStatus, PendingDeploy, StackKeys}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.

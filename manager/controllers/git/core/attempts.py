@@ -148,7 +148,7 @@ def classify_error(error: CallError, spec: StackSpec) -> Failure:
         return f"service {spec.services[index].name}: " if index < len(spec.services) else match[0]
 
     message = _SERVICE_FIELD.sub(name_service, error.message).replace(": : ", ": ")
-    if _FILE_FIELD.search(error.details.get("field", "")) and "not found" in message:
+    if _FILE_FIELD.search(error.details.get("field", "")):
         return Failure(AttemptState.RETRYING, message)
     if error.code is Code.INVALID_ARGUMENT:
         return reject_files(message)

@@ -144,8 +144,10 @@ FIELDS: dict[str, dict[Rule, str]] = {
         MATCHED: "request_id deleted_digests",
         VALIDATED: "digest platforms",
         BOUNDED: "error",
-        SCALAR: "is_local",
+        SCALAR: "is_local retry_after_s",
+        NESTED: "tags",
     },
+    "TagList": {VALIDATED: "newer_tag newer_major_tag", BOUNDED: "problem", SCALAR: "pages"},
     "PathResponse": {
         MATCHED: "request_id unavailable_engines",
         NESTED: "statuses volumes comparisons",

@@ -209,6 +209,8 @@ def test_permission_table_matches_purpose_of_roles() -> None:
     own = {f"skep.v1.Users/{name}" for name in ("RenewUser", "CreateLoginLink")}
     # Resource usage and processes of tasks.
     reads = {"skep.v1.Execution/ObserveTask"}
+    # Refreshes what registries say about images, within rate limits.
+    reads |= {"skep.v1.Control/CheckImages"}
     assert changes == calls | own | reads
     assert methods_of(Role.VIEWER) < methods_of(Role.DEPLOYER) < methods_of(Role.ADMIN)
     assert not any(
