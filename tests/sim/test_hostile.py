@@ -5,6 +5,7 @@ paths.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 
 import pytest
 
@@ -56,12 +57,16 @@ def test_random_attacks_violate_no_invariant() -> None:
 
 def test_no_field_of_any_request_leaks_a_canary() -> None:
     fields = list_all_fields(METHODS[method].request for method in PERMITTED)
-    _run_until("leaks", leaks, EXPECTED_ACCESS + Counter(f"sent {field}" for field in fields))
+    expected = EXPECTED_ACCESS + Counter(f"sent {field}" for field in fields)
+    # Few seeds reach an export and a notification, so one that does comes first.
+    _run_until("leaks", leaks, expected, (4, *range(4)))
 
 
-def _run_until(name: str, scenario: Scenario, expected: Counter[str]) -> None:
+def _run_until(
+    name: str, scenario: Scenario, expected: Counter[str], seeds: Iterable[int] = range(4)
+) -> None:
     reached = Counter[str]()
-    for seed in range(4):
+    for seed in seeds:
         reached += simulate(name, scenario, seed).faults
         if reached >= expected:
             break
