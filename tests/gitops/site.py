@@ -109,7 +109,7 @@ class Site:
             result = self.cluster.run(*words, within_s=2 * WITHIN_S)
         self._output.append(output := result.stdout + result.stderr)
         assert bool(result.returncode) == fails, f"skep {' '.join(words[:3])}: {output}"
-        return output
+        return str(output)
 
     def sops(self, directory: Path, *words: str) -> None:
         """Run sops with the user's own key."""
