@@ -10,7 +10,6 @@ from skep.domain.image_platforms import is_same_image
 from skep.domain.rows.image_checks import CHECKS_OFF, ImageCheck, ImageState, ImageStatus
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Registry, Revision, Service, revision_id
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.imagename import parse_builtin_image, parse_image, select_credentials
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.tags import parse_version
@@ -80,18 +79,26 @@ def get_image_status(view: View, service: Service, now_ns: int) -> ImageStatus |
         reason = "not checked since the service was deployed"
         return ImageStatus(reason=reason, checked_at_ns=check.checked_at_ns)
     status = _compare_digests(view, service, check)
-    if status.state is ImageState.UP_TO_DATE and _is_between_images(view, service):
-        reason = "its update is paused, so tasks may still run the previous image"
+    if status.state is ImageState.UP_TO_DATE and (progress := _find_rollout(view, service)):
+        reason = f"{progress}, so tasks may still run another image"
         status = replace(status, state=ImageState.UNKNOWN, reason=reason)
     return _with_tags(status, check, now_ns)
 
 
-def _is_between_images(view: View, service: Service) -> bool:
-    update = service.update
-    if update is None or update.state is not UpdateState.PAUSED:
-        return False
-    base = view.get(Revision, revision_id(service.id, update.base_revision))
-    return base is None or base.spec.task.run.image_digest != service.spec.task.run.image_digest
+def _find_rollout(view: View, service: Service) -> str:
+    """Describe an unfinished update or rollback that involves another image, or return ""."""
+    update, digest = service.update, service.spec.task.run.image_digest
+    if update is None or service.is_stopped:
+        return ""
+    if not (update.state.is_active or update.state.is_paused):
+        return ""
+    rows = (row for row in view.revisions_of(service.id) if row.number >= update.base_revision)
+    if all(row.spec.task.run.image_digest == digest for row in rows):
+        return ""
+    if service.is_awaiting_promotion:
+        return "its release is awaiting promotion"
+    kind = "rollback" if update.state.is_rollback else "update"
+    return f"its {kind} is {'paused' if update.state.is_paused else 'in progress'}"
 
 
 def _compare_digests(view: View, service: Service, check: ImageCheck) -> ImageStatus:

@@ -10,6 +10,7 @@ import pytest
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs, RegistryId, replace
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.session import ImageResponse
+from skep.domain.options.option import with_value
 from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.rows.image_checks import (
     CHECKS_OFF,
@@ -272,15 +273,34 @@ def test_previews_are_not_reported() -> None:
     assert list_reported() == []
 
 
-def test_an_image_whose_rollout_is_paused_is_not_up_to_date() -> None:
+@pytest.mark.parametrize("state", UpdateState)
+@pytest.mark.parametrize("digests", [(B,), (B, A)])
+def test_an_image_is_up_to_date_only_after_its_rollout(
+    state: UpdateState, digests: tuple[str, ...]
+) -> None:
     stage = Stage()
 
-    def pause(tx: Transaction) -> None:
-        service = revisions.change(tx, stage.service(), spec(digest=B))
-        assert service.update is not None
-        tx.update(replace(service, update=replace(service.update, state=UpdateState.PAUSED)))
+    def release(tx: Transaction, digest: str) -> None:
+        revisions.change(tx, stage.service(), spec(digest=digest))
 
-    stage.transact(pause)
-    stage.check(B)
+    def advance(tx: Transaction) -> None:
+        service = stage.service()
+        assert service.update is not None
+        tx.update(replace(service, update=replace(service.update, state=state)))
+
+    for digest in digests:
+        stage.transact(partial(release, digest=digest))
+    stage.transact(advance)
+    stage.check(digests[-1])
     status = stage.get_status()
-    assert (status.state, "paused" in status.reason) == (ImageState.UNKNOWN, True)
+    if state.is_active or state.is_paused:
+        assert (status.state, "another image" in status.reason) == (ImageState.UNKNOWN, True)
+    else:
+        assert status.state is ImageState.UP_TO_DATE
+
+
+def test_a_rollout_of_the_same_image_is_up_to_date() -> None:
+    stage = Stage()
+    stage.update(with_value(spec(), "task.run.env", (("A", "1"),)))
+    stage.check(A)
+    assert stage.get_status().state is ImageState.UP_TO_DATE
