@@ -31,6 +31,7 @@ def select_services(stack: StackSpec, names: Iterable[str], *, no_deps: bool = F
             available = ", ".join(full.removeprefix(f"{stack.name}_") for full in specs)
             raise Rejected(f"no such service: {name[:80]}; available services: {available}")
         pending += [spec.name, *(job.name for job in step_jobs(spec))]
+    requested = set(pending)
     needs: dict[str, list[str]] = {}
     for dependency in () if no_deps else stack.dependencies:
         needs.setdefault(dependency.service, []).append(dependency.on)
@@ -47,6 +48,7 @@ def select_services(stack: StackSpec, names: Iterable[str], *, no_deps: bool = F
         networks=tuple(network for network in stack.networks if network.name in networks),
         preserve_replicas=tuple(name for name in stack.preserve_replicas if name in selected),
         dependencies=tuple(item for item in stack.dependencies if item.service in selected),
+        implied=tuple(sorted(selected - requested)),
     )
 
 

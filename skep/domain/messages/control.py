@@ -226,9 +226,10 @@ class ResolveImage(enum.Enum):
     """When to resolve an image name to a digest at its registry.
 
     AUTO resolves every tag, but a service with storage keeps its digest unless its pull policy asks
-    for new images. ALWAYS also updates those services. CHANGED resolves only images that are new to
-    the service. An image keeps its digest if it is not resolved, its registry does not respond, or
-    the new digest is the same image for the service's nodes.
+    for new images. ALWAYS also updates those services, unless they are in `StackSpec.implied`.
+    CHANGED resolves only images that are new to the service. An image keeps its digest if it is not
+    resolved, its registry does not respond, or the new digest is the same image for the service's
+    nodes.
     """
 
     ALWAYS = "always"

@@ -25,7 +25,7 @@ _HOOKS = ("pre_start", "post_start", "pre_stop")
 
 CONTAINED = frozenset[str]().union(
     _paths("", "preserve_replicas created_paths dependencies.* omitted watch_ns local_paths.*"),
-    _paths("", "external_volumes"),
+    _paths("", "external_volumes implied"),
     _paths("networks.", "driver is_internal is_attachable is_encrypted options"),
     _paths("configs.", "data labels is_template"),
     _paths("secrets.", "data is_template"),

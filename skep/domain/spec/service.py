@@ -646,3 +646,7 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     """
     local_paths: tuple[LocalPath, ...] = ()
     """The paths in the project directory that the services mount. Only requests have them."""
+    implied: tuple[str, ...] = ()
+    """The services that a partial deploy includes only because others depend on them. A request
+    for the latest images does not apply to them. Only requests have them.
+    """

@@ -65,7 +65,7 @@ B = Bound
 BOUNDS: dict[str, dict[Bound, str]] = {
     "StackSpec": {
         B.PARTS: "services networks dependencies local_paths",
-        B.SPEC: "name preserve_replicas preview_allow omitted external_volumes watch_ns",
+        B.SPEC: "name preserve_replicas preview_allow omitted implied external_volumes watch_ns",
         B.CLUSTER: "created_paths",
     },
     "ServiceSpec": {

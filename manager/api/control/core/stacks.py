@@ -127,7 +127,7 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
     external = frozenset(() if request.rollback else request.spec.external_volumes)
-    request = replace(request, spec=replace(request.spec, created_paths=()))
+    request = replace(request, spec=replace(request.spec, created_paths=(), implied=()))
     check_git_commit(request.git_commit)
     files = project_mounts.resolve_mounts(
         tx, request, survey, in_place=host_paths.in_place, is_plan=is_plan

@@ -83,6 +83,7 @@ STACK_LIST_LIMITS: Mapping[str, int | str] = {
     "preview_allow": _VALIDATED,
     "preserve_replicas": 5_000,
     "omitted": 5_000,
+    "implied": 5_000,
     "created_paths": 5_000,
     "external_volumes": 5_000,
     "local_paths": _VALIDATED,

@@ -130,6 +130,8 @@ def _lookup(
 ) -> ImageLookup:
     existing, mode = view.named(Service, spec.name), request.resolve_image
     deploy = request if isinstance(request, DeployStackRequest) else None
+    if mode is ResolveImage.ALWAYS and deploy and spec.name in deploy.spec.implied:
+        mode = ResolveImage.AUTO  # The latest image of a service must not update its database.
     stack = deploy.spec.name if deploy else stack_name(view, existing) or labeled_stack(spec.labels)
     if not (image := image_of(spec)):
         is_skipped = mode is ResolveImage.NEVER

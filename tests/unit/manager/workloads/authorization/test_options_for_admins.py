@@ -244,7 +244,7 @@ def test_fields_of_other_specs_are_reviewed_as_safe() -> None:
         # Ignored unless an admin deploys: see `PathProber`.
         "created_paths "
         # External volumes only add a check, and are kept when the stack is removed.
-        "external_volumes watch_ns local_paths",
+        "external_volumes watch_ns local_paths implied",
         ConfigSpec: "name data labels is_template",
         # Only labels can be unsafe: see `test_ingress_certificate_requires_access_to_all_stacks`.
         SecretSpec: "name data labels is_template",

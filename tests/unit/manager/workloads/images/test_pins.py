@@ -17,6 +17,7 @@ from skep.domain.messages.control import (
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.messages.session import ImageRequest, ImageResponse
 from skep.domain.options.option import with_value
+from skep.domain.partial_deploy import select_services
 from skep.domain.releases import with_steps
 from skep.domain.rows.objects import AnonymousMount, Service, Volume
 from skep.domain.rows.stacks import Stack
@@ -345,6 +346,27 @@ async def test_a_migration_does_not_return_to_an_older_image(tag: Tag) -> None:
     tag.move("b")
     await tag.deploy(*specs[1:], order=order[1:], partial=True, resolve_image=ALWAYS)
     assert await tag.deploy(*specs, order=order) == {"db": "a", "web": "b", "migrate": "b"}
+
+
+@with_tag
+async def test_the_latest_image_of_a_service_does_not_update_its_database(tag: Tag) -> None:
+    specs = (db(), web(), job())
+    order = (*after("migrate", "web"), Dependency(service="web", on="db"))
+
+    async def update(*names: str) -> dict[str, str]:
+        part = select_services(StackSpec(name="shop", services=specs, dependencies=order), names)
+        fields = {"spec": part, "partial": True, "resolve_image": ALWAYS}
+        response = await tag.setup.call(
+            "DeployStack", DeployStackRequest, DeployStackResponse, **fields
+        )
+        stored, tag.notes = response.stack.spec, response.image_notes
+        assert stored.implied == ()
+        return {spec.name: spec.task.run.image_digest for spec in stored.services}
+
+    await tag.deploy(*specs)
+    tag.move("b")
+    assert (await update("web"), tag.notes) == ({"db": "a", "web": "b", "migrate": "b"}, (HELD,))
+    assert await update("web", "db") == {"db": "b", "web": "b", "migrate": "b"}
 
 
 @with_tag
