@@ -171,3 +171,29 @@ def test_credentials_and_results_stay_in_their_stack(
 
     cluster.sdk.registries.login(f"bank@{registry.server}", "ci", "revoked")
     assert summarize(cluster, "bank") == (9, "unknown")
+
+
+@pytest.mark.parametrize("registry", ["private"], indirect=True)
+def test_shared_check_shows_a_deployer_only_what_their_own_does(
+    cluster: LocalCluster, registry: Distribution, tmp_path: Path
+) -> None:
+    image, file = f"{registry.server}/web:1.0", str(tmp_path / "ben")
+    for tag in ("1.0", "1.1"):
+        push_version(registry, "web", tag, "1")
+    cluster.sdk.registries.login(registry.server, "ci", "secret")
+    cluster.skep("user", "create", "ben", "--role", "deployer", "--stack", "bar", "--file", file)
+    ben = Commands({**cluster.environ, "SKEP_CONFIG": str(tmp_path / "config.json")})
+    ben.skep("context", "import", file)
+    services = {"web": {"image": image, "deploy": {"replicas": 0}}}
+    (tmp_path / "bar.yml").write_text(json.dumps({"name": "bar", "services": services}))
+    ben.skep("stack", "deploy", "-c", str(tmp_path / "bar.yml"))
+
+    def read() -> dict[str, Any]:
+        result = ben.run("image", "outdated", "--format", "json", within_s=WITHIN_S)
+        (row,) = json.loads(result.stdout)
+        return {key: value for key, value in row.items() if key != "checked"}
+
+    alone = read()
+    deploy(cluster, "vault", web=image)
+    assert summarize(cluster, "vault") == (8, "newer_tag")
+    assert (read(), alone["newer_tag"]) == (alone, "1.1")
