@@ -27,6 +27,8 @@ class Principal(Struct, frozen=True, kw_only=True):
     """Whether a preview defined the work. A user's previews share a separate, smaller account."""
     only_stack: str = ""
     """If set, the user delegated the work with only the permissions of this stack's deployer."""
+    user_created_at_ns: int = 0
+    """If set, it distinguishes the user from a later one with the same name."""
 
     def limited_by(self, other: Principal) -> Principal:
         """Return the principal of work that two principals have defined: the less privileged."""

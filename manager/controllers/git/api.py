@@ -150,7 +150,10 @@ async def _plan_deploy(
 def _describe_error(error: ClientError) -> PlanError:
     message = error.message
     if isinstance(error, PermissionDenied) and not is_limited(current_caller.get()):
-        message += "; commits have a deployer's permissions, unless you add --privileged"
+        message += (
+            "; commits have a deployer's permissions, unless you add --privileged, which gives "
+            "control of the cluster to everyone who can push"
+        )
     return PlanError(code=to_call(error).code.name, message=message, details=pairs(error.details))
 
 

@@ -30,7 +30,7 @@ from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference, content_of
 from skep.domain.tasktext import Text
 from skep.domain.updates import find_obstacle, resolve_policy
-from skep.manager.database.store.core.authors import author_of, caller_principal
+from skep.manager.database.store.core.authors import author_of, caller_principal, identify_user
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images, released, shipments
@@ -626,7 +626,7 @@ def _find_spec_author(tx: Transaction, service: Service, principal: Principal) -
             for spec in current.spec.services
         )
     )
-    return principal if is_restored else caller_principal(tx.caller)
+    return principal if is_restored else identify_user(tx, caller_principal(tx.caller))
 
 
 def derive_principal(tx: Transaction, service: Service | None, spec: ServiceSpec) -> Principal:

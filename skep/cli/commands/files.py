@@ -20,6 +20,7 @@ from skep.client import Cluster
 from skep.domain.base import Pairs
 from skep.domain.ciphertext import find_encrypted_text
 from skep.domain.messages.files import ConfigView, SecretView
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES, SECRET_LIMIT_BYTES, ConfigSpec, SecretSpec
 from skep.explain.text import printable
 from skep.listing.docker import inspect_config, inspect_secret, timestamp
@@ -35,7 +36,7 @@ def create_config(options: FileCreateOptions) -> None:
     spec = ConfigSpec(name=options.name, data=data, labels=labels, is_template=is_template)
 
     async def script(cluster: Cluster) -> None:
-        print((await cluster.configs.create(spec)).config.id)
+        print((await cluster.configs.create(spec, stack=labeled_stack(labels))).config.id)
 
     session.run(options, script)
 
@@ -47,7 +48,7 @@ def create_secret(options: FileCreateOptions) -> None:
     spec = SecretSpec(name=options.name, data=data, labels=labels, is_template=is_template)
 
     async def script(cluster: Cluster) -> None:
-        print((await cluster.secrets.create(spec)).id)
+        print((await cluster.secrets.create(spec, stack=labeled_stack(labels))).id)
 
     session.run(options, script)
 

@@ -83,6 +83,8 @@ class GitSource(Object, frozen=True, kw_only=True):
     spec: GitSpec
     owner: str
     """The user on whose behalf commits are deployed, such as "deployer anna"."""
+    owner_created_at_ns: int = 0
+    """Distinguishes `owner` from a later user with the same name."""
     is_privileged: bool = False
     """Whether an admin has let commits do more than a deployer of this stack can."""
     generation: int = 1
@@ -212,6 +214,8 @@ class StackKeys(Object, frozen=True, kw_only=True):
     """Valid only for the URL, CA and host key that the stack's `GitSource` has."""
     credentials_owner: str = ""
     """The user who supplied `credentials`."""
+    credentials_owner_created_at_ns: int = 0
+    """Distinguishes `credentials_owner` from a later user with the same name."""
     webhook_secret: str = ""
     pending: PendingDeploy | None = None
     release_digest: bytes = b""

@@ -270,6 +270,31 @@ def test_deployer_inherits_nothing_from_an_admin(shell: Shell, git: GitServer) -
     assert shell.skep("stack follow shop -y --branch other") == 5
 
 
+def test_new_user_with_the_same_name_only_borrows_credentials(shell: Shell, git: GitServer) -> None:
+    act_as(shell)
+    follow_private(shell, git)
+    assert shell.skep("stack follow shop -y --branch own") == 0, shell.err
+    shell.cluster.delete(next(user for user in shell.cluster.all(User) if user.id == "anna"))
+    act_as(shell)
+    for flags, code in (("--branch other", 5), ("", 0), ("--branch other", 5)):
+        assert shell.skep(f"stack follow shop -y {flags}") == code, shell.err
+    assert "a removed user" in shell.err
+
+
+def test_error_says_how_to_give_a_secret_to_the_stack(shell: Shell, git: GitServer) -> None:
+    text = (
+        "services: {web: {image: base, secrets: [key]}}\nsecrets: {key: {external: true, name: %s}}"
+    )
+    file = shell.file("password", "key")
+    assert shell.skep(f"secret create key {file}") == 0
+    git.commit(text % "key")
+    assert shell.skep(f"{FOLLOW} -y") == 5
+    advice = shell.err.partition("skep secret create")[2].partition(";")[0]
+    assert shell.skep(f"secret create {advice.replace('FILE', str(file))}") == 0, shell.err
+    git.commit(text % "shop_NAME")
+    assert shell.skep(f"{FOLLOW} -y") == 0, shell.err
+
+
 def test_other_stacks_are_denied_before_any_read(shell: Shell, git: GitServer) -> None:
     act_as(shell, stack="bank")
     for line in (f"{FOLLOW} -y", "stack unfollow shop", "stack recipient shop"):

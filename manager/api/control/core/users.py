@@ -23,6 +23,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.identity import authority
 from skep.identity.certificates import key_digest, read_caller
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core.authors import ROOT_USER
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity.core.joining import record_certificate
@@ -87,6 +88,8 @@ def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
         Rejected: The quota or port lists are invalid.
         CallError: The user does not exist.
     """
+    if request.ref == ROOT_USER and tx.get(User, ROOT_USER) is None:
+        tx.create(User(id=ROOT_USER, role=UserRole.DEPLOYER))
     user = find_user(tx, request.ref)
     for name in request.quota.__struct_fields__:
         if getattr(request.quota, name) < 0:
@@ -179,6 +182,8 @@ def _check_patterns(role: UserRole, field: str, patterns: tuple[str, ...]) -> No
 
 
 def _issue(tx: Transaction, user: User, public_key: bytes) -> IssuedIdentity:
+    if user.id == ROOT_USER:
+        raise failed_precondition(f"{ROOT_USER} only has limits, and cannot have a certificate")
     issuer = next(iter(tx.all(Authority)), None)
     if issuer is None:
         raise failed_precondition(

@@ -232,10 +232,15 @@ def _find_author(view: View, stack: Stack, moving: Sequence[Service]) -> Princip
     This is the author of the whole spec, because `Revision.principal` stays with a user who has
     been removed, and does not record who added the key. While a repository defines the services,
     an update has the same permissions as a commit, so it follows a new owner or a revoked grant.
+    From a pause until the next release, a deployer's spec keeps that deployer's permissions. An
+    admin's spec may then still be a commit's, and so keeps the limit.
     """
-    if (source := view.get(GitSource, stack.name)) is not None and not source.paused_by:
-        return caller_principal(delegate(source.owner, source.delegation))
     rows = filter(None, (_get_revision(view, service) for service in moving))
     authors = [row.spec_author for row in sorted(rows, key=lambda row: -row.number)]
     limited = (author for author in authors if not author.is_admin)
-    return next(limited, authors[0] if authors else UNKNOWN_PRINCIPAL)
+    author = next(limited, authors[0] if authors else UNKNOWN_PRINCIPAL)
+    source = view.get(GitSource, stack.name)
+    if source is None or (not author.is_admin and (source.paused_by or not source.current_release)):
+        return author
+    owner = caller_principal(delegate(source.owner, source.delegation))
+    return replace(owner, user_created_at_ns=source.owner_created_at_ns)

@@ -16,7 +16,7 @@ from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import ServiceSpec, StackSpec, with_digest_of
 from skep.errors import CallError, Code
 from skep.manager.controllers.auto_update.core.plan import Update, plan_updates
-from skep.manager.database.store.core.authors import caller_principal
+from skep.manager.database.store.core.authors import caller_principal, delegate, is_removed
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -29,12 +29,18 @@ def complete_request(tx: Transaction, request: DeployStackRequest) -> DeployStac
     """Return the partial deploy of the update that is due in a stack.
 
     Raises:
-        CallError: No update is due on behalf of the transaction's caller.
+        CallError: No update is due on behalf of the transaction's caller, or its user is gone.
     """
     stack = tx.named(Stack, request.spec.name)
     update = None if stack is None else plan_updates(tx, stack, tx.now_ns).update
-    if stack is None or update is None or update.author.user != caller_principal(tx.caller).user:
+    if stack is None or update is None or not _is_caller(tx, update):
         raise CallError(Code.FAILED_PRECONDITION, "no image update is due", {NOT_DUE: "true"})
+    if is_removed(tx, update.author):
+        raise CallError(
+            Code.PERMISSION_DENIED,
+            f"user {update.author.user!r} has been removed, and the new user with that name does "
+            "not inherit their updates",
+        )
     current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     return DeployStackRequest(
         request_id=request.request_id,
@@ -44,6 +50,14 @@ def complete_request(tx: Transaction, request: DeployStackRequest) -> DeployStac
         git_commit="" if current is None else current.git_commit,
         is_dirty=current is not None and current.is_dirty,
     )
+
+
+def _is_caller(tx: Transaction, update: Update) -> bool:
+    """Return whether the caller still has exactly the permissions of an update's author."""
+    assert tx.caller is not None, update
+    assert tx.caller.delegation is not None, update
+    expected = delegate(update.author, tx.caller.delegation)
+    return caller_principal(expected) == caller_principal(tx.caller)
 
 
 def _build_spec(stack: Stack, update: Update) -> StackSpec:

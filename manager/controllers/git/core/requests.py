@@ -17,7 +17,12 @@ from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.controllers.git.core import urls
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import author_of, is_limited
+from skep.manager.database.store.core.authors import (
+    author_of,
+    caller_principal,
+    identify_user,
+    is_limited,
+)
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.ownership import denied
@@ -72,6 +77,7 @@ def write_source(
         source,
         spec=spec,
         owner=author,
+        owner_created_at_ns=_identify_caller(tx)[1],
         is_privileged=is_privileged,
         generation=source.generation + 1,
         confirmed_commit=request.confirmed_commit,
@@ -81,6 +87,10 @@ def write_source(
     _put(tx, source)
     _put(tx, replace(keys, webhook_secret=keys.webhook_secret or webhook_secret))
     return source, tuple(warnings)
+
+
+def _identify_caller(tx: Transaction) -> tuple[str, int]:
+    return author_of(tx), identify_user(tx, caller_principal(tx.caller)).user_created_at_ns
 
 
 def _resolve_spec(old: GitSource | None, request: FollowStackRequest) -> GitSpec:
@@ -102,18 +112,26 @@ def _resolve_credentials(
     tx: Transaction, keys: StackKeys, source: GitSource | None, request: FollowStackRequest
 ) -> StackKeys:
     """Return the keys with the credentials that may be sent to the requested server."""
+    caller = _identify_caller(tx)
     if request.credentials is not None:
-        return replace(keys, credentials=request.credentials, credentials_owner=author_of(tx))
+        return replace(
+            keys,
+            credentials=request.credentials,
+            credentials_owner=caller[0],
+            credentials_owner_created_at_ns=caller[1],
+        )
     if keys.credentials == NO_CREDENTIALS:
         return keys
     if source is None or _identify_server(source.spec) != _identify_server(request.spec):
         return replace(keys, credentials=NO_CREDENTIALS, credentials_owner="")
     # Other parts of the repository may not be meant for this stack's deployers.
-    is_borrowed = is_limited(tx.caller) and keys.credentials_owner != author_of(tx)
+    owner = keys.credentials_owner, keys.credentials_owner_created_at_ns
+    is_borrowed = is_limited(tx.caller) and owner != caller
     if is_borrowed and _identify_files(source.spec) != _identify_files(request.spec):
+        who = "a removed user with your name" if owner[0] == caller[0] else owner[0]
         raise denied(
-            f"the stored credentials belong to {keys.credentials_owner}; to follow another "
-            "branch, tag, file or profile, give your own credentials"
+            f"the stored credentials belong to {who}; to follow another branch, tag, file or "
+            "profile, give your own credentials"
         )
     return keys
 

@@ -25,8 +25,11 @@ SCHEDULE = "schedule"
 UNKNOWN_USER = UNKNOWN_PRINCIPAL.user
 """Placeholder name for a missing author. It is not a valid user name."""
 
-ROOT_USER = "(root)"
-"""The deployer to which root on a manager's machine delegates. It is not a valid user name."""
+ROOT_USER = "@root"
+"""The deployer to which root on a manager's machine delegates. It is not a valid user name.
+
+It has a row only while an admin has changed its limits, and never a certificate.
+"""
 
 _DELEGATED = re.compile(r"(.+) \((\w+) (of|limited to) (\S+)\)")
 
@@ -75,12 +78,28 @@ def find_user(view: View, name: str, only_stack: str = "") -> User | None:
 
     With `only_stack`, the result is a deployer of that stack, or None if the user cannot change it.
     """
-    user = User(id=name, role=UserRole.DEPLOYER) if name == ROOT_USER else view.get(User, name)
+    user = view.get(User, name)
+    if user is None and name == ROOT_USER:
+        user = User(id=name, role=UserRole.DEPLOYER)
     if user is None or not only_stack:
         return user
     if user.role is UserRole.VIEWER or not user.covers(only_stack):
         return None
     return replace(user, role=UserRole.DEPLOYER, stacks=(only_stack,))
+
+
+def identify_user(view: View, principal: Principal) -> Principal:
+    """Return a principal that does not apply to a later user with the same name."""
+    user = None if principal.user == ROOT_USER else view.get(User, principal.user)
+    return principal if user is None else replace(principal, user_created_at_ns=user.created_at_ns)
+
+
+def is_removed(view: View, principal: Principal) -> bool:
+    """Return whether a principal's user has been removed, even if the name is in use again."""
+    if not principal.user:
+        return False
+    user = find_user(view, principal.user)
+    return user is None or principal.user_created_at_ns not in (0, user.created_at_ns)
 
 
 def delegate(author: str | Principal, delegation: Delegation) -> Caller:

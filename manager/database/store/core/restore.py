@@ -58,9 +58,11 @@ def build_restored_database(
         settings = settings or BackupSettings(id=SETTINGS_ID)
         new.tables.put(replace(settings, is_paused=True, restored_at_ns=now_ns, node_labels=()))
     # Managers authenticate callers even before a leader is elected.
-    new.tables.put(
-        User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_at_ns=now_ns, updated_at_ns=now_ns)
-    )
+    admin = new.tables.get(User, FIRST_ADMIN)
+    if admin is None or admin.role is not UserRole.ADMIN:
+        new.tables.put(
+            User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_at_ns=now_ns, updated_at_ns=now_ns)
+        )
     return new
 
 

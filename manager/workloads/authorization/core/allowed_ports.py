@@ -134,14 +134,16 @@ def _list_inherited_ports(view: View, stack: Stack, name: str) -> Iterator[Port]
 def change_allowed_ports(user: User, added: str, removed: str) -> User:
     """Return the user with ports added and removed, both given as lists such as "80,8000-8099".
 
+    An admin's ports apply to deploys from Git that have a deployer's permissions.
+
     Raises:
-        Rejected: The user is not a deployer, a list is invalid, a port is in both lists, an added
+        Rejected: The user is a viewer, a list is invalid, a port is in both lists, an added
             range has only reserved ports, or the result has too many ranges.
     """
     if not added and not removed:
         return user
     field = "ports_added" if added else "ports_removed"
-    if user.role is not UserRole.DEPLOYER:
+    if user.role is UserRole.VIEWER:
         raise Rejected(
             f"ref: user {user.id!r} is not a deployer; only deployers have allowed ports",
             field="ref",

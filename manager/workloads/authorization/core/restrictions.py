@@ -23,6 +23,7 @@ from skep.domain.rows.objects import Cluster, Config, Network, ProcessPolicy, Se
 from skep.domain.rows.users import User
 from skep.domain.spec.preview import READ_ONLY
 from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.orchestration.services.previews import is_offered
 from skep.manager.orchestration.services.revisions import files_of
@@ -104,6 +105,11 @@ def list_own_restrictions(owners: Owners, user: User, service: Service) -> Itera
         if not is_shared and not _may_use(owners, user, service, stack, f"{kind}:{name}"):
             description = describe_object(kind, name, stack)
             message = f"{describe_limits(user)}; service {service.name!r} uses {description}"
+            if stack == "" and (own := owners.stack_of(service)):
+                message += (
+                    ": define it in the stack file, or create one for this stack: skep secret "
+                    f"create --label {STACK_LABEL}={own} {own}_NAME FILE"
+                )
             data = ADMIN_ONLY if stack is None else DataRestriction(stacks=(stack,))
             yield Restriction((kind, stack or "", family), description, message, data=data)
 

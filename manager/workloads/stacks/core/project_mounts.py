@@ -32,7 +32,7 @@ from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, Mou
 from skep.domain.storage import normalize_path, storage_of
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import is_limited
+from skep.manager.database.store.core.authors import ROOT_USER, is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.permissions import is_admin_service
@@ -232,7 +232,8 @@ def check_read_only_paths(
     mounts = [(spec.name, mount) for spec in specs for mount in spec.task.run.mounts]
     written = {mount.source for _, mount in mounts if not mount.is_read_only}
     has_deployers = any(
-        user.role is UserRole.DEPLOYER and user.covers(stack.name) for user in tx.all(User)
+        user.role is UserRole.DEPLOYER and user.id != ROOT_USER and user.covers(stack.name)
+        for user in tx.all(User)
     )
     for name, mount in mounts:
         if mount.project is None or mount.kind is not MountKind.VOLUME or mount.source in written:

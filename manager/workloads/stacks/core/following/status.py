@@ -8,7 +8,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
-from skep.manager.database.store.core.authors import find_user, principal_of
+from skep.manager.database.store.core.authors import find_user, is_removed, principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.resources.core.outcomes import (
@@ -79,12 +79,12 @@ def is_overdue(polled_at_ns: int | None, now_ns: int) -> bool:
 
 def find_owner_problem(view: View, source: GitSource) -> str:
     """Return why nothing can be deployed on behalf of a source's owner, or ""."""
-    owner = principal_of(source.owner)
+    owner = replace(principal_of(source.owner), user_created_at_ns=source.owner_created_at_ns)
     if not owner.user:
         return ""
     user = find_user(view, owner.user)
     is_same = user is not None and user.role.certificate_role.is_limited != owner.is_admin
-    if is_same and find_user(view, owner.user, source.id) is not None:
+    if is_same and not is_removed(view, owner) and find_user(view, owner.user, source.id):
         return ""
     return (
         f"{source.owner} has been removed, or can no longer deploy this stack; to take it over: "

@@ -38,6 +38,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.files import remove_unused
 from skep.manager.workloads.stacks.core.following.status import (
     find_outcome,
+    find_owner_problem,
     follow_command,
     is_awaiting_resume,
 )
@@ -110,7 +111,7 @@ def _record_step(tx: Transaction, name: str, request: Struct, response: Struct) 
 def _is_wanted(tx: Transaction, source: GitSource, pending: PendingDeploy, request: Struct) -> bool:
     if isinstance(request, DeployStackRequest) and request.git_commit != pending.commit:
         return False
-    is_active = not source.paused_by and not is_awaiting_resume(tx)
+    is_active = not (source.paused_by or is_awaiting_resume(tx) or find_owner_problem(tx, source))
     return is_active and pending.generation == source.generation
 
 

@@ -282,6 +282,20 @@ def test_removed_or_demoted_owner_stops_deploys(shop: Following) -> None:
     assert (shop.version, shop.git.reads) == ("v1", reads)
 
 
+def test_limits_of_root_can_be_changed_as_the_error_says(shop: Following) -> None:
+    shop.start(owner="manager m1")
+    shop.push(compose("v2", "ports: ['80:80']"))
+    advice = shop.wait_for("rejected").partition("skep user limit")[2]
+    assert shop.shell.skep(f"user limit {advice}") == 0, shop.shell.err
+    shop.follow()
+    shop.wait_for("following")
+    assert shop.shell.skep("user limit @root --tasks 1") == 0
+    shop.push(compose("v3", "deploy: {replicas: 2}"))
+    assert "skep user limit @root --tasks" in shop.wait_for("rejected")
+    assert shop.shell.skep(f"user rotate @root --file {shop.shell.file('')}.new") != 0
+    assert "cannot have a certificate" in shop.shell.err
+
+
 def test_other_unattended_deploys_neither_pause_nor_hide_a_failure(shop: Following) -> None:
     shop.start()
     shop.push(compose("bad"))

@@ -147,7 +147,7 @@ def test_poll_changes_only_its_own_document() -> None:
     [
         ("deployer anna (GitDeploy limited to shop)", "deployer anna via Git"),
         ("admin anna (ImageUpdate of shop)", "admin anna via image update"),
-        ("deployer (root) (GitDeploy limited to shop)", "deployer (root) via Git"),
+        ("deployer @root (GitDeploy limited to shop)", "deployer @root via Git"),
         ("deployer anna", "deployer anna"),
     ],
 )

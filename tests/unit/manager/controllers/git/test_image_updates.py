@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.base import ClusterId
+from skep.domain.rows.objects import Revision
 from skep.domain.rows.users import User, UserRole
 from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.database.store.core.command import Database
+from skep.manager.database.store.core.restore import build_restored_database
+from skep.manager.workloads.stacks.core.following.status import find_owner_problem
 from tests.support.inprocess.agents import Exit
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.controllers.git.following import Following, compose
@@ -34,6 +39,13 @@ def move_tag(shop: Following) -> bool:
     assert shop.shell.skep("image outdated") == 8, shop.shell.out
     shop.cluster.advance(65)
     return get_digest(shop) != before
+
+
+def act_as_new_anna(shop: Following) -> None:
+    if old := shop.cluster.tables.get(User, "anna"):
+        shop.cluster.delete(old)
+    shop.cluster.put(User(id="anna", role=UserRole.DEPLOYER, serials=("1",)))
+    shop.cluster.act_as("anna")
 
 
 def test_update_does_not_pause_and_a_commit_does_not_undo_it(shop: Following) -> None:
@@ -73,6 +85,62 @@ def test_updates_lose_a_revoked_grant(shop: Following) -> None:
     status = shop.cluster.service("shop_web").auto_update
     assert status is not None
     assert "only admins" in status.error
+
+
+def test_pause_does_not_bring_back_a_revoked_grant(shop: Following) -> None:
+    shop.git.push({"compose.yaml": updated(web="cap_add: [SYS_ADMIN]")})
+    follow = "stack follow shop https://git.example.com/shop -y"
+    for flags in ("--privileged", ""):
+        assert shop.shell.skep(f"{follow} {flags}") == 0, shop.shell.err
+    shop.cluster.put(shop.source, paused_by="manual deploy by deployer anna")
+    assert not move_tag(shop)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_deployers_change_does_not_get_the_grant(shop: Following, is_resumed: bool) -> None:
+    shop.git.push({"compose.yaml": updated()})
+    assert shop.shell.skep("stack follow shop https://git.example.com/shop -y --privileged") == 0
+    act_as_new_anna(shop)
+    assert shop.shell.skep(f"stack deploy -c {shop.shell.file(updated('v2'))} shop") == 0
+    if is_resumed:
+        shop.git.error = "connection refused"
+        shop.follow()
+    assert move_tag(shop)
+    authors = (row.spec_author for row in shop.cluster.all(Revision) if row.number > 1)
+    assert {author.user for author in authors} == {"anna"}
+
+
+@pytest.mark.parametrize("is_following", [True, False])
+def test_new_user_with_the_same_name_inherits_nothing(shop: Following, is_following: bool) -> None:
+    shop.git.push({"compose.yaml": updated()})
+    command = f"stack deploy -c {shop.shell.file(updated())} shop"
+    command = "stack follow shop https://git.example.com/shop -y" if is_following else command
+    act_as_new_anna(shop)
+    assert shop.shell.skep(command) == 0, shop.shell.err
+    assert move_tag(shop)
+
+    act_as_new_anna(shop)
+    assert shop.shell.skep("service scale shop_web=2") == 0, shop.shell.err
+    assert not move_tag(shop)
+    assert "has been removed" in str(shop.cluster.service("shop_web").auto_update)
+    if is_following:
+        shop.push(updated("v2"))
+        assert "has been removed" in shop.wait_for("poll_failed")
+        assert shop.version == "v1"
+    assert shop.shell.skep(command) == 0, shop.shell.err
+    assert move_tag(shop)
+
+
+def test_restore_keeps_the_first_admin(shop: Following) -> None:
+    assert shop.shell.skep("user limit admin --ports-add 80") == 0
+    shop.git.push({"compose.yaml": updated()})
+    assert shop.shell.skep("stack follow shop https://git.example.com/shop -y") == 0
+    old = Database()
+    for row in (*shop.cluster.all(User), shop.source):
+        old.tables.put(row)
+    tables = build_restored_database(old, ClusterId("new"), 0, shop.cluster.wall_ns()).tables
+    assert not find_owner_problem(tables, shop.source)
+    assert [user.ports for user in tables.all(User)] == ["80,1024-65535"]
 
 
 def test_update_waits_until_a_revert_is_ruled_out(
