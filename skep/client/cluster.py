@@ -577,14 +577,15 @@ async def tail_task_logs(
 ) -> tuple[list[LogLine], str]:
     """Return a task's last `count` log lines, oldest first, and any read errors as text.
 
-    This waits at most 10 seconds and never raises, because the caller is already reporting a more
-    important error.
+    The secrets of the task's variables are redacted. This waits at most 10 seconds and never
+    raises, because the caller is already reporting a more important error.
     """
     lines: list[LogLine] = []
     problems: list[str] = []
 
     async def read() -> None:
-        async with aclosing(cluster.logs(tasks=(task_id,), tail=count)) as events:
+        request = ReadLogsRequest(tasks=(task_id,), tail=count, hide_secrets=True)
+        async with aclosing(streams.logs(cluster._caller, request)) as events:
             async for event in events:
                 lines.extend(event.lines)
                 del lines[:-count]

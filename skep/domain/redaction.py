@@ -20,10 +20,19 @@ _TEXT_LIMIT = 8192
 
 def redact(values: Iterable[str], text: str) -> str:
     """Return the start of a text, with the values and their recognizable parts replaced."""
-    text = text[:_TEXT_LIMIT]
+    return redact_each(values, (text,))[0]
+
+
+def redact_each(values: Iterable[str], texts: Iterable[str]) -> list[str]:
+    """Apply `redact` to several texts."""
     parts = {part for value in values for part in _list_parts(value)}
+    lengths = {len(part) for part in parts}
+    return [_replace(parts, lengths, text[:_TEXT_LIMIT]) for text in texts]
+
+
+def _replace(parts: set[str], lengths: set[int], text: str) -> str:
     is_secret = [False] * len(text)
-    for length in {len(part) for part in parts}:
+    for length in lengths:
         for start in range(len(text) - length + 1):
             if text[start : start + length] in parts:
                 is_secret[start : start + length] = [True] * length

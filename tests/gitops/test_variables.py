@@ -140,6 +140,35 @@ def test_a_check_that_prints_the_secret_does_not_put_it_in_errors(
     cluster.skep("stack", "rm", name, within_s=WITHIN_S)
 
 
+@pytest.mark.parametrize("engine", ENGINES)
+def test_errors_quote_logs_without_secrets(
+    cluster: LocalCluster, tmp_path: Path, engine: str
+) -> None:
+    name, script = f"loud{engine}", "echo cannot log in with $$PASSWORD; exit 1"
+    (tmp_path / "db").write_text(CANARY)
+    cluster.skep("secret", "create", name, str(tmp_path / "db"))
+    secret = {"external": True, "name": name}
+    cluster.skep("deploy", "-c", write_stack(tmp_path, name, secret, **ENGINES[engine]))
+    path = write_stack(tmp_path, name, secret, command=["sh", "-c", script], **ENGINES[engine])
+    for command in (("deploy", "-c", path), ("service", "wait", f"{name}_web")):
+        result = cluster.run(*command, within_s=WITHIN_S)
+        assert "    cannot log in with [skep:redacted]" in result.stderr
+        assert CANARY not in result.stdout + result.stderr
+    cluster.skep("stack", "rm", name, within_s=WITHIN_S)
+
+
+def test_a_failed_hook_is_recorded_without_secrets(cluster: LocalCluster, tmp_path: Path) -> None:
+    hooks = [{"command": ["sh", "-c", "echo denied $$PASSWORD; exit 1"]}]
+    cluster.skep("deploy", "-c", write_stack(tmp_path, "hook", {"content": CANARY}, image=BUSYBOX))
+    path = write_stack(tmp_path, "hook", {"content": CANARY}, image=BUSYBOX, post_start=hooks)
+    result = cluster.run("deploy", "-c", path, within_s=WITHIN_S)
+    assert "denied [skep:redacted]" in result.stderr
+    assert CANARY not in result.stdout + result.stderr
+    search = ("grep", "-rlE", f"code 1: denied {CANARY}", cluster.home)
+    assert subprocess.run(search, capture_output=True, check=False).stdout == b""
+    cluster.skep("stack", "rm", "hook", within_s=WITHIN_S)
+
+
 def test_a_config_that_includes_a_secret_variable_stays_in_memory(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

@@ -26,6 +26,7 @@ from skep.domain.messages.session import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code
+from skep.manager.api.logs.core.secrets import hide_secrets
 from skep.manager.api.logs.core.selector import select, selected_tasks
 from skep.manager.api.logs.core.subscription import LogSubscription, NodeRequest
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
@@ -206,6 +207,8 @@ class LogBroker:
         if event is None:
             return False
         reader.has_capacity.set()
+        if reader.subscription.hides_secrets:
+            event = hide_secrets(self._store.tables, event)
         await stream.send(codec.encode(event))
         return True
 

@@ -38,7 +38,7 @@ from skep.cli.parser.stack import (
     StackTasksOptions,
 )
 from skep.cli.terminal import output
-from skep.cli.views import convergence, shown
+from skep.cli.views import shown
 from skep.cli.views.deploy import Changes, list_failing_routes, url_lines
 from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, read_checkout
@@ -53,7 +53,6 @@ from skep.domain.messages.control import (
 )
 from skep.domain.project import part_prefix
 from skep.domain.rows.objects import Volume
-from skep.domain.secret_variables import variable_secrets
 from skep.explain import images
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
@@ -187,18 +186,7 @@ async def deploy_and_wait(
         response = replace(response, image_problems=())
     if options.ignore_orphans:
         response = replace(response, retained=())
-    try:
-        return await report_and_wait(cluster, response, options)
-    except Failure as failure:
-        failure.evidence = convergence.redact_logs(failure.evidence, _list_secret_values(stack))
-        raise
-
-
-def _list_secret_values(stack: ParsedStack) -> list[str]:
-    """Return the values that a stack's files give to the secrets in its variables."""
-    runs = (spec.task.run for spec in stack.spec.services)
-    names = {use.name for run in runs for use in variable_secrets(run).values()}
-    return [item.data.decode(errors="replace") for item in stack.secrets if item.name in names]
+    return await report_and_wait(cluster, response, options)
 
 
 def print_urls(view: StackView) -> None:

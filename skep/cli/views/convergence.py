@@ -17,7 +17,6 @@ from skep.client.convergence import ROLLBACK_STATES, is_unschedulable
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.logs import LogLine
-from skep.domain.redaction import redact
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, ProblemCode
@@ -35,7 +34,6 @@ from skep.explain.text import join_names, printable, short_id
 LINES_SHOWN = 10
 # When many services fail, show the logs of only the first few.
 TASKS_SHOWN = 3
-_LOG_INDENT = "    "
 
 Step = tuple[str, str]
 """A suggested command and its description."""
@@ -282,20 +280,12 @@ def evidence(
     if lines:
         result.append(f"recent logs of {task.name} (task {short_id(task.id)}){location}:")
         result += [
-            _LOG_INDENT + printable(line.text.decode(errors="backslashreplace").expandtabs())
+            "    " + printable(line.text.decode(errors="backslashreplace").expandtabs())
             for line in lines
         ]
     elif problem:
         result.append(printable(f"cannot read the recent logs of {task.name}{location}: {problem}"))
     return result
-
-
-def redact_logs(lines: Iterable[str], secrets: Sequence[str]) -> tuple[str, ...]:
-    """Remove secrets from the logs in `evidence`, which often ends up in the output of CI."""
-    return tuple(
-        redact(secrets, line) if secrets and line.startswith(_LOG_INDENT) else line
-        for line in lines
-    )
 
 
 def next_steps(

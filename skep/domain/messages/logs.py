@@ -36,6 +36,10 @@ class ReadLogsRequest(Struct, frozen=True, kw_only=True):
     include_replaced: bool = False
     stacks: tuple[str, ...] = ()
     """Include all retained tasks of all services in these stacks."""
+    hide_secrets: bool = False
+    """Redact the secrets of each task's variables, for lines that are quoted in an error. This
+    also truncates long lines.
+    """
 
 
 class LogLine(Struct, frozen=True, kw_only=True):

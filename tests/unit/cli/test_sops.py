@@ -8,8 +8,7 @@ from base64 import b64encode
 import pytest
 
 from skep import client
-from skep.cli.cluster import stack_wait
-from skep.cli.errors import Exit, Failure
+from skep.cli.errors import Exit
 from skep.client.adapters import stackfiles
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.spec.service import DOCKER
@@ -129,19 +128,6 @@ def test_the_printed_stack_does_not_take_a_value_from_another_file(project: Shel
     project.file(project.out, "compose.yaml")
     assert project.skep(PREVIEW) == Exit.USAGE
     assert "variable 'prod.env:PW' is not set" in project.err
-
-
-def test_a_failed_deploy_quotes_logs_without_secrets(
-    project: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def fail(*_: object, **__: object) -> None:
-        failure = Failure("web failed")
-        failure.evidence = ("recent logs of web.1:", "    cannot reach db://app:canary@db")
-        raise failure
-
-    monkeypatch.setattr(stack_wait, "wait", fail)
-    assert project.skep(PREVIEW) == Exit.ERROR
-    assert "cannot reach db://app:[skep:redacted]@db" in project.err
 
 
 @pytest.mark.parametrize("secrets", ["{}", "{db: {file: missing}}", "{db: {environment: UNSET}}"])

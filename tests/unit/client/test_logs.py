@@ -119,7 +119,7 @@ def test_tail_task_logs_returns_last_lines_or_problem(cluster: InProcessCluster)
     async def script(sdk: Cluster) -> None:
         reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
         stream = await cluster.transport.stream(0)
-        assert sent_request(stream) == ReadLogsRequest(tasks=("t1",), tail=2)
+        assert sent_request(stream) == ReadLogsRequest(tasks=("t1",), tail=2, hide_secrets=True)
         inject(stream, event("a"), event("b"), event("c"), None)
         lines, problem = await reading
         assert ([line.text for line in lines], problem) == ([b"b", b"c"], "")

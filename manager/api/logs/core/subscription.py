@@ -110,6 +110,11 @@ class LogSubscription:
         """The requests that can still produce pages."""
         return tuple(self._requests.values())
 
+    @property
+    def hides_secrets(self) -> bool:
+        """Whether the client has asked for lines without secrets."""
+        return self._request.hide_secrets
+
     def poll(
         self, now: float, view: View, sessions: Callable[[NodeId], SessionId | None]
     ) -> list[NodeRequest]:

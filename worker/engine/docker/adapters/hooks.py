@@ -16,6 +16,7 @@ from typing import Any
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.logs import LogLine
 from skep.domain.options.templates import expand_run
+from skep.domain.redaction import redact
 from skep.domain.spec.service import RunSpec
 from skep.errors import Rejected, Retryable
 from skep.runtime.backoff import next_delay
@@ -111,6 +112,7 @@ class HookRunner:
             with contextlib.suppress(TimeoutError):
                 await self._env.clock.within(OUTPUT_DRAIN_S, asyncio.wait((reading,)))
         reason = _describe_failure(int(state["ExitCode"]), bytes(output).decode(errors="replace"))
+        reason = redact(hook.secrets.values(), reason) if hook.secrets else reason
         await self._work.run_shielded(
             name, self._save_hook(task, replace(hook_record, reason=reason))
         )

@@ -11,8 +11,9 @@ import pytest
 
 from skep.api import codec
 from skep.client import connect
+from skep.client.cluster import tail_task_logs
 from skep.client.errors import Unavailable
-from skep.domain.base import ClusterId, NodeId, SessionId, TaskId
+from skep.domain.base import ClusterId, NodeId, SecretId, SessionId, TaskId, replace
 from skep.domain.messages.logs import LogLine, LogStream
 from skep.domain.messages.session import (
     LOGS_FORMAT,
@@ -23,8 +24,11 @@ from skep.domain.messages.session import (
     LogStreamRequest,
     TaskLogRequest,
 )
+from skep.domain.options.option import with_value
 from skep.domain.principal import CLUSTER_PRINCIPAL
+from skep.domain.rows.objects import Secret, Service
 from skep.domain.rows.states import TaskState
+from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.errors import CallError, Code
 from skep.manager.api.logs import service as readers
 from skep.manager.api.logs.service import READERS_LIMIT, TICK_S, LogBroker, poll_interval
@@ -36,7 +40,7 @@ from skep.runtime.env import Service as Served
 from skep.worker.requests.logs import LogPublisher
 from skep.worker.requests.running import REQUESTS_LIMIT
 from tests.sim.environment.world import World, simulate
-from tests.unit.manager.build import node, service, task
+from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.fake_raft import FakeRaft
 from tests.unit.worker.fakes import FakeEngine, FakeMachine
 
@@ -237,6 +241,31 @@ def test_reconnected_node_resumes_at_last_position() -> None:
         reading.cancel()
 
     run_scenario(body)
+
+
+def test_quoted_lines_have_no_secrets() -> None:
+    async def body(harness: Harness) -> None:
+        use = FileReference(name="db", id="k1", target="db", is_mounted=False)
+        spec = with_value(service_spec(), "task.run.secrets", (use,))
+        secret = Secret(id=SecretId("k1"), name="db", spec=SecretSpec(name="db", data=b"hunter2"))
+        await harness.update(lambda tx: tx.create(secret))
+        await harness.update(
+            lambda tx: tx.update(
+                replace(cast(Service, tx.get(Service, "s1")), spec=spec, task_revision=1)
+            )
+        )
+        harness.machines[NodeId("w1")].write("t-w1", 5, "db://app:hunter2@db")
+        async with connect((M1,), env=harness.env) as cluster:
+            [line], problem = await tail_task_logs(cluster, TaskId("t-w1"), 1)
+            assert (line.text, problem) == (b"db://app:[skep:redacted]@db", "")
+            everything: list[str] = []
+            await harness.read(everything)
+            assert "db://app:hunter2@db" in everything
+            await harness.update(lambda tx: tx.remove(Secret, "k1"))
+            lines, problem = await tail_task_logs(cluster, TaskId("t-w1"), 1)
+            assert (lines, "no longer stored" in problem) == ([], True)
+
+    run_scenario(body, range(1))
 
 
 def test_new_leader_resumes_at_last_position() -> None:
