@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from skep.client import Cluster
-from skep.domain.rows.git import PAUSE_WARNING, GitState
+from skep.client import ClientError, Cluster
+from skep.domain.rows.git import GitState
+from skep.explain.following import list_messages
 from skep.ui import canary, files, nodes, operations, services, stacks
 from skep.ui.calls import BadRequest, Params, Plan
 
@@ -54,10 +55,19 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> object:
             "is_dangerous": plan.is_dangerous,
             "details": plan.details,
         }
-    response = await plan.apply()
+    await plan.apply()
     # The plan has shown every other effect.
-    notes = (*getattr(response, "notes", ()), *getattr(response, "spec_notes", ()))
-    return {"notes": [note for note in notes if note.startswith(PAUSE_WARNING)]}
+    return {"notes": await _report_pause(cluster, plan)}
+
+
+async def _report_pause(cluster: Cluster, plan: Plan) -> list[str]:
+    """Return a warning if the deploys from Git of a stack that has just changed are paused."""
+    try:
+        views = await cluster.git.status(plan.redefines) if plan.redefines else ()
+    except ClientError:  # The change has been applied, and must not appear to have failed.
+        return []
+    paused = (view for view in views if view.state is GitState.PAUSED)
+    return [f"warning: {list_messages(view)[0]}" for view in paused]
 
 
 async def _warn_of_pause(cluster: Cluster, plan: Plan) -> list[str]:

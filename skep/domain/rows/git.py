@@ -12,8 +12,6 @@ from skep.domain.tasktext import Text, quote
 
 GIT_DEPLOY = "GitDeploy"
 """The `Delegation.action` of deploys from Git."""
-PAUSE_WARNING = "warning: deploys from Git are paused"
-"""The start of the note in the response to a manual change."""
 
 
 class GitSpec(Struct, frozen=True, kw_only=True):

@@ -21,7 +21,6 @@ from skep.domain.messages.control import (
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.git import (
     GIT_DEPLOY,
-    PAUSE_WARNING,
     AttemptState,
     GitAttempt,
     GitSource,
@@ -187,8 +186,8 @@ def _pause(tx: Transaction, name: str, change: str) -> list[str]:
         tx.update(replace(source, paused_by=f"{change} by {author_of(tx)}"))
     discard_pending(tx, name)
     return [
-        f"{PAUSE_WARNING} for stack {name}, so that they do not undo this change; to resume them: "
-        f"{follow_command(source)}"
+        f"warning: deploys from Git are paused for stack {name}, so that they do not undo this "
+        f"change; to resume them: {follow_command(source)}"
     ]
 
 

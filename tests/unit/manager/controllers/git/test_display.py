@@ -110,6 +110,8 @@ def test_pause_is_announced_and_shown(shop: Following, shell: Shell) -> None:
     for line in ("stack ls", "history -p shop", "why -p shop", "ps -p shop"):
         assert "deploys from Git are paused after a manual rollback" in run(shell, line)
     assert count_warnings("remove", "shop_web") == 0
+    assert count_warnings("scale", "shop_web", replicas=2, is_confirmed=True) == 0
+    assert count_warnings("edit", "shop_web", image="base", env="A=1", is_confirmed=True) == 1
 
 
 def test_errors_are_printable_and_redacted(shop: Following) -> None:
