@@ -9,10 +9,13 @@ from __future__ import annotations
 import hashlib
 import itertools
 import re
+from collections.abc import Iterable, Mapping
 
-from skep.domain.options.templates import VARIABLE_PATH, map_strings
+from skep.domain.options.template_parser import Branch, Call, Part
+from skep.domain.options.templates import VARIABLE_PATH, map_strings, parse_variable
 from skep.domain.secret_variables import format_reference
 from skep.domain.spec.service import RunSpec
+from skep.errors import Rejected
 from skep.stackfile.files import NAME_LIMIT, UNKNOWN, Files, Origin, ParsedFile
 from skep.stackfile.hidden import PLACEHOLDER, HiddenValue
 from skep.stackfile.plaintexts import escape_text, is_foreign_template
@@ -25,6 +28,7 @@ _DIGEST_LENGTH = 8
 
 def refer_to_secrets(cursor: Cursor, run: RunSpec, secrets: Files) -> RunSpec:
     """Return the spec with references instead of placeholders, and add their secrets."""
+    values: dict[Part, str] = {}
 
     def refer(match: re.Match[str]) -> str:
         hidden = cursor.source.decryptor.look_up(match["placeholder"])
@@ -35,20 +39,54 @@ def refer_to_secrets(cursor: Cursor, run: RunSpec, secrets: Files) -> RunSpec:
             )
         # A third brace would be read as a part of the reference.
         prefix = '{{"{"}}' if match["brace"] else ""
-        return prefix + format_reference(_add_secret(cursor, hidden, secrets))
+        key = _add_secret(cursor, hidden, secrets)
+        values[Call("secret", (key,))] = hidden.value or ""
+        return prefix + format_reference(key)
 
     def change(text: str, path: str) -> str:
         if not (VARIABLE_PATH.match(path) and PLACEHOLDER.search(text)):
             return text
-        if is_foreign_template(PLACEHOLDER.sub("?", text)):
-            text = escape_text(text)
+        is_foreign = is_foreign_template(PLACEHOLDER.sub("?", text))
         try:
-            return _REFERENCE.sub(refer, text)
+            result = _REFERENCE.sub(refer, escape_text(text) if is_foreign else text)
+            has_templates = "{{" in text and not is_foreign
+            plain = cursor.source.decryptor.resolve(text) if has_templates else None
+            if plain is not None and not _is_equivalent(plain, result, values):
+                raise SopsError(
+                    f"a template in '{path[:80]}' would trim or read an encrypted variable, which "
+                    "it cannot do to a secret; keep the variable outside the braces, and remove "
+                    "the '-' from any '{{-' or '-}}' next to it"
+                )
+            return result
         except SopsError as error:
             cursor.source.problems.add(cursor.error(str(error)))
             return ""
 
     return map_strings(run, change)
+
+
+def _is_equivalent(plain: str, referring: str, values: Mapping[Part, str]) -> bool:
+    """Return whether a template with references always expands like the one with their values."""
+    try:
+        expected = _flatten(parse_variable(plain), values)
+    except Rejected:  # The braces in a value are not a template once it is a secret.
+        return True
+    try:
+        return _flatten(parse_variable(referring), values) == expected
+    except Rejected:
+        return False
+
+
+def _flatten(parts: Iterable[Part], values: Mapping[Part, str]) -> str:
+    """Return a text that identifies a template, with the known secrets inserted."""
+
+    def show(part: Part) -> str:
+        if isinstance(part, Branch):
+            then, otherwise = _flatten(part.then, values), _flatten(part.otherwise, values)
+            return f"\0{(part.condition, then, otherwise)}"
+        return part if isinstance(part, str) else values.get(part, f"\0{part}")
+
+    return "".join(map(show, parts))
 
 
 def _add_secret(cursor: Cursor, hidden: HiddenValue, secrets: Files) -> str:

@@ -142,12 +142,17 @@ def _expand_variable(
     return _Scope(values, field, budget, look_up).render(_parse(text, field, budget, _IN_VARIABLES))
 
 
+def parse_variable(text: str) -> tuple[Part, ...]:
+    """Parse the templates in a variable's value. Raises Rejected."""
+    return _parse(text, "", None, _IN_VARIABLES)
+
+
 def list_secret_keys(text: str) -> tuple[str, ...]:
     """Return the secrets that a variable's value refers to, or none if its template is invalid."""
     if "{{" not in text or "secret" not in text:
         return ()
     try:
-        calls = calls_in(_parse(text, "", None, _IN_VARIABLES))
+        calls = calls_in(parse_variable(text))
     except Rejected:
         return ()
     return (*dict.fromkeys(str(call.arguments[0]) for call in calls if call.function == "secret"),)

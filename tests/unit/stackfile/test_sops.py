@@ -203,6 +203,27 @@ def test_errors_about_placeholders_are_printable(line: str) -> None:
     assert "PW" in error(web(line), {".env": PASSWORD})
 
 
+@pytest.mark.parametrize(
+    "value",
+    [
+        "$PW {{- .Task.Slot}}",
+        "{{.Task.Slot -}} $PW",
+        "{{if .Service.Labels.a}}$PW{{- end}}",
+        "{{`$PW`}}",
+        '{{if eq .Task.Slot "$PW"}}a{{end}}',
+    ],
+)
+def test_templates_cannot_trim_or_read_values(value: str) -> None:
+    files = {".env": encrypt_dotenv(f"PW=' {CANARY} '")}
+    message = error(web(f"environment: {{A: '{value}'}}"), files)
+    assert "a template in 'env.A' would trim or read an encrypted variable" in message
+
+
+def test_trimming_is_allowed_where_it_leaves_values_alone() -> None:
+    text = web("environment: {A: '$PW {{- if .Task.Slot -}} $PW {{- end}}'}")
+    assert len(read(text, {".env": PASSWORD}).secrets) == 1
+
+
 def test_keys_do_not_depend_on_values_or_on_other_variables() -> None:
     text = "services: {a: {image: x, env_file: a.env}, b: {image: x, env_file: b/a.env}}"
     first = read(text, {"a.env": PASSWORD, "b/a.env": PASSWORD})
