@@ -91,7 +91,8 @@ class FakeRepositories:
         (head,) = await self._look_up([request.remote])
         if head.error or head.commit == request.known_commit:
             return ReadResult(head=head)
-        return ReadResult(head=head, subject="Change it", stack=self._commits[head.commit](request))
+        stack, date = self._commits[head.commit](request), [*self._commits].index(head.commit) + 1
+        return ReadResult(head=head, subject="Change it", committed_at_s=date, stack=stack)
 
     async def _look_up(self, remotes: Sequence[Remote]) -> list[Head]:
         names = [remote.spec.url.rpartition("/")[2] for remote in remotes]

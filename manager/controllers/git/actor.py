@@ -147,7 +147,7 @@ class GitController(Reconciler):
         result = await self._guard(
             partial(self._read, source), lambda error: ReadResult(head=Head(error=error))
         )
-        read, options = Lookup(source, result.head, started_at_ns), None
+        read, options = Lookup(source, result.head, started_at_ns, result.committed_at_s), None
         outcome: bytes | Failure | None = None
         if result.stack is not None:
             try:

@@ -190,6 +190,8 @@ class PendingDeploy(Struct, frozen=True, kw_only=True):
     """Identifies the stack that the commit defines, including the content of its secrets."""
     file_ids: tuple[str, ...] = ()
     """The configs and secrets that have been created for it."""
+    committed_at_s: int = 0
+    """The committer's date, in seconds since the epoch, or 0 if it is unknown."""
 
     def __repr__(self) -> str:
         """Return the representation with the digest redacted."""
@@ -218,6 +220,8 @@ class StackKeys(Object, frozen=True, kw_only=True):
     pending: PendingDeploy | None = None
     release_digest: bytes = b""
     """The `PendingDeploy.digest` of `GitSource.release`. It would let a reader guess secrets."""
+    release_committed_at_s: int = 0
+    """The `PendingDeploy.committed_at_s` of the last commit that was deployed."""
 
     def __repr__(self) -> str:
         """Return the representation with the secrets redacted."""

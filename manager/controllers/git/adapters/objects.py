@@ -8,6 +8,7 @@ each request costs a round trip.
 from __future__ import annotations
 
 import io
+import re
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,6 +27,7 @@ PREFETCH_ENTRIES_LIMIT = 500
 _PREFETCH_FILTER = b"blob:limit=32768"
 # The memory for indexing an object.
 _OVERHEAD_BYTES = 300
+_COMMITTER = re.compile(rb"^committer .*> (\d{1,12}) [+-]\d+$", re.MULTILINE)
 _CORRUPT = (
     *(errors.ApplyDeltaError, errors.ChecksumMismatch, errors.FileFormatException, zlib.error),
     *(AssertionError, IndexError, KeyError, OverflowError, TypeError, ValueError),
@@ -55,6 +57,7 @@ class FetchedCommit:
         """The ID of the root directory."""
         self.subject = message.lstrip().partition(b"\n")[0].decode(errors="replace")
         """The first line of the commit message."""
+        self.committed_at_s = int(match[1]) if (match := _COMMITTER.search(headers)) else 0
 
     def list_tree(self, object_id: bytes) -> Mapping[bytes, TreeEntry]:
         if object_id not in self._trees:

@@ -15,7 +15,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from skep.domain.base import decoder, encode
+from skep.domain.base import decoder, encode, replace
 from skep.errors import BudgetExceeded, Rejected
 from skep.manager.controllers.git.adapters.https import HttpsConnection, IdleConnections
 from skep.manager.controllers.git.adapters.objects import FetchedCommit
@@ -176,8 +176,7 @@ def read(request: ReadRequest, read_stack: ReadStack) -> None:
                     break
                 _report(0, ReadResult(head=head))
                 if head.commit != request.known_commit:
-                    subject, stack = _read_commit(session, target, request, read_stack)
-                    _report(0, ReadResult(head=head, subject=subject, stack=stack))
+                    _report(0, _read_commit(session, target, head, request, read_stack))
                 return
             except (GitFailed, BudgetExceeded) as error:
                 failed_head, failure = head, error
@@ -188,20 +187,21 @@ def read(request: ReadRequest, read_stack: ReadStack) -> None:
 
 
 def _read_commit(
-    session: Session, target: Target, request: ReadRequest, read_stack: ReadStack
-) -> tuple[str, CommitStack]:
-    """Return the commit's subject and stack. Raise GitFailed if reading it may succeed later."""
-    subject = ""
+    session: Session, target: Target, head: Head, request: ReadRequest, read_stack: ReadStack
+) -> ReadResult:
+    """Return the result with the commit's stack. Raise GitFailed if reading may succeed later."""
+    result = ReadResult(head=head)
     try:
         commit = FetchedCommit(session, target)
-        subject, stack = commit.subject, read_stack(commit, commit.root, request)
+        result = replace(result, subject=commit.subject, committed_at_s=commit.committed_at_s)
+        stack = read_stack(commit, commit.root, request)
         if commit.failure is not None:
             raise commit.failure
     except BudgetExceeded as error:
         stack = reject_oversized(str(error), can_filter=session.can_filter)
     except Rejected as error:
         stack = CommitStack(errors=(str(error),))
-    return subject, stack
+    return replace(result, stack=stack)
 
 
 def main() -> int:

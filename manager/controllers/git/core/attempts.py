@@ -36,6 +36,7 @@ class Lookup(NamedTuple):
     source: GitSource
     head: Head
     started_at_ns: int
+    committed_at_s: int = 0
 
     @property
     def is_news(self) -> bool:
@@ -116,7 +117,12 @@ def record_read(tx: Transaction, read: Lookup, result: bytes | Failure | None) -
         attempt = replace(release, commit=commit, state=AttemptState.UNCHANGED)
         tx.update(replace(source, attempt=attempt, release=attempt))
         return False
-    pending = PendingDeploy(commit=commit, generation=source.generation, digest=result)
+    pending = PendingDeploy(
+        commit=commit,
+        generation=source.generation,
+        digest=result,
+        committed_at_s=read.committed_at_s,
+    )
     if keys is None:
         tx.create(StackKeys(id=source.id, owner=source.owner, pending=pending))
     else:

@@ -100,8 +100,10 @@ def validate_result(remote: Remote, result: ReadResult) -> ReadResult:
         raise ValueError("invalid head")
     if spec.reference not in ("", head.reference):
         raise ValueError("another reference")
+    if not 0 <= result.committed_at_s < 1 << 63:
+        raise ValueError("invalid date")
     stack = result.stack and _validate_stack(result.stack)
-    return ReadResult(head=head, subject=sanitize_line(result.subject, QUOTE_LIMIT), stack=stack)
+    return replace(result, subject=sanitize_line(result.subject, QUOTE_LIMIT), stack=stack)
 
 
 def _validate_stack(stack: CommitStack) -> CommitStack:

@@ -69,6 +69,8 @@ class ReadResult(Struct, frozen=True, kw_only=True):
     """Has an error if the commit could not be fetched, which may succeed later."""
     subject: str = ""
     """The first line of the commit message."""
+    committed_at_s: int = 0
+    """The committer's date, in seconds since the epoch, or 0 if it is unknown."""
     stack: CommitStack | None = None
     """Absent if `head` has an error or the known commit."""
 

@@ -6,7 +6,7 @@ The request has no `FileChoices`, so conflicts in writable mounts are rejected a
 from __future__ import annotations
 
 from skep.domain.messages.control import DeployStackResponse
-from skep.domain.rows.git import GitSource
+from skep.domain.rows.git import GitSource, PendingDeploy, StackKeys
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import ServiceSpec
@@ -25,7 +25,7 @@ RETRY, REJECT = "retry", "reject"
 
 
 def check_deploy(
-    tx: Transaction, source: GitSource, commit: str, response: DeployStackResponse
+    tx: Transaction, source: GitSource, pending: PendingDeploy, response: DeployStackResponse
 ) -> None:
     """Raise CallError unless the deploy of a commit, which `tx` has written, may be committed."""
     if response.stack.expires_at_ns is not None:
@@ -33,8 +33,8 @@ def check_deploy(
     for mount in response.mounts:
         if mount.kind is MountKind.BIND and mount.warning:
             raise _error(REJECT, mount.warning)
-    if source.current_release is not None or commit != source.confirmed_commit:
-        _check_unconfirmed(tx, source, commit, response.stack)
+    if source.current_release is not None or pending.commit != source.confirmed_commit:
+        _check_unconfirmed(tx, source, pending, response)
     problems = dict(response.image_problems)
     for spec in (spec for spec in response.stack.spec.services if spec.name in problems):
         old = tx.base.named(Service, spec.name)
@@ -42,9 +42,11 @@ def check_deploy(
             raise _error(RETRY, f"{spec.name}: {problems[spec.name]}")
 
 
-def _check_unconfirmed(tx: Transaction, source: GitSource, commit: str, stack: Stack) -> None:
-    confirm = f"to review and confirm it: {follow_command(source)}"
-    if names := _list_downgrades(tx, commit, stack):
+def _check_unconfirmed(
+    tx: Transaction, source: GitSource, pending: PendingDeploy, response: DeployStackResponse
+) -> None:
+    stack, confirm = response.stack, f"to review and confirm it: {follow_command(source)}"
+    if names := _list_downgrades(tx, pending, stack):
         raise _error(
             REJECT,
             f"it would start an earlier version of {join_names(names)} on data that a later "
@@ -60,11 +62,15 @@ def _check_unconfirmed(tx: Transaction, source: GitSource, commit: str, stack: S
             )
 
 
-def _list_downgrades(tx: Transaction, commit: str, stack: Stack) -> tuple[str, ...]:
+def _list_downgrades(tx: Transaction, pending: PendingDeploy, stack: Stack) -> tuple[str, ...]:
     """Return the services with storage that return to an earlier commit or an earlier image."""
     old = tx.base.get(Stack, stack.id)
     history = [] if old is None else revisions_of(tx.base, old)
-    is_rewind = any(row.git_commit == commit for row in history)
+    keys = tx.get(StackKeys, stack.name) or StackKeys(id=stack.name)
+    # Most commits have no revision, and their ancestry is not fetched. A rebase gives several
+    # commits the same date.
+    is_older = 0 < pending.committed_at_s <= keys.release_committed_at_s
+    is_rewind = is_older or any(row.git_commit == pending.commit for row in history)
     names = set()
     for spec in stack.spec.services:
         service = tx.base.named(Service, spec.name)

@@ -93,7 +93,7 @@ def _record_step(tx: Transaction, name: str, request: Struct, response: Struct) 
         if ids := tuple(row.id for row in rows):
             tx.update(replace(keys, pending=replace(pending, file_ids=pending.file_ids + ids)))
         return
-    check_deploy(tx, source, pending.commit, response)
+    check_deploy(tx, source, pending, response)
     old, new = tx.base.named(Stack, name), response.stack
     is_same = old is not None and (old.revision, old.update) == (new.revision, new.update)
     attempt = GitAttempt(
@@ -104,7 +104,8 @@ def _record_step(tx: Transaction, name: str, request: Struct, response: Struct) 
         warnings=_describe_warnings(response),
     )
     tx.update(replace(source, attempt=attempt, release=attempt, release_outcome=None))
-    tx.update(replace(keys, pending=None, release_digest=pending.digest))
+    keys = replace(keys, pending=None, release_digest=pending.digest)
+    tx.update(replace(keys, release_committed_at_s=pending.committed_at_s))
 
 
 def _is_wanted(tx: Transaction, source: GitSource, pending: PendingDeploy, request: Struct) -> bool:

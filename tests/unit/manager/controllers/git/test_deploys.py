@@ -196,6 +196,21 @@ def test_downgrade_of_data_needs_a_confirmation(shop: Following, is_rewind: bool
     assert shop.version == "v1"
 
 
+@pytest.mark.parametrize("target", ["before following", "unchanged", "skipped"])
+def test_rewind_to_a_commit_without_a_revision(shop: Following, target: str) -> None:
+    old, new = (compose(v, "image: db, volumes: ['data:/data']", VOLUME) for v in ("v1", "v2"))
+    commits = {"before following": shop.git.push({"compose.yaml": old})}
+    shop.start(old)
+    commits["unchanged"] = shop.push(old, README="Hello")
+    commits["skipped"] = shop.git.push({"compose.yaml": old})
+    shop.push(new)
+    shop.wait_for("following")
+    shop.reset(commits[target])
+    assert "earlier version of shop_web" in shop.wait_for("rejected")
+    shop.push(old)
+    assert shop.version == "v1"
+
+
 def test_commit_waits_for_a_stopped_service(shop: Following) -> None:
     shop.start()
     assert shop.shell.skep("stop -p shop") == 0

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 from dulwich import pack
 from dulwich.object_format import SHA1
-from dulwich.objects import Blob, ObjectID, Tag
+from dulwich.objects import Blob, Commit, ObjectID, Tag
 from dulwich.protocol import pkt_line
 from dulwich.refs import Ref
 
@@ -63,6 +63,8 @@ def test_branches_and_annotated_tags(server: GitServer) -> None:
     assert (result.head.reference, get_image(result)) == ("refs/heads/main", "web:1")
     result = read_in_process(server.remote(reference="refs/tags/v2"))
     assert (result.head.commit, get_image(result)) == (commit, "web:2")
+    assert isinstance(target, Commit)
+    assert result.committed_at_s == target.commit_time > 0
     assert 'no branch "next"' in get_error(server.remote(reference="refs/heads/next"))
 
 
