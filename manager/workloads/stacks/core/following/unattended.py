@@ -20,7 +20,7 @@ from skep.manager.workloads.stacks.core.following.status import follow_command
 from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
 
 UNATTENDED = "unattended"
-"""The error detail that marks these rejections. Their messages contain only names."""
+"""The error detail that marks these rejections. Their messages contain only names and paths."""
 RETRY, REJECT = "retry", "reject"
 
 
@@ -52,6 +52,9 @@ def _check_unconfirmed(
             f"it would start an earlier version of {join_names(names)} on data that a later "
             f"version may have changed; {confirm}",
         )
+    if response.data_notes:
+        problem = response.data_notes[0].removeprefix("warning: ").partition("; to ")[0]
+        raise _error(REJECT, f"{problem.replace(' will ', ' would ', 1)}; {confirm}")
     for old, new in tx.rows():
         if isinstance(new, Volume) and _is_adopted(old if isinstance(old, Volume) else None, new):
             raise _error(REJECT, f"it would adopt the existing volume {new.name}; {confirm}")

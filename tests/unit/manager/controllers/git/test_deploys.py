@@ -211,6 +211,16 @@ def test_rewind_to_a_commit_without_a_revision(shop: Following, target: str) -> 
     assert shop.version == "v1"
 
 
+@pytest.mark.parametrize("mounts", ["[]", "['other:/data']", "['data:/moved']"])
+def test_leaving_data_behind_needs_a_confirmation(shop: Following, mounts: str) -> None:
+    volumes = "volumes: {data: {}, other: {}}"
+    shop.start(compose("v1", "image: db, volumes: ['data:/data']", volumes))
+    shop.push(compose("v2", f"image: db, volumes: {mounts}", volumes))
+    assert "shop_web would start without its data at /data" in shop.wait_for("rejected")
+    shop.follow()
+    assert shop.version == "v2"
+
+
 def test_commit_waits_for_a_stopped_service(shop: Following) -> None:
     shop.start()
     assert shop.shell.skep("stop -p shop") == 0
