@@ -190,7 +190,7 @@ class StackRevision(Object, frozen=True, kw_only=True):
     the revision that it restores.
     """
     is_dirty: bool = False
-    """Whether the project directory had uncommitted changes."""
+    """Whether the project directory had uncommitted changes, or a rollback kept later ones."""
     restores: int = 0
     """For a rollback, the number of the restored revision. Otherwise 0."""
     undoes: tuple[int, ...] = ()

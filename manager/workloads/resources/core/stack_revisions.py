@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.reverts import by_name
 from skep.domain.revisions import is_same_definition, resolve_revision
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import (
@@ -18,6 +19,7 @@ from skep.domain.rows.stacks import (
     stack_revision_id,
 )
 from skep.domain.rows.updates import PartialRollback, UpdateState
+from skep.domain.spec.service import StackSpec, with_digest_of
 from skep.domain.tasktext import Text, edit_text
 from skep.errors import Rejected
 from skep.manager.database.store.core.authors import author_of
@@ -83,6 +85,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
         specs = () if previous is None else previous.spec.services
         removed = tuple(s.name for s in specs if s.name not in names and tx.named(Service, s.name))
     source = restored or request
+    is_mixed = restored is not None and _differs_from_commit(stack.spec, restored)
     tx.create(
         StackRevision(
             id=stack_revision_id(stack.id, stack.revision),
@@ -100,7 +103,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             author=author_of(tx),
             message="" if request is None else _one_line(request.message),
             git_commit="" if source is None else source.git_commit,
-            is_dirty=source is not None and source.is_dirty,
+            is_dirty=is_mixed or (source is not None and source.is_dirty),
             restores=0 if restored is None else restored.number,
             undoes=lineage.undoes,
             released=lineage.released,
@@ -112,6 +115,17 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     for row in history:
         if row.number not in needed:
             tx.remove(StackRevision, row.id)
+
+
+def _differs_from_commit(spec: StackSpec, restored: StackRevision) -> bool:
+    """Return whether a rollback to a revision with a commit keeps changes from later revisions."""
+    if not restored.git_commit:
+        return False
+    old, new = by_name(restored.spec.services), by_name(spec.services)
+    return old.keys() != new.keys() or not all(
+        is_same_definition(with_digest_of(old[name], service.task.run), service)
+        for name, service in new.items()
+    )
 
 
 def list_pending(view: View, stack: Stack, *, is_own: bool = False) -> tuple[str, ...]:

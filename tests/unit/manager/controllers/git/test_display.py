@@ -78,6 +78,16 @@ def test_failed_commits_never_look_deployed(shop: Following, shell: Shell) -> No
         assert f"commit {rejected[:12]} was rejected" in text
 
 
+def test_partial_rollback_matches_no_commit(shop: Following, shell: Shell) -> None:
+    rest = "  db: {image: 'db:%d', volumes: ['data:/data']}\nvolumes: {data: {}}"
+    first = shop.start(compose("v1", "depends_on: [db]", rest % 1))
+    shop.push(compose("bad", "depends_on: [db]", rest % 2))
+    assert "partially rolled back" in shop.wait_for("failed")
+    shop.cluster.advance(30)
+    assert read_git(shell)["deployed_commit"] is None
+    assert f"{first[:7]}-dirty" in run(shell, "history -p shop")
+
+
 def test_stack_is_listed_before_its_first_deploy(shop: Following, shell: Shell) -> None:
     shop.git.push({"compose.yaml": INVALID})
     shop.follow()
