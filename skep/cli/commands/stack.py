@@ -321,10 +321,12 @@ async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
     networks: dict[str, str] = {}
     volumes = await _volumes_to_remove(cluster, options) if options.volumes else ()
     for name in options.names:
-        views = await cluster.services.list(stack=name)
-        stack_services |= {view.service.id: view.service.name for view in views}
-        owned = await cluster.networks.list(stack=name)
-        networks |= {view.network.id: view.network.name for view in owned}
+        # A stack can follow a repository before its first deploy.
+        with contextlib.suppress(client.NotFound):
+            views = await cluster.services.list(stack=name)
+            stack_services |= {view.service.id: view.service.name for view in views}
+            owned = await cluster.networks.list(stack=name)
+            networks |= {view.network.id: view.network.name for view in owned}
         response = await cluster.stacks.remove(name)
         print(response.name or response.id)
         output.notes(response.notes)
@@ -345,7 +347,13 @@ async def _volumes_to_remove(cluster: Cluster, options: StackRemoveOptions) -> t
             "to stop",
             Exit.USAGE,
         )
-    stacks = [await cluster.stacks.status(name) for name in options.names]
+    stacks = []
+    for name in options.names:
+        try:
+            stacks.append(await cluster.stacks.status(name))
+        except client.NotFound:
+            if not await cluster.git.status(name):
+                raise
     volumes = await deletion.select_volumes(cluster, stacks)
     files = await deletion.describe_volume_data(cluster, volumes)
     if files and not options.force:

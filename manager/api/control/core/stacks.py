@@ -365,6 +365,9 @@ def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     A service stops after the services that depend on it. Networks are removed once their tasks have
     terminated.
     """
+    if removal.is_undeployed(tx, request.ref):
+        removal.remove_source(tx, request.ref)
+        return RemoveResponse(id="", name=request.ref)
     stack = find(tx, Stack, request.ref)
     previews.mark_volumes(tx, stack)
     removal.remove(tx, stack)

@@ -28,6 +28,7 @@ from skep.domain.messages.control import (
 from skep.domain.messages.files import CreateVolumeRequest, SetRegistryRequest
 from skep.domain.messages.restores import RestoreBackupRequest
 from skep.domain.rows.backups import Backup
+from skep.domain.rows.git import StackKeys
 from skep.domain.rows.images import Image, builtin_images
 from skep.domain.rows.objects import (
     Config,
@@ -117,6 +118,13 @@ def _stacks(*names: str) -> Iterator[Stack]:
     """Yield a placeholder for each stack named in a request's optional fields."""
     for name in filter(None, names):
         yield Stack(id=StackId(""), name=name, spec=StackSpec(name=name))
+
+
+def _removed_stack(view: View, request: Any) -> Iterable[Object]:
+    stack = view.named(Stack, request.ref) or view.get(Stack, request.ref)
+    if stack is None and view.get(StackKeys, request.ref):
+        return _stacks(request.ref)
+    return (find(view, Stack, request.ref),)
 
 
 def _deployed_stack(view: View, request: DeployStackRequest) -> Iterator[Object]:
@@ -252,7 +260,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
     "skep.v1.Control": {
         "PlanStack": lambda view, request: _deployed_stack(view, request.deploy),
         "DeployStack": _deployed_stack,
-        "RemoveStack": _by_ref(Stack),
+        "RemoveStack": _removed_stack,
         "FollowStack": lambda view, request: _stacks(request.name),
         "UnfollowStack": lambda view, request: _stacks(request.ref),
         "GetRecipient": lambda view, request: _stacks(request.name),

@@ -32,7 +32,7 @@ from skep.manager.workloads.resources.core.stack_revisions import (
     revisions_of,
 )
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core import provenance
+from skep.manager.workloads.stacks.core import provenance, removal
 
 NewId = Callable[[], str]
 R = TypeVar("R", Service, Network)
@@ -164,6 +164,7 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
     for revision in revisions_of(tx, stack):
         tx.remove(StackRevision, revision.id)
     tx.remove(Stack, stack.id)
+    removal.remove_source(tx, name)
 
 
 def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) -> int:

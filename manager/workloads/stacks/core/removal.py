@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from skep.domain.base import replace
+from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Network, Secret, Service, Task
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -29,6 +30,20 @@ def remove(tx: Transaction, stack: Stack) -> None:
     """
     _remove_all(tx, stack)
     _hold_back(tx, stack)
+    remove_source(tx, stack.name)
+
+
+def remove_source(tx: Transaction, name: str) -> None:
+    """Stop a stack from following a repository, and delete its keys."""
+    for kind in (GitSource, StackKeys):
+        if tx.get(kind, name) is not None:
+            tx.remove(kind, name)
+
+
+def is_undeployed(view: View, name: str) -> bool:
+    """Return whether a stack does not exist yet, but follows a repository or has keys."""
+    stack = view.named(Stack, name) or view.get(Stack, name)
+    return stack is None and bool(view.get(GitSource, name) or view.get(StackKeys, name))
 
 
 def check_finished(stack: Stack | None) -> None:

@@ -65,8 +65,11 @@ def apply_rules(tx: Transaction, request: Struct, response: A) -> A:
     for old, new in tuple(tx.rows()):
         if isinstance(old, GitSource) and new is None:
             discard_pending(tx, old.id)
-        elif isinstance(old, Stack):
-            notes += _update_source(tx, old, new if isinstance(new, Stack) else None)
+            notes.append(f"note: stack {old.id} no longer follows its repository")
+        elif isinstance(old, StackKeys) and new is None and old.age_identity:
+            notes.append(f"note: removed the age key of stack {old.id}, {old.age_recipient}")
+        elif isinstance(old, Stack) and isinstance(new, Stack) and new.revision != old.revision:
+            _save_outcome(tx, old.name)
     if delegation is None:
         for name, change in dict(_list_manual_changes(tx, request)).items():
             notes += _pause(tx, name, change)
@@ -129,24 +132,13 @@ def _describe_warnings(response: DeployStackResponse) -> Text:
     return quote("\n".join(lines)[:TEXT_LIMIT])
 
 
-def _update_source(tx: Transaction, old: Stack, new: Stack | None) -> list[str]:
-    """Remove a source with its stack, or save an outcome that the history may lose."""
-    source = tx.get(GitSource, old.name)
-    if new is None or new.is_removing:
-        discard_pending(tx, old.name)
-        notes = [f"note: stack {old.name} no longer follows its repository"] if source else []
-        if (keys := tx.get(StackKeys, old.name)) is not None and keys.age_identity:
-            notes.append(f"note: removed the age key of stack {old.name}, {keys.age_recipient}")
-        for kind in (GitSource, StackKeys):
-            if tx.get(kind, old.name) is not None:
-                tx.remove(kind, old.name)
-        return notes
-    if source is not None and new.revision != old.revision:
+def _save_outcome(tx: Transaction, name: str) -> None:
+    """Save the outcome of a stack's release, which a new revision may push out of the history."""
+    if (source := tx.get(GitSource, name)) is not None:
         outcome = find_outcome(tx.base, source)
         outcome = RevisionOutcome.SUPERSEDED if outcome is RevisionOutcome.CURRENT else outcome
         if outcome is not source.release_outcome:
             tx.update(replace(source, release_outcome=outcome))
-    return []
 
 
 def _list_manual_changes(tx: Transaction, request: Struct) -> Iterator[tuple[str, str]]:

@@ -359,3 +359,29 @@ def test_web_ui_reports_the_pause(shop: Following) -> None:
     cluster = client.connect(ADDRESSES)
     params = {"ref": "shop_web", "is_confirmed": True}
     assert NOTE in str(asyncio.run(plan_or_apply(cluster, "remove", params)))
+
+
+@pytest.mark.parametrize("flags", ["", "--volumes"])
+def test_removing_a_stack_before_its_first_deploy(shop: Following, flags: str) -> None:
+    shop.cluster.agents.registry_error = "manifest unknown"
+    shop.git.push(
+        {"compose.yaml": compose(web="image: app, secrets: [key]", rest=SECRET), "key": "1"}
+    )
+    shop.follow()
+    shop.wait_for("retrying")
+    assert shop.shell.skep(f"stack rm shop {flags}") == 0, shop.shell.err
+    assert "no longer follows" in shop.shell.err
+    shop.cluster.agents.registry_error = ""
+    shop.cluster.advance(30)
+    assert not any(map(shop.cluster.tables.count, (Stack, Secret, GitSource, StackKeys)))
+    assert shop.shell.skep(f"stack rm shop {flags}") != 0
+
+
+def test_expired_preview_takes_its_keys_along(shop: Following) -> None:
+    cluster = shop.cluster
+    assert shop.shell.skep(f"stack deploy -c {shop.shell.file(compose())} shop") == 0
+    cluster.put(StackKeys(id="shop"))
+    expires_at_ns = cluster.wall_ns()
+    cluster.write(lambda tx: tx.update(replace(cluster.stack("shop"), expires_at_ns=expires_at_ns)))
+    cluster.wait_until(lambda: not cluster.tables.count(Stack))
+    assert not cluster.tables.count(StackKeys)
