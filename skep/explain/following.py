@@ -93,7 +93,9 @@ def list_warnings(views: Iterable[GitView]) -> list[str]:
 
 def list_notes(view: GitView, now_ns: int) -> list[str]:
     """Return the lines to print below a table about one stack."""
-    warnings = (f"skep: warning: {warning}" for warning in list_warnings([view]))
+    warnings = [f"skep: warning: {warning}" for warning in list_warnings([view])]
+    if view.state is GitState.FOLLOWING:
+        warnings += (f"skep: from the last deploy: {text}" for text in list_messages(view))
     return [f"{view.stack} {summarize(view, now_ns)}", *warnings]
 
 

@@ -172,7 +172,9 @@ class GitView(Struct, frozen=True, kw_only=True):
     reference: str
     state: GitState
     messages: tuple[Text, ...] = ()
-    """The reason for the state and, if it differs, why the last commit was not deployed."""
+    """The reason for the state and, if it differs, why the last commit was not deployed. For
+    FOLLOWING, the warnings of the last deploy.
+    """
     deployed_commit: str = ""
     """The commit of the last release that has completed and was not undone, or "" if unknown."""
     head: str = ""

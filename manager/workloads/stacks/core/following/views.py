@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from skep.domain.rows.git import GitSource, GitStatus, GitView
+from skep.domain.rows.git import GitSource, GitState, GitStatus, GitView
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.tasktext import edit_text
@@ -25,12 +25,15 @@ def iterate_views(view: View, names: Iterable[str], now_ns: int) -> Iterator[Git
         # A pause or a failed poll must not hide a rejected commit.
         problem = find_commit_problem(source)
         hidden = "" if problem is None or problem.state is status.state else problem.message
+        texts = [status.message, hidden]
+        if status.state is GitState.FOLLOWING and source.release is not None:
+            texts.append(source.release.warnings)
         yield GitView(
             stack=name,
             url=printable(source.spec.url),
             reference=printable(source.spec.reference),
             state=status.state,
-            messages=tuple(edit_text(text, _to_line) for text in (status.message, hidden) if text),
+            messages=tuple(edit_text(text, _to_line) for text in texts if text),
             deployed_commit=printable(_find_deployed_commit(view, source, status)),
             head=printable(source.head),
             polled_at_ns=source.polled_at_ns,

@@ -88,6 +88,17 @@ def test_partial_rollback_matches_no_commit(shop: Following, shell: Shell) -> No
     assert f"{first[:7]}-dirty" in run(shell, "history -p shop")
 
 
+def test_warnings_of_a_deploy_are_shown(shop: Following, shell: Shell) -> None:
+    shop.start()
+    shop.cluster.write(
+        lambda tx: tx.update(replace(shop.source, spec=replace(shop.source.spec, prune=False)))
+    )
+    shop.push(compose().replace("web", "site"))
+    shop.wait_for("following")
+    assert "kept shop_web, which is no longer in the stack" in run(shell, "history -p shop")
+    assert (read_git(shell)["error"], "kept" in run(shell, "cluster status")) == ("", False)
+
+
 def test_stack_is_listed_before_its_first_deploy(shop: Following, shell: Shell) -> None:
     shop.git.push({"compose.yaml": INVALID})
     shop.follow()
