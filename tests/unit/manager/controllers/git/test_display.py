@@ -22,6 +22,7 @@ from skep.manager.workloads.stacks.core.following.views import iterate_views
 from skep.ui.changes import plan_or_apply
 from skep.ui.core.following import build_git
 from skep.ui.core.view_state import ViewState
+from tests.support.inprocess.agents import Exit
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell, columns
 from tests.unit.manager.controllers.git.following import Following, compose
@@ -78,12 +79,15 @@ def test_failed_commits_never_look_deployed(shop: Following, shell: Shell) -> No
         assert f"commit {rejected[:12]} was rejected" in text
 
 
-def test_partial_rollback_matches_no_commit(shop: Following, shell: Shell) -> None:
-    rest = "  db: {image: 'db:%d', volumes: ['data:/data']}\nvolumes: {data: {}}"
-    first = shop.start(compose("v1", "depends_on: [db]", rest % 1))
-    shop.push(compose("bad", "depends_on: [db]", rest % 2))
+def test_rollback_that_keeps_later_changes_matches_no_commit(shop: Following, shell: Shell) -> None:
+    worker = "  worker: {image: base, command: [work, '%d']}\n"
+    first = shop.start(compose("v1", rest=worker % 1))
+    shop.cluster.agents.script(None, Exit(1, 25), command="v2")
+    shop.push(compose("v2", rest=worker % 1))
+    shop.cluster.advance(3)
+    shop.push(compose("v2", rest=worker % 2))
+    shop.cluster.advance(110)
     assert "partially rolled back" in shop.wait_for("failed")
-    shop.cluster.advance(30)
     assert read_git(shell)["deployed_commit"] is None
     assert f"{first[:7]}-dirty" in run(shell, "history -p shop")
 

@@ -54,8 +54,11 @@ def serve_pack(server: GitServer, data: bytes) -> None:
 
 def test_branches_and_annotated_tags(server: GitServer) -> None:
     commit = server.commit({"compose.yaml": compose("web:2")}, "release/next")
-    target = server.repository[ObjectID(commit.encode())]
-    tag = Tag()
+    target = server.repository[ObjectID(commit.encode())].copy()
+    assert isinstance(target, Commit)
+    target.author_time, target.commit_time = 1, 1_700_000_000
+    server.repository.object_store.add_object(target)
+    commit, tag = target.id.decode(), Tag()
     tag.name, tag.message, tag.object = b"v2", b"Release\n", (type(target), target.id)
     server.repository.object_store.add_object(tag)
     server.repository.refs[Ref(b"refs/tags/v2")] = tag.id
@@ -63,8 +66,7 @@ def test_branches_and_annotated_tags(server: GitServer) -> None:
     assert (result.head.reference, get_image(result)) == ("refs/heads/main", "web:1")
     result = read_in_process(server.remote(reference="refs/tags/v2"))
     assert (result.head.commit, get_image(result)) == (commit, "web:2")
-    assert isinstance(target, Commit)
-    assert result.committed_at_s == target.commit_time > 0
+    assert result.committed_at_s == target.commit_time
     assert 'no branch "next"' in get_error(server.remote(reference="refs/heads/next"))
 
 
