@@ -13,6 +13,11 @@ def failed_precondition(message: Text, field: str = "") -> CallError:
     return CallError(Code.FAILED_PRECONDITION, message, {"field": field} if field else None)
 
 
+def missing_content(message: str, field: str) -> CallError:
+    """Return the error for a deploy that lacks files. Repeating it unchanged would fail again."""
+    return CallError(Code.FAILED_PRECONDITION, message, {"field": field, "missing": "content"})
+
+
 def already_exists(message: str, field: str = "") -> CallError:
     """Return the error for a name, port, or identity that is already in use."""
     return CallError(Code.ALREADY_EXISTS, message, {"field": field} if field else None)

@@ -156,7 +156,7 @@ def classify_error(error: CallError, spec: StackSpec) -> Failure:
     message = _SERVICE_FIELD.sub(name_service, error.message).replace(": : ", ": ")
     if _FILE_FIELD.search(error.details.get("field", "")):
         return Failure(AttemptState.RETRYING, message)
-    if error.code is Code.INVALID_ARGUMENT:
+    if error.code is Code.INVALID_ARGUMENT or error.details.get("missing") == "content":
         return reject_files(message)
     if error.code is Code.PERMISSION_DENIED:
         return Failure(AttemptState.REJECTED, quote(message, "it exceeds a permission or a quota"))

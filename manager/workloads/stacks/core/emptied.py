@@ -17,7 +17,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, MountKind
 from skep.domain.storage import normalize_path
-from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.rpc.errors import missing_content
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
@@ -46,7 +46,7 @@ def reject_emptied(
                 at = f"{field}.task.run.mounts[{index}]"
                 rejections.reject(
                     view,
-                    failed_precondition(
+                    missing_content(
                         f"{at}: {display(path)} {_EMPTY[emptied[path]]}, but the previous release "
                         f"has content at {mount.target}; restore it or, to deploy it without that "
                         "content, make it a directory with an empty file such as .gitkeep",
@@ -57,7 +57,7 @@ def reject_emptied(
             if not row.spec.data and _had_data(view, stack, spec.name, target, row):
                 rejections.reject(
                     view,
-                    failed_precondition(
+                    missing_content(
                         f"{field}: {KINDS[type(row)]} {row.family!r} is empty, but has content in "
                         "the previous release; restore it or, to deploy it empty, first deploy the "
                         "stack without it",

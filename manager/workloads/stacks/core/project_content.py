@@ -22,7 +22,7 @@ from skep.domain.spec.storage import (
 )
 from skep.domain.storage import normalize_path
 from skep.errors import CallError
-from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.rpc.errors import failed_precondition, missing_content
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core import stored_content
 from skep.manager.workloads.stacks.core.path_survey import PathSurvey
@@ -116,7 +116,8 @@ class Contents:
         if local.state is LocalPathState.MISSING and can_be_directory(display(path)):
             return False, ()
         if local.state in _UNAVAILABLE:
-            raise self.error(path, _UNAVAILABLE[local.state])
+            error = self.error(path, _UNAVAILABLE[local.state])
+            raise missing_content(str(error), error.details["field"])
         if path not in self._selected:
             self._selected[path] = self.take(local, MountKind.TMPFS)
         return local.is_file, self._selected[path]

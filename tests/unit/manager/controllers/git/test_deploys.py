@@ -221,6 +221,16 @@ def test_leaving_data_behind_needs_a_confirmation(shop: Following, mounts: str) 
     assert shop.version == "v2"
 
 
+@pytest.mark.parametrize("change", [{"html/index": None}, {"a.conf": None}, {"key": ""}])
+def test_deleting_used_files_is_not_retried(shop: Following, change: dict[str, str | None]) -> None:
+    web = "image: app, secrets: [key], volumes: ['./html:/html:ro', './a.conf:/a.conf:ro']"
+    text, files = compose(web=web, rest=SECRET), {"html/index": "1", "a.conf": "1", "key": "1"}
+    shop.start(text, **files)
+    shop.push(text, **{path: data for path, data in (files | change).items() if data is not None})
+    assert shop.status.state is GitState.REJECTED
+    assert shop.cluster.stack("shop").revision == 1
+
+
 def test_commit_waits_for_a_stopped_service(shop: Following) -> None:
     shop.start()
     assert shop.shell.skep("stop -p shop") == 0
