@@ -20,7 +20,7 @@ from skep.manager.workloads.stacks.core.following.status import follow_command
 from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
 
 UNATTENDED = "unattended"
-"""The error detail that marks these rejections. Their messages contain only names and paths."""
+"""The error detail that marks these rejections. Their messages contain only names."""
 RETRY, REJECT = "retry", "reject"
 
 
@@ -53,8 +53,7 @@ def _check_unconfirmed(
             f"version may have changed; {confirm}",
         )
     if response.data_notes:
-        problem = response.data_notes[0].removeprefix("warning: ").partition("; to ")[0]
-        raise _error(REJECT, f"{problem.replace(' will ', ' would ', 1)}; {confirm}")
+        raise _error(REJECT, f"its mounts would start a service without its data; {confirm}")
     for old, new in tx.rows():
         if isinstance(new, Volume) and _is_adopted(old if isinstance(old, Volume) else None, new):
             raise _error(REJECT, f"it would adopt the existing volume {new.name}; {confirm}")

@@ -216,7 +216,7 @@ def test_leaving_data_behind_needs_a_confirmation(shop: Following, mounts: str) 
     volumes = "volumes: {data: {}, other: {}}"
     shop.start(compose("v1", "image: db, volumes: ['data:/data']", volumes))
     shop.push(compose("v2", f"image: db, volumes: {mounts}", volumes))
-    assert "shop_web would start without its data at /data" in shop.wait_for("rejected")
+    assert "would start a service without its data" in shop.wait_for("rejected")
     shop.follow()
     assert shop.version == "v2"
 
