@@ -51,5 +51,8 @@ def _find_deployed_commit(view: View, source: GitSource, status: GitStatus) -> s
     is_released = status.outcome in (RevisionOutcome.CURRENT, RevisionOutcome.SUPERSEDED)
     if is_released and status.revision == stack.complete_revision:
         return status.commit  # No revision records a commit that has changed nothing.
+    latest = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if latest is not None and latest.restores and latest.is_dirty:
+        return ""  # Until this rollback completes, its base counts as the complete revision.
     row = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision or 0))
     return "" if row is None or row.is_dirty or row.abandoned_at_ns else row.git_commit

@@ -88,8 +88,8 @@ def test_rollback_that_keeps_later_changes_matches_no_commit(shop: Following, sh
     shop.push(compose("v2", rest=worker % 2))
     shop.cluster.advance(110)
     assert "partially rolled back" in shop.wait_for("failed")
+    assert f"{first[:7]}-dirty" in run(shell, "history -p shop"), shell.out
     assert read_git(shell)["deployed_commit"] is None
-    assert f"{first[:7]}-dirty" in run(shell, "history -p shop")
 
 
 def test_warnings_of_a_deploy_are_shown(shop: Following, shell: Shell) -> None:
