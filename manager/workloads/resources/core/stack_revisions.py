@@ -85,7 +85,9 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
         specs = () if previous is None else previous.spec.services
         removed = tuple(s.name for s in specs if s.name not in names and tx.named(Service, s.name))
     source = restored or request
-    is_mixed = restored is not None and _differs_from_commit(stack.spec, restored)
+    # The spec in `restored` may already include the changes that the rollback keeps.
+    stored = None if restored is None else tx.get(StackRevision, restored.id)
+    is_mixed = stored is not None and _differs_from_commit(stack.spec, stored)
     tx.create(
         StackRevision(
             id=stack_revision_id(stack.id, stack.revision),
