@@ -383,7 +383,7 @@ def test_removing_a_stack_before_its_first_deploy(shop: Following, flags: str) -
     assert "no longer follows" in shop.shell.err
     shop.cluster.agents.registry_error = ""
     shop.cluster.advance(30)
-    assert not any(map(shop.cluster.tables.count, (Stack, Secret, GitSource, StackKeys)))
+    assert not any(shop.cluster.tables.count(k) for k in (Stack, Secret, GitSource, StackKeys))
     assert shop.shell.skep(f"stack rm shop {flags}") != 0
 
 

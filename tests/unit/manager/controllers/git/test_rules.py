@@ -7,7 +7,7 @@ import pytest
 from skep.domain.base import NodeId, StackId, VolumeId, replace
 from skep.domain.messages.control import DeployStackResponse, MountOutcome
 from skep.domain.rows.copies import RecordedCopy
-from skep.domain.rows.git import GitSource, GitSpec
+from skep.domain.rows.git import GitSource, GitSpec, PendingDeploy
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import StackSpec
@@ -28,9 +28,9 @@ def test_only_a_confirmed_commit_adopts_a_volume() -> None:
     tx, source = Transaction(Tables(), 1), replace(SOURCE, confirmed_commit="a")
     copy = RecordedCopy(node_id=NodeId("w1"), engine="docker", id="c", is_adopted=True)
     tx.create(Volume(id=VolumeId("v"), name="shop_data", copies=(copy,)))
-    check_deploy(tx, source, "a", RESPONSE)
+    check_deploy(tx, source, PendingDeploy(commit="a", generation=1, digest=b""), RESPONSE)
     with pytest.raises(CallError, match="adopt the existing volume shop_data"):
-        check_deploy(tx, source, "b", RESPONSE)
+        check_deploy(tx, source, PendingDeploy(commit="b", generation=1, digest=b""), RESPONSE)
 
 
 def test_files_of_a_path_that_is_used_in_place_are_rejected() -> None:
