@@ -368,7 +368,8 @@ def test_web_ui_reports_the_pause(shop: Following) -> None:
     shop.start()
     cluster = client.connect(ADDRESSES)
     params = {"ref": "shop_web", "is_confirmed": True}
-    assert NOTE in str(asyncio.run(plan_or_apply(cluster, "remove", params)))
+    result = asyncio.run(plan_or_apply(cluster, "remove", params))
+    assert "deploys from Git are paused after a service removal" in str(result)
 
 
 @pytest.mark.parametrize("flags", ["", "--volumes"])

@@ -36,7 +36,12 @@ def test_only_a_confirmed_commit_adopts_a_volume() -> None:
 def test_files_of_a_path_that_is_used_in_place_are_rejected() -> None:
     mount = MountOutcome(path="html", kind=MountKind.BIND, warning="./html is used in place")
     with pytest.raises(CallError, match="html is used in place"):
-        check_deploy(Transaction(Tables(), 1), SOURCE, "", replace(RESPONSE, mounts=(mount,)))
+        check_deploy(
+            Transaction(Tables(), 1),
+            SOURCE,
+            PendingDeploy(commit="", generation=1, digest=b""),
+            replace(RESPONSE, mounts=(mount,)),
+        )
 
 
 def test_reads_that_hang_take_turns_and_leave_room_for_a_webhook() -> None:
