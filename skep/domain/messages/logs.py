@@ -40,6 +40,12 @@ class ReadLogsRequest(Struct, frozen=True, kw_only=True):
     """Redact the secrets of each task's variables, for lines that are quoted in an error. This
     also truncates long lines.
     """
+    pattern: str = ""
+    """Return only the lines that match this regular expression, in RE2 syntax."""
+    until_ns: int | None = None
+    """Return only the lines that were written before this wall time."""
+    revision: int | None = None
+    """Return only the logs of this revision of the one service or stack in the request."""
 
 
 class LogLine(Struct, frozen=True, kw_only=True):

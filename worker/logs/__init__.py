@@ -1,0 +1,1 @@
+"""The retained logs of removed tasks."""
