@@ -31,7 +31,7 @@ from skep.client.errors import AlreadyExists, NotFound, OutcomeUnknown, Unavaila
 from skep.domain.messages.history import STEP_S, HistoryScope
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.storage import ConfigSpec
-from skep.identity import certificates
+from skep.identity import certificates, credentials_file
 from tests.support.dockerd import dockerd
 from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
@@ -127,7 +127,7 @@ def _create_users(cluster: LocalCluster, home: Path) -> None:
         role = UserRole.VIEWER if name == VIEWER else UserRole.DEPLOYER
         public = certificates.public_key(key)
         user = cluster.sdk.users.create(name, role, public, stacks=(f"{name}*",))
-        identity = userfile.from_issued(managers, user.to_issued_identity(), key)
+        identity = credentials_file.from_issued(managers, user.to_issued_identity(), key)
         userfile.install_identity(home / name, identity)
 
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Iterable
+
 from skep.client.calls import ResourceClient
+from skep.domain.address import CONTROL_PORT
 from skep.domain.messages.joining import (
     AuthorityView,
     GetAuthorityRequest,
@@ -15,6 +19,12 @@ from skep.domain.messages.preflight import CheckPromotionRequest, CheckPromotion
 from skep.domain.rows.nodes import Node, NodeRole
 
 SERVICE = "skep.v1.Identity"
+
+
+def format_join_command(response: GetJoinTokenResponse, flags: Iterable[str] = ()) -> str:
+    """Return the command that adds a machine to the cluster. It contains the secret token."""
+    address = response.managers[0].removesuffix(f":{CONTROL_PORT}")
+    return shlex.join(("skep", "join", response.token, address, *flags))
 
 
 class Membership(ResourceClient):

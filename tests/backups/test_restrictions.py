@@ -6,7 +6,7 @@ import pytest
 
 from skep.cli.context import userfile
 from skep.domain.rows.users import UserRole
-from skep.identity import certificates
+from skep.identity import certificates, credentials_file
 from tests.e2e.test_container_data import Site, site
 from tests.support.commands import Commands
 
@@ -27,7 +27,7 @@ def create_deployer(site: Site) -> Commands:
         "anna", UserRole.DEPLOYER, certificates.public_key(key), stacks=("own*",)
     )
     addresses = cluster._plan()[1].control_addresses()
-    issued = userfile.from_issued(addresses, user.to_issued_identity(), key)
+    issued = credentials_file.from_issued(addresses, user.to_issued_identity(), key)
     userfile.install_identity(identity, issued)
     variables = {"SKEP_ADDRESS": ",".join(addresses), "SKEP_IDENTITY": str(identity)}
     return Commands(cluster.environ | variables)

@@ -12,7 +12,7 @@ import pytest
 from skep.cli.context import userfile
 from skep.client import sync
 from skep.domain.rows.users import UserRole
-from skep.identity import certificates
+from skep.identity import certificates, credentials_file
 from tests.backups.conftest import MakeCluster
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.receivers import http_receiver
@@ -117,6 +117,6 @@ def connect_viewer(cluster: LocalCluster, identity: Path) -> sync.Cluster:
     user = cluster.sdk.users.create(
         "anna", UserRole.VIEWER, certificates.public_key(key), stacks=("blog",)
     )
-    issued = userfile.from_issued(addresses, user.to_issued_identity(), key)
+    issued = credentials_file.from_issued(addresses, user.to_issued_identity(), key)
     userfile.install_identity(identity, issued)
     return sync.connect(addresses, identity=str(identity))

@@ -20,7 +20,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import Port, ServiceSpec
-from skep.identity import certificates
+from skep.identity import certificates, credentials_file
 from tests.support.commands import Commands
 from tests.support.dockerd import Dockerd, busybox_files, dockerd
 from tests.support.imageshop import cluster_on
@@ -277,7 +277,7 @@ def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site
     addresses = site.cluster._plan()[1].control_addresses()
     identity = site.directory / "anna"
     userfile.install_identity(
-        identity, userfile.from_issued(addresses, user.to_issued_identity(), key)
+        identity, credentials_file.from_issued(addresses, user.to_issued_identity(), key)
     )
     variables = {"SKEP_ADDRESS": ",".join(addresses), "SKEP_IDENTITY": str(identity)}
     as_anna = Commands(site.cluster.environ | variables).run

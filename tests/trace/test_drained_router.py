@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import DesiredState

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import shlex
 
 from skep.cli.cluster import session
 from skep.cli.commands import user
@@ -12,7 +11,7 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.machine import CAOptions, JoinTokenOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
-from skep.discovery import layout
+from skep.client.membership import format_join_command
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.joining import AuthorityView
 from skep.domain.rows.nodes import NodeRole
@@ -51,9 +50,8 @@ def join_token(options: JoinTokenOptions) -> None:
             )
             print(data, end="")
             return
-        address = response.managers[0].removesuffix(f":{layout.PORTS.control}")
         print(f"To add a {options.role}, install Skep on it and run:\n")
-        print(f"    skep join {shlex.join((response.token, address, *flags))}\n")
+        print(f"    {format_join_command(response, flags)}\n")
 
     session.run(options, script)
 

@@ -37,6 +37,7 @@ from skep.domain.address import (
 )
 from skep.domain.identity import Identity
 from skep.errors import Rejected
+from skep.identity import credentials_file
 from skep.identity.adapters.credentials import read_identity_metadata
 from skep.listing.fields import Field, Fields
 from skep.runtime.unixsocket import short_path
@@ -79,7 +80,7 @@ def import_context(options: ContextImportOptions) -> None:
     source = Path(options.file)
     user = userfile.read(source)
     expiry.check(user)
-    name = options.name or source.name.removesuffix(userfile.SUFFIX)
+    name = options.name or source.name.removesuffix(credentials_file.SUFFIX)
     directory = context_store.identity_dir(name)
     is_known = _identity_in(directory) == user.identity
 
@@ -112,7 +113,7 @@ def export_context(options: ContextExportOptions) -> None:
             "machine with 'skep user create'",
             Exit.REFUSED,
         )
-    path = Path(options.file or f"{options.name}{userfile.SUFFIX}")
+    path = Path(options.file or f"{options.name}{credentials_file.SUFFIX}")
     userfile.check_can_create(path)
     userfile.write(path, userfile.from_directory(context.managers, Path(context.identity)))
     print(path)

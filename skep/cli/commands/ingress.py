@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import sys
 import time
 from pathlib import Path
 
@@ -17,24 +15,26 @@ from skep.cli.parser.network import (
     IngressRetryOptions,
 )
 from skep.cli.spec import lists
-from skep.cli.spec.ingress import Router, is_on_one_machine, router_spec
 from skep.cli.terminal import output
-from skep.cli.views import ingress as views
 from skep.cli.views.table import show
-from skep.client import Cluster, NotFound
+from skep.client import Cluster, routers
+from skep.client.adapters.traefik import find_local_traefik
+from skep.client.hosts import HostRow, describe_certificate, list_hosts
+from skep.client.router_spec import Router, is_on_one_machine, router_spec
 from skep.domain import ingress
-from skep.domain.address import SKEP_PORTS
-from skep.domain.base import Pairs, lookup, pairs
+from skep.domain.base import Pairs, lookup
 from skep.domain.ingress import is_router
-from skep.domain.rows.objects import Service
-from skep.domain.spec.service import DOCKER, PROCESS, PortMode, ServiceSpec
-from skep.explain.port_override import advise_override, is_http
+from skep.domain.spec.service import DOCKER, PROCESS
+from skep.listing.fields import Field, Fields
 
-IMAGE = "traefik:v3.7"
-ACME_DIRECTORIES = {
-    "letsencrypt": "https://acme-v02.api.letsencrypt.org/directory",
-    "letsencrypt-staging": "https://acme-staging-v02.api.letsencrypt.org/directory",
-}
+_FIELDS: Fields[HostRow] = (
+    Field("host", "HOST", lambda row: row.host),
+    Field("services", "SERVICES", lambda row: row.services, ", ".join),
+    Field("https", "HTTPS", lambda row: row.is_https, lambda value: "yes" if value else "no"),
+    Field("certificate", "CERTIFICATE", describe_certificate),
+    Field("certificate_expires", "", lambda row: row.expires_s),
+    Field("problem", "PROBLEM", lambda row: row.problem),
+)
 
 
 def enable(options: IngressEnableOptions) -> None:
@@ -44,11 +44,11 @@ def enable(options: IngressEnableOptions) -> None:
         from skep.cli.cluster import service_wait
 
         _validate(options)
-        await _check_ports(cluster, options)
+        await routers.check_ports(cluster, options.http_port, options.https_port)
         nodes = await cluster.nodes.list()
         engine = options.engine or (DOCKER if options.image else PROCESS)
         if engine == DOCKER:
-            program = options.image or IMAGE
+            program = options.image or routers.IMAGE
         else:
             is_local = contextfile.target(options).managers is None
             program = options.program or (_find_traefik() if is_local else "traefik")
@@ -67,7 +67,7 @@ def enable(options: IngressEnableOptions) -> None:
             settings=lists.named_values("--set", options.set),
         )
         spec = router_spec(router, shares_machine=is_on_one_machine(nodes))
-        service = await _deploy_router(cluster, spec)
+        service = await routers.deploy_router(cluster, spec)
         print(service.name, flush=True)
         if not options.detach:
             limits = await service_wait.compute_limits(cluster, options.timeout, [service.spec])
@@ -87,15 +87,6 @@ def _validate(options: IngressEnableOptions) -> None:
         raise Failure("--image cannot be used with --program or --engine process", Exit.USAGE)
     if options.program and options.engine == DOCKER:
         raise Failure("--program requires --engine process; use --image instead", Exit.USAGE)
-    if options.http_port == options.https_port:
-        raise Failure("--http-port and --https-port must be different", Exit.USAGE)
-    for port in (options.http_port, options.https_port):
-        if port in SKEP_PORTS:
-            reserved = f"{SKEP_PORTS[0]} to {SKEP_PORTS[-1]}"
-            raise Failure(
-                f"cannot use port {port}: ports {reserved} are reserved for Skep on all nodes",
-                Exit.USAGE,
-            )
 
 
 def _acme_labels(options: IngressEnableOptions) -> Pairs:
@@ -104,22 +95,16 @@ def _acme_labels(options: IngressEnableOptions) -> Pairs:
         if options.email or options.ca_file:
             raise Failure("--email and --ca-file require --certificates", Exit.USAGE)
         return ()
-    server = ACME_DIRECTORIES.get(options.certificates, options.certificates)
-    if not server.startswith("https://"):
-        names = ", ".join(ACME_DIRECTORIES)
-        raise Failure(f"invalid --certificates: must be {names}, or an https:// URL", Exit.USAGE)
-    labels = {ingress.ACME_SERVER: server, ingress.ACME_EMAIL: options.email}
-    if options.ca_file:
-        try:
-            labels[ingress.ACME_ROOT] = Path(options.ca_file).read_text("ascii")
-        except (OSError, ValueError) as error:
-            raise Failure(f"--ca-file {options.ca_file}: {error}", Exit.USAGE) from None
-    return pairs((name, value) for name, value in labels.items() if value)
+    try:
+        root = Path(options.ca_file).read_text("ascii") if options.ca_file else ""
+    except (OSError, ValueError) as error:
+        raise Failure(f"--ca-file {options.ca_file}: {error}", Exit.USAGE) from None
+    return routers.build_acme_labels(options.certificates, options.email, root)
 
 
 def _find_traefik() -> str:
     """Return the path of the Traefik binary on this machine, for a local cluster."""
-    path = shutil.which("traefik") or shutil.which("traefik", path=Path(sys.executable).parent)
+    path = find_local_traefik()
     if path is None:
         raise Failure(
             "Traefik is not installed on this machine; use --engine docker to run the official "
@@ -127,39 +112,6 @@ def _find_traefik() -> str:
             "https://github.com/traefik/traefik/releases, and add it to PATH or pass --program"
         )
     return path
-
-
-async def _check_ports(cluster: Cluster, options: IngressEnableOptions) -> None:
-    """Check that no service publishes the router's ports.
-
-    The router listens on the host network, so the managers do not detect such a conflict.
-    """
-    router_ports = (options.http_port, options.https_port)
-    stacks = {stack.id: stack.name for stack in await cluster.stacks.list()}
-    for view in await cluster.services.list():
-        stack = stacks.get(view.service.stack_id, "") if view.service.stack_id else ""
-        for port in sorted(view.service.effective_ports, key=lambda port: not is_http(port)):
-            if port.published in router_ports and port.mode in PortMode:
-                advice = advise_override(view.service.spec, stack) if is_http(port) else ""
-                remedy = f"deploy stack {stack} without it, and try again; {advice}"
-                raise Failure(
-                    f"port {port.published} is required by the router but is already published by "
-                    f"service {view.service.name}; use --http-port and --https-port, or "
-                    f"{remedy if advice else 'unpublish it'}"
-                )
-
-
-async def _deploy_router(cluster: Cluster, spec: ServiceSpec) -> Service:
-    try:
-        existing = (await cluster.services.get(spec.name)).service
-    except NotFound:
-        return await cluster.services.create(spec)
-    if not is_router(existing.spec):
-        raise Failure(
-            f"the router needs the name {spec.name!r}, but a service with that name already "
-            "exists; remove it, or recreate it under another name"
-        )
-    return await cluster.services.change(existing.id, lambda _: spec)
 
 
 def disable(options: IngressDisableOptions) -> None:
@@ -226,12 +178,10 @@ async def ls(cluster: Cluster, options: IngressListOptions) -> None:
             f"why service/{router.service.name}'"
         )
     running = [view.service for view in services if not view.service.is_removing]
-    listing = views.hosts(running, secrets, time.time())
-    show(listing.rows, views.FIELDS, options, key="host")
+    listing = list_hosts(running, secrets, time.time())
+    show(listing.rows, _FIELDS, options, key="host")
     if router is not None and lookup(router.service.spec.labels, ingress.ACME_SERVER) is None:
-        without_certificate = [
-            row.host for row in listing.rows if row.is_https and not (row.expires_s or row.is_own)
-        ]
+        without_certificate = [row.host for row in listing.rows if row.needs_certificate]
         if without_certificate:
             output.note(
                 f"no certificates are requested for {', '.join(without_certificate)}; see 'skep "

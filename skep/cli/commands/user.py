@@ -6,14 +6,12 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from skep.cli.cluster import session
-from skep.cli.cluster.borrowers import list_borrowers
 from skep.cli.context import expiry, userfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
@@ -30,14 +28,15 @@ from skep.cli.terminal import output
 from skep.cli.views import table
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.client.borrowers import describe_borrowers, list_borrowers
 from skep.client.errors import PermissionDenied
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import IssuedIdentity
-from skep.domain.options.values import size_text
-from skep.domain.rows.users import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
+from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
+from skep.explain.quotas import format_quota, index_usages, list_limits, list_ports
 from skep.explain.releases import format_author
 from skep.explain.text import age, ago, format_time, printable, to_seconds
-from skep.identity import certificates
+from skep.identity import certificates, credentials_file
 from skep.identity.adapters.credentials import write_identity
 from skep.listing.fields import Field, Fields, listing, rows
 
@@ -114,46 +113,6 @@ def _expiry(at_s: float | None) -> str:
     return f"{_day(at_s)} (in {age(remaining_s)})" if remaining_s > 0 else f"expired {ago(at_s)}"
 
 
-def _quota(user: User, usages: Mapping[str, Usage]) -> dict[str, Any]:
-    """Return a user's limits and usage by resource name. Empty if no limit has applied."""
-    if user.role is UserRole.ADMIN and user.id not in usages and user.quota == Quota():
-        return {}
-    usage = usages.get(user.id, Usage(user=user.id))
-    return {
-        name: {"limit": getattr(user.quota, name), "used": getattr(usage, name, None)}
-        for name in user.quota.__struct_fields__
-    }
-
-
-def _by_user(response: ListUsersResponse) -> dict[str, Usage]:
-    return {usage.user: usage for usage in response.usages}
-
-
-def _quota_text(quota: dict[str, Any]) -> str:
-    """Format a quota, such as "12/5000 tasks, 3/1000 objects, 1.2M/64M data, 100 streams"."""
-    parts = []
-    for name, values in quota.items():
-        is_size = name.endswith("_bytes")
-        numbers = [values["used"], values["limit"]]
-        texts = [
-            _size(number) if is_size else str(number) for number in numbers if number is not None
-        ]
-        parts.append(f"{'/'.join(texts)} {name.removesuffix('_bytes')}")
-    return ", ".join(parts) or "-"
-
-
-def _size(size: int) -> str:
-    """Format a size, rounded down to whole KiB if it is at least 1 KiB."""
-    return size_text(size if size < 1024 else size // 1024 * 1024)
-
-
-def _list_ports(user: User) -> list[str]:
-    """Return the port ranges that a user may publish, apart from reserved ports."""
-    if user.role is UserRole.ADMIN:
-        return ["1-65535"]
-    return user.ports.split(",") if user.role is UserRole.DEPLOYER and user.ports else []
-
-
 # `expires` is null if the expiration time is unknown.
 _FIELDS: Fields[User] = (
     Field("name", "NAME", lambda user: user.id),
@@ -162,15 +121,17 @@ _FIELDS: Fields[User] = (
     Field("created", "CREATED", lambda user: to_seconds(user.created_at_ns), ago),
     Field("expires", "EXPIRES", lambda user: to_seconds(user.expires_at_ns or None), _expiry),
 )
-_PORTS_FIELD: Field[User] = Field("ports", "PORTS", _list_ports, lambda x: ",".join(x) or "-")
+_PORTS_FIELD: Field[User] = Field("ports", "PORTS", list_ports, lambda x: ",".join(x) or "-")
 
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: UserListOptions) -> None:
     """List users."""
     response = await cluster.users.list(allow_stale=options.stale)
-    usages = _by_user(response)
-    quota: Field[User] = Field("quota", "QUOTA", lambda user: _quota(user, usages), _quota_text)
+    usages = index_usages(response)
+    quota: Field[User] = Field(
+        "quota", "QUOTA", lambda user: list_limits(user, usages), format_quota
+    )
     show(response.users, (*_FIELDS, _PORTS_FIELD, quota), options, key="name")
 
 
@@ -188,7 +149,7 @@ async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
     changed = await cluster.users.set_quota(
         options.name, replace(quota, **changes), ports_added=added, ports_removed=removed
     )
-    print(f"{changed.id}: {_quota_text(_quota(changed, _by_user(response)))}")
+    print(f"{changed.id}: {format_quota(list_limits(changed, index_usages(response)))}")
     if added or removed:
         print(f"{changed.id}: may publish ports {changed.ports or 'none'}")
 
@@ -201,15 +162,12 @@ async def rm(cluster: Cluster, options: UserRemoveOptions) -> None:
     # Admins who have removed themselves can no longer list anything.
     with contextlib.suppress(PermissionDenied):
         if names := await list_borrowers(cluster, options.names):
-            output.note(
-                "these services of removed users keep running, and use other stacks' objects: "
-                f"{', '.join(names)}; review them, and remove them with 'skep service rm NAME'"
-            )
+            output.note(describe_borrowers(names))
 
 
 def _output_path(options: UserCreateOptions | UserRotateOptions) -> Path:
     # Strip any directory components, even though managers also reject names with slashes.
-    return Path(options.file or f"{Path(options.name).name}{userfile.SUFFIX}")
+    return Path(options.file or f"{Path(options.name).name}{credentials_file.SUFFIX}")
 
 
 async def _is_file_for_user(cluster: Cluster, path: Path, name: str) -> bool:
@@ -222,7 +180,7 @@ async def _is_file_for_user(cluster: Cluster, path: Path, name: str) -> bool:
 
 
 def _write(managers: tuple[str, ...], path: Path, issued: IssuedIdentity, key: bytes) -> None:
-    userfile.write(path, userfile.from_issued(managers, issued, key))
+    userfile.write(path, credentials_file.from_issued(managers, issued, key))
     print(path)
     output.note(
         f"this file contains the credentials of {issued.identity.name}; transfer it securely, "

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from skep.cli.context.userfile import UserFile
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal.output import note
 from skep.discovery.local import home
@@ -13,6 +12,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.identity import Identity, Role
 from skep.errors import Rejected
 from skep.identity.adapters.credentials import IdentityMetadata, read_identity_metadata
+from skep.identity.credentials_file import UserFile
 
 # Warn early, because some clusters are used only once a month.
 WARNING_NS = 30 * 86_400 * SECOND_NS

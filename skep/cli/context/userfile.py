@@ -1,6 +1,6 @@
-"""The user credentials file: manager addresses, a certificate and its private key.
+"""Reads and writes user credentials files.
 
-`skep user create` writes it, and `skep context import` creates a context from it.
+`skep user create` writes one, and `skep context import` creates a context from it.
 """
 
 from __future__ import annotations
@@ -12,13 +12,12 @@ import msgspec
 
 from skep.cli.errors import Exit, Failure
 from skep.domain.compatibility import EarlierRelease
-from skep.domain.identity import Identity, IssuedIdentity
+from skep.domain.identity import IssuedIdentity
 from skep.explain.text import json_file
 from skep.identity.adapters.credentials import read_identity_metadata, write_identity
+from skep.identity.credentials_file import FORMAT, UserFile
 
-FORMAT = 2
 OLDEST_FORMAT = 2
-SUFFIX = ".skep"
 # Ten times the size of a typical credentials file.
 _LIMIT_BYTES = 1 << 18
 
@@ -27,37 +26,6 @@ class _Format(msgspec.Struct, frozen=True):
     """The part of a credentials file that is the same in every format."""
 
     format: int
-
-
-class UserFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of a credentials file. Its times are wall-clock times."""
-
-    format: int = FORMAT
-    managers: tuple[str, ...]
-    identity: Identity
-    starts_at_ns: int
-    expires_at_ns: int
-    certificate: str
-    roots: str
-    key: str
-
-    @property
-    def who(self) -> str:
-        """The user's role and name, such as "deployer anna"."""
-        return f"{self.identity.role.value} {self.identity.name}"
-
-
-def from_issued(managers: tuple[str, ...], issued: IssuedIdentity, key: bytes) -> UserFile:
-    """Build the credentials file for a newly issued identity."""
-    return UserFile(
-        managers=managers,
-        identity=issued.identity,
-        starts_at_ns=issued.starts_at_ns,
-        expires_at_ns=issued.expires_at_ns,
-        certificate=issued.certificate.decode(),
-        roots=issued.roots.decode(),
-        key=key.decode(),
-    )
 
 
 def from_directory(managers: tuple[str, ...], directory: Path) -> UserFile:

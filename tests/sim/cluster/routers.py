@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain import ingress
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.endpoints import ServiceEndpoints

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Task

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from skep.cli.commands import ingress as commands
-from skep.cli.spec.ingress import Router, is_on_one_machine, router_spec
-from skep.cli.views.ingress import HostRow, hosts
+from skep.client.hosts import HostRow, list_hosts
+from skep.client.router_spec import Router, is_on_one_machine, router_spec
 from skep.domain import ingress
 from skep.domain.base import ServiceId, pairs, replace
 from skep.domain.checks.service import check_service
@@ -76,7 +76,7 @@ def test_hosts_are_listed_with_services_and_certificates() -> None:
     labels = {ingress.HOST: "a.org", ingress.EXPIRES_NS: str(YEAR_2027_NS), ingress.NEXT_NS: "1"}
     secrets = [SecretView(id="s", name="ingress-a.org", labels=pairs(labels))]
     year_2027 = YEAR_2027_NS / 10**9
-    listing = hosts(services, secrets, year_2027 - 1)
+    listing = list_hosts(services, secrets, year_2027 - 1)
     assert listing.rows == [
         HostRow("a.org", ("web", "api"), True, year_2027, ""),
         HostRow("b.org", ("web",), False, None, ""),
@@ -91,7 +91,7 @@ def test_expired_certificate_is_reported() -> None:
         ingress.PROBLEM: "too many requests",
     }
     secrets = [SecretView(id="s", name="ingress-a.org", labels=pairs(labels))]
-    (row,) = hosts(services, secrets, YEAR_2027_NS / 10**9).rows
+    (row,) = list_hosts(services, secrets, YEAR_2027_NS / 10**9).rows
     assert row.problem == (
         "its certificate has expired, and browsers will reject it; too many requests"
     )
@@ -100,7 +100,7 @@ def test_expired_certificate_is_reported() -> None:
 def test_user_provided_wildcard_certificate_covers_subdomains() -> None:
     services = [service("web", HttpRoute(host="www.a.org", tls=RouteTls.AUTO))]
     wildcard = SecretView(id="s", name="own", labels=((ingress.HOST, "*.a.org"),))
-    assert hosts(services, [wildcard], 0.0).rows == [
+    assert list_hosts(services, [wildcard], 0.0).rows == [
         HostRow("www.a.org", ("web",), True, None, "", True)
     ]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, pairs, replace
 from skep.domain.ingress import PING_PORT
 from skep.domain.messages.endpoints import (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.api import codec
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import replace
 from skep.domain.messages.attach import SetRouterPortsRequest, SetRouterPortsResponse
 from skep.domain.rows.problems import Cause, ProblemCode

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import MAX_TIME_NS, NodeId, replace
 from skep.domain.messages.control import RemoveNodeRequest, ScaledDown, UpdateNodeRequest
 from skep.domain.rows.nodes import Availability, Node, NodeRole, NodeState

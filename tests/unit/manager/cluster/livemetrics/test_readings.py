@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, TaskId
 from skep.domain.messages.livemetrics import (
     BucketCounts,

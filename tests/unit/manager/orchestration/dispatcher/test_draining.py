@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.rows.nodes import Node, NodeState

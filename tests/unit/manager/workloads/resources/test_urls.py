@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.cli.spec.ingress import Router, router_spec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import NodeId, pairs, replace
 from skep.domain.mesh import MeshLocation
 from skep.domain.rows.nodes import Node, NodeRole, NodeState

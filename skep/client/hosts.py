@@ -1,4 +1,4 @@
-"""Rows for `skep ingress ls`: hosts with their services and certificates."""
+"""Host names with their services and certificates, for `skep ingress ls` and the web UI."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from skep.domain.messages.files import SecretView
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
 from skep.explain.text import to_seconds
-from skep.listing.fields import Field, Fields
 
 EXPIRED = "its certificate has expired, and browsers will reject it"
 
@@ -31,6 +30,11 @@ class HostRow(NamedTuple):
     is_own: bool = False
     """Whether the certificate is user-provided, in which case no details are available."""
 
+    @property
+    def needs_certificate(self) -> bool:
+        """Whether the host is served over HTTPS, but has no certificate."""
+        return self.is_https and not (self.expires_s or self.is_own)
+
 
 class Hosts(NamedTuple):
     """The host table rows and any per-service notes."""
@@ -39,7 +43,8 @@ class Hosts(NamedTuple):
     notes: Sequence[str]
 
 
-def _certificate(row: HostRow) -> str:
+def describe_certificate(row: HostRow) -> str:
+    """Return "none", "your own", or the expiration date of a host's certificate."""
     if row.is_own:
         return "your own"
     if row.expires_s is None:
@@ -47,7 +52,7 @@ def _certificate(row: HostRow) -> str:
     return f"until {datetime.fromtimestamp(row.expires_s, UTC):%Y-%m-%d}"
 
 
-def hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: float) -> Hosts:
+def list_hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: float) -> Hosts:
     """Return the hosts that the router serves."""
     certificates = {
         host: secret for secret in secrets if (host := lookup(secret.labels, ingress.HOST))
@@ -94,13 +99,3 @@ def _route_conflicts(services: Iterable[Service]) -> dict[str, list[str]]:
                 f"{requests} is routed to {winner} instead of {name}"
             )
     return conflicts
-
-
-FIELDS: Fields[HostRow] = (
-    Field("host", "HOST", lambda row: row.host),
-    Field("services", "SERVICES", lambda row: row.services, ", ".join),
-    Field("https", "HTTPS", lambda row: row.is_https, lambda value: "yes" if value else "no"),
-    Field("certificate", "CERTIFICATE", _certificate),
-    Field("certificate_expires", "", lambda row: row.expires_s),
-    Field("problem", "PROBLEM", lambda row: row.problem),
-)

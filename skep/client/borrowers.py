@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from skep.client import Cluster
+from skep.client.cluster import Cluster
 from skep.domain.rows.images import builtin_images
 from skep.domain.rows.objects import Network, Service
 from skep.domain.spec.stacklabel import labeled_stack
@@ -42,3 +42,11 @@ async def list_borrowers(cluster: Cluster, authors: Collection[str]) -> list[str
         ):
             names.append(service.name)
     return sorted(names)
+
+
+def describe_borrowers(names: Collection[str]) -> str:
+    """Return the advice about the services from `list_borrowers`."""
+    return (
+        "these services of removed users keep running, and use other stacks' objects: "
+        f"{', '.join(names)}; review them, and remove them with 'skep service rm NAME'"
+    )

@@ -31,6 +31,8 @@ GRACE_NS = 15 * SECOND_NS
 # services in a canary release. These settings of Go's garbage collector recover some of it, at
 # the cost of memory under load. See docs/history.md.
 GO_SETTINGS = (("GODEBUG", "gcshrinkstackoff=1"), ("GOGC", "200"))
+# The user's settings follow this argument.
+_LAST_FLAG = "--global.sendAnonymousUsage=false"
 
 
 class Router(NamedTuple):
@@ -102,6 +104,26 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
     )
 
 
+def read_router(spec: ServiceSpec) -> Router:
+    """Return the settings from which `router_spec` built a spec."""
+    run = spec.task.run
+    http_port, https_port = ingress.ports_of(spec) or (80, 443)
+    arguments = run.args[run.args.index(_LAST_FLAG) + 1 :] if _LAST_FLAG in run.args else ()
+    settings = (argument.removeprefix("--").partition("=") for argument in arguments)
+    acme_labels = (ingress.ACME_SERVER, ingress.ACME_EMAIL, ingress.ACME_ROOT)
+    return Router(
+        engine=spec.task.engine,
+        program=run.image if spec.task.engine == DOCKER else "".join(run.command[:1]),
+        http_port=http_port,
+        https_port=https_port,
+        constraints=spec.task.placement.constraints,
+        labels=tuple(label for label in spec.labels if label[0] in acme_labels),
+        settings=tuple(
+            (name, value if has_value else "true") for name, has_value, value in settings
+        ),
+    )
+
+
 def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[str, ...]:
     """Return Traefik's static configuration as command-line arguments.
 
@@ -144,6 +166,6 @@ def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[st
         *ingress.PROGRESS_FLAGS,
         "--log.noColor=true",
         "--global.checkNewVersion=false",
-        "--global.sendAnonymousUsage=false",
+        _LAST_FLAG,
         *(f"--{name}={value}" for name, value in router.settings),
     )
