@@ -18,24 +18,26 @@ class ReadLogsRequest(Struct, frozen=True, kw_only=True):
     """Requests task logs."""
 
     services: tuple[str, ...] = ()
-    """Include all retained tasks of these services."""
+    """Include these services. A service that was removed from its stack needs its full name."""
     tasks: tuple[str, ...] = ()
-    """Include these tasks."""
+    """Include these tasks. A removed task needs its ID, or the prefix that Skep displays."""
     tail: int | None = None
-    """Number of most recent lines per task. Defaults to all. Setting it excludes tasks that have
-    exited and been replaced, unless `include_replaced` is set.
+    """Number of most recent matching lines per task. Defaults to all. Setting it excludes tasks
+    that have exited and been replaced, unless `include_replaced` is set.
     """
     since_ns: int | None = None
     """Wall time of the oldest line to return."""
     follow: bool = False
-    """Keep streaming new lines, including those of tasks and services that are created later."""
+    """Keep streaming new lines, including those of tasks and services that are created later.
+    Setting it excludes removed tasks, unless `since_ns`, `revision` or `include_replaced` is set.
+    """
     positions: Pairs = ()
     """The position of the last received event, by task ID. These tasks resume from there,
-    regardless of `tail` and `since_ns`.
+    regardless of `tail`.
     """
     include_replaced: bool = False
     stacks: tuple[str, ...] = ()
-    """Include all retained tasks of all services in these stacks."""
+    """Include all current and former services of these stacks."""
     hide_secrets: bool = False
     """Redact the secrets of each task's variables, for lines that are quoted in an error. This
     also truncates long lines.
@@ -43,9 +45,13 @@ class ReadLogsRequest(Struct, frozen=True, kw_only=True):
     pattern: str = ""
     """Return only the lines that match this regular expression, in RE2 syntax."""
     until_ns: int | None = None
-    """Return only the lines that were written before this wall time."""
+    """Return only the lines that were written before this wall time. Excludes `follow`."""
     revision: int | None = None
-    """Return only the logs of this revision of the one service or stack in the request."""
+    """Return only the logs of this revision of the one service or stack in the request. These are
+    the tasks that have its definition, even if an earlier revision or a rollback started them.
+    """
+    exclude_removed: bool = False
+    """Return only the logs of tasks that the managers still list."""
 
 
 class LogLine(Struct, frozen=True, kw_only=True):
@@ -57,8 +63,37 @@ class LogLine(Struct, frozen=True, kw_only=True):
     text: bytes
 
 
+class LogNoticeKind(enum.Enum):
+    """Why logs are missing from a response."""
+
+    NODE_DOWN = "node down"
+    NODE_REMOVED = "node removed"
+    NODE_UNRESPONSIVE = "node unresponsive"
+    UNREADABLE = "unreadable"
+    EXPIRED = "expired"
+    SIZE_LIMIT = "size limit"
+    DISK_PRESSURE = "disk pressure"
+    ROTATED = "rotated"
+    NOT_COPIED = "not copied"
+    CORRUPT = "corrupt"
+    CUT_SHORT = "cut short"
+    """The search reached a limit. A narrower request returns the rest."""
+    UNKNOWN_REVISION = "unknown revision"
+    """The history no longer shows which earlier tasks belong to the requested revision."""
+
+
+class LogNotice(Struct, frozen=True, kw_only=True):
+    """The machine-readable form of `LogEvent.problem`."""
+
+    kind: LogNoticeKind
+    since_ns: int | None = None
+    """Wall time of the first missing line, if it is known."""
+    until_ns: int | None = None
+    """Wall time of the last missing line, if it is known."""
+
+
 class LogEvent(Struct, frozen=True, kw_only=True):
-    """A batch of log lines from one task, or an error.
+    """A batch of log lines from one task, or a notice that logs are missing.
 
     An event with only a position marks the start of the log. Unless the request follows the logs,
     events are ordered by the time of their first line.
@@ -70,10 +105,19 @@ class LogEvent(Struct, frozen=True, kw_only=True):
     lines: tuple[LogLine, ...] = ()
     """The lines, in best-effort write order."""
     problem: str = ""
-    """Why the logs of a task or node cannot be read."""
+    """Which logs are missing and why. Without a `task_id`, it concerns removed tasks or the whole
+    search.
+    """
     position: str = ""
     """The position after these lines, for resuming an interrupted stream."""
     reason: str = ""
     """The cause of `problem` without task-specific details, such as "node n1 is down". Several
     tasks may have the same reason.
+    """
+    notice: LogNotice | None = None
+    """Set whenever `problem` is."""
+    service_name: str = ""
+    revision: int = 0
+    """The revision that introduced the task's definition. A stack and its services share one
+    sequence of numbers.
     """
