@@ -36,6 +36,7 @@ def describe_series(series: BackupSeries, health: BackupHealth) -> str:
         ("suspect", bool(health.anomaly)),
         ("inactive", series.policy is None),
         ("no backup yet", health.last_good_at_ns is None),
+        ("possibly inconsistent", health.is_possibly_inconsistent),
     )
     return next((state for state, is_set in states if is_set), "ok")
 

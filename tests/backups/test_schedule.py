@@ -181,7 +181,9 @@ def test_damaged_pack_is_reported(shop: Shop, is_reused: bool) -> None:
     assert [row.is_corrupt for row in shop.backups] == ([True] if is_reused else [False, True])
     assert shop.cluster.rows("backup", "status", shop.volume)[0]["status"] == "damaged"
     assert shop.back_up().repository != first.repository
-    assert shop.cluster.rows("backup", "status", shop.volume)[0]["status"] == "ok"
+    assert (
+        shop.cluster.rows("backup", "status", shop.volume)[0]["status"] == "possibly inconsistent"
+    )
 
 
 @pytest.fixture
@@ -282,5 +284,5 @@ def test_documented_commands(make_cluster: MakeCluster, s3: S3Server) -> None:
         if step.text.startswith("skep backup "):
             shop.skep(*shlex.split(step.text)[1:])
     statuses = {row["volume"]: row["status"] for row in shop.cluster.rows("backup", "status")}
-    assert statuses == {"": "ok", shop.volume: "ok"}
+    assert statuses == {"": "ok", shop.volume: "possibly inconsistent"}
     assert shop.backups[0].repository.node_id not in (None, shop.series.node_id)

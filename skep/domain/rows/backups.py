@@ -346,6 +346,8 @@ class BackupHealth(Struct, frozen=True, kw_only=True):
     """Whether the copy has diverged, so that only its dumps can be saved."""
     anomaly: str = ""
     """Why the latest backup may be missing data, and which backup is pinned because of that."""
+    is_possibly_inconsistent: bool = False
+    """Whether the latest undamaged backup has files that a running task could write to."""
 
 
 class UncoveredData(Struct, frozen=True, kw_only=True):

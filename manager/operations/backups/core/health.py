@@ -74,5 +74,6 @@ def _assess(
         is_lost=is_lost,
         is_diverged=bool(divergence),
         anomaly=anomaly,
+        is_possibly_inconsistent=latest is not None and latest.is_possibly_inconsistent,
         reason=join_text("; ", dict.fromkeys(filter(None, problems))),
     )

@@ -33,8 +33,9 @@ async def save(leader: Leader, *sizes: int) -> None:
 
 
 def get_status(leader: Leader) -> str:
+    """Return the status of the series, regardless of whether a task was using the files."""
     (series,) = leader.view.all(BackupSeries)
-    return describe_series(series, leader.health)
+    return describe_series(series, replace(leader.health, is_possibly_inconsistent=False))
 
 
 def list_failing(leader: Leader) -> list[str]:

@@ -6,12 +6,13 @@ import asyncio
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction
-from skep.domain.rows.backups import BackupKind
+from skep.domain.rows.backups import BackupKind, BackupSeries
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.objects import AnonymousMount, Object
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.backups import BackupSpec
 from skep.domain.spec.storage import Mount, ProjectMount
+from skep.explain.backup_status import describe_series
 from tests.support.documented_dumps import list_commands, read_commands
 from tests.unit.manager.operations.backups.test_scheduler import (
     MOUNT,
@@ -54,6 +55,17 @@ async def test_files_next_to_a_dump_are_saved_and_expire_with_it(leader: Leader)
     del leader.snapshots[leader.backups[-1].dumps[0].snapshot_id]
     await leader.back_up()
     assert leader.backups[-2].is_corrupt
+
+
+@with_leader
+async def test_a_series_is_ok_only_if_its_latest_backup_is_consistent(leader: Leader) -> None:
+    statuses = []
+    for backup in (BackupSpec(), DUMP):
+        await leader.put(*database(backup))
+        await leader.back_up()
+        (series,) = leader.view.all(BackupSeries)
+        statuses.append(describe_series(series, leader.health))
+    assert statuses == ["possibly inconsistent", "ok"]
 
 
 @with_leader
