@@ -75,3 +75,15 @@ class ClusterBackupPolicy(ResourceClient):
         """
         request = GetBackupSettingsRequest(allow_stale=allow_stale)
         return (await self._caller.call("GetRecoveryKey", request, RecoveryKeyView)).recovery_key
+
+    async def confirm_key(self) -> None:
+        """Record that the recovery key is stored outside the cluster.
+
+        Until then, the web UI shows the setup of backups as incomplete.
+
+        Raises:
+            FailedPrecondition: No policy has been set and no backup has run yet.
+            PermissionDenied: The caller is not an admin.
+        """
+        request = SetBackupPolicyRequest(request_id=self._caller.ids.new_id(), confirm_key=True)
+        await self._caller.call("SetBackupPolicy", request, BackupPolicyView)

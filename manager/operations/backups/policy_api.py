@@ -8,20 +8,30 @@ from skep.domain.messages.backup_policy import (
     RecoveryKeyView,
     SetBackupPolicyRequest,
 )
+from skep.errors import invalid_field
 from skep.manager.cluster.context import ApiContext
-from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core.policy import describe_policy, remove_policy, set_policy
-from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, get_settings
+from skep.manager.operations.backups.core.policy import (
+    confirm_key,
+    describe_policy,
+    remove_policy,
+    require_key,
+    set_policy,
+)
+from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES
 
 
 async def set_backup_policy(
     context: ApiContext, request: SetBackupPolicyRequest
 ) -> BackupPolicyView:
-    """Set or remove the policy. For the errors, see `set_policy` and `remove_policy`."""
+    """Call `set_policy`, `remove_policy` or `confirm_key`, which document the errors."""
     entropy = context.env.rng.randbytes(RECOVERY_KEY_BYTES)
 
     def change(tx: Transaction, request: SetBackupPolicyRequest) -> BackupPolicyView:
+        if request.confirm_key:
+            if request.policy is not None:
+                raise invalid_field("confirm_key", "cannot be combined with policy")
+            return confirm_key(tx)
         if request.policy is None:
             return remove_policy(tx)
         return set_policy(tx, request.policy, entropy)
@@ -37,10 +47,4 @@ def get_backup_policy(context: ApiContext, request: GetBackupSettingsRequest) ->
 
 def get_recovery_key(context: ApiContext, request: GetBackupSettingsRequest) -> RecoveryKeyView:
     """Return the recovery key. Raise CallError if the cluster has none yet."""
-    key = get_settings(context.store.tables).recovery_key
-    if not key:
-        raise failed_precondition(
-            "the cluster has no recovery key yet; create it with 'skep backup policy --schedule "
-            "@daily'"
-        )
-    return RecoveryKeyView(recovery_key=key)
+    return RecoveryKeyView(recovery_key=require_key(context.store.tables))

@@ -12,6 +12,8 @@ class SetBackupPolicyRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     policy: BackupPolicy | None = None
     """The fields to change. Unset fields keep their values. If absent, the policy is removed."""
+    confirm_key: bool = False
+    """Only record that the recovery key has been saved, and leave the policy as it is."""
 
 
 class GetBackupSettingsRequest(Struct, frozen=True, kw_only=True):
@@ -25,6 +27,10 @@ class BackupPolicyView(Struct, frozen=True, kw_only=True):
 
     policy: BackupPolicy | None = None
     warnings: tuple[str, ...] = ()
+    has_key: bool = False
+    """Whether the recovery key exists. The first policy or backup creates it."""
+    is_key_saved: bool = False
+    """Whether an admin has confirmed that the key is stored outside the cluster."""
 
 
 class RecoveryKeyView(Struct, frozen=True, kw_only=True):

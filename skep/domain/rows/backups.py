@@ -42,6 +42,8 @@ class BackupSettings(Object, frozen=True, kw_only=True):
     """When the database was last restored from a backup or resumed after a revert, or 0."""
     node_labels: Pairs = ()
     """During the pause, the labels of the old nodes that have not rejoined, by "NODE/LABEL"."""
+    is_key_saved: bool = False
+    """Whether an admin has confirmed that the recovery key is stored outside the cluster."""
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted."""

@@ -63,18 +63,40 @@ def remove_policy(tx: Transaction) -> BackupPolicyView:
                 "retention; set 'destination' and 'keep' in its x-backup first"
             )
     save_settings(tx, replace(settings, policy=None))
-    return BackupPolicyView()
+    return describe_policy(tx)
+
+
+def require_key(view: View) -> str:
+    """Return the recovery key. Raise CallError if the cluster has none yet."""
+    key = get_settings(view).recovery_key
+    if not key:
+        raise failed_precondition(
+            "the cluster has no recovery key yet; create it with 'skep backup policy --schedule "
+            "@daily'"
+        )
+    return key
+
+
+def confirm_key(tx: Transaction) -> BackupPolicyView:
+    """Record that the recovery key has been saved. Raise CallError if there is none yet."""
+    require_key(tx)
+    save_settings(tx, replace(get_settings(tx), is_key_saved=True))
+    return describe_policy(tx)
 
 
 def describe_policy(view: View) -> BackupPolicyView:
     """Return the policy, with warnings about it and about the services that it covers."""
-    policy = get_settings(view).policy
-    if policy is None:
-        return BackupPolicyView()
-    warnings = list(dict.fromkeys(_list_warnings(view, policy)))
+    settings = get_settings(view)
+    policy = settings.policy
+    warnings = list(dict.fromkeys(_list_warnings(view, policy))) if policy else []
     if (excess := len(warnings) - WARNINGS_LIMIT) > 0:
         warnings[WARNINGS_LIMIT:] = [f"{excess} more warnings are not shown"]
-    return BackupPolicyView(policy=policy, warnings=tuple(warnings))
+    return BackupPolicyView(
+        policy=policy,
+        warnings=tuple(warnings),
+        has_key=bool(settings.recovery_key),
+        is_key_saved=settings.is_key_saved,
+    )
 
 
 def _list_warnings(view: View, policy: BackupPolicy) -> Iterator[str]:

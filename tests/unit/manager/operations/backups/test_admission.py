@@ -20,7 +20,7 @@ from skep.errors import CallError
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.admission import NODES_WARNING
-from skep.manager.operations.backups.core.policy import remove_policy, set_policy
+from skep.manager.operations.backups.core.policy import confirm_key, remove_policy, set_policy
 from skep.manager.operations.backups.core.settings import get_settings
 from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.api.control.memorystore import MemoryStore
@@ -137,6 +137,16 @@ def test_policy_changes_keep_the_key_and_unspecified_fields() -> None:
     store.transact(remove_policy)
     settings = get_settings(store.tables)
     assert (settings.policy, settings.recovery_key) == (None, key)
+
+
+def test_the_key_counts_as_saved_only_once_it_is_confirmed() -> None:
+    store = make_store()
+    with pytest.raises(CallError, match="no recovery key yet"):
+        store.transact(confirm_key)
+    view = store.transact(lambda tx: set_policy(tx, DAILY, bytes(32)))
+    assert (view.has_key, view.is_key_saved) == (True, False)
+    assert store.transact(confirm_key) == replace(view, is_key_saved=True)
+    assert store.transact(remove_policy).is_key_saved
 
 
 def test_dump_must_stand_for_one_mount() -> None:
