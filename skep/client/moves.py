@@ -25,6 +25,7 @@ class Moves(ResourceClient):
         overwrite: bool = False,
         no_retain: bool = False,
         ignore_budget: bool = False,
+        dry_run: bool = False,
     ) -> Operation:
         """Start moving a volume, along with its services and their other volumes.
 
@@ -37,6 +38,7 @@ class Moves(ResourceClient):
             overwrite: Replace files that the target has under a volume's name, such as an old copy.
             no_retain: Delete the replaced data instead of retaining it for three days.
             ignore_budget: Stop tasks even if that exceeds a disruption budget.
+            dry_run: Validate the request without starting the move.
 
         Returns:
             The new move. Use `cluster.operations` to wait for it or to cancel it.
@@ -53,6 +55,7 @@ class Moves(ResourceClient):
             overwrite=overwrite,
             no_retain=no_retain,
             ignore_budget=ignore_budget,
+            dry_run=dry_run,
         )
         response = await self._caller.call("MoveVolumes", request, ListOperationsResponse)
         return response.operations[0]

@@ -53,6 +53,8 @@ class MoveVolumesRequest(Struct, frozen=True, kw_only=True):
     no_retain: bool = False
     """Whether to delete those files instead of retaining them."""
     ignore_budget: bool = False
+    dry_run: bool = False
+    """Validate the request and return the operations without starting them."""
 
 
 class PlanDrainRequest(Struct, frozen=True, kw_only=True):

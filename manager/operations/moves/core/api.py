@@ -33,6 +33,10 @@ def move_volumes(
         CallError: A volume or node does not exist, or a volume cannot move. Nothing is started.
         Rejected: The request specifies both a volume and nodes to drain.
     """
+    if request.dry_run:
+        attempt = Transaction(tx, tx.now_ns)
+        attempt.caller = tx.caller
+        return move_volumes(attempt, replace(request, dry_run=False), new_id)
     if request.drain_nodes and (request.ref or request.target or request.source):
         raise invalid_field("drain_nodes", "cannot be combined with ref, target or source")
     if request.drain_nodes:
