@@ -1,12 +1,16 @@
-"""Status text for backups, shared by the CLI and the web UI."""
+"""Status text and retention rules for backups, shared by the CLI and the web UI."""
 
 from __future__ import annotations
 
+import msgspec
+
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
-from skep.domain.spec.backups import NODES_DESTINATION
+from skep.domain.spec.backups import DEFAULT_RETENTION, NODES_DESTINATION, Retention
 from skep.domain.tasktext import join_text
 from skep.explain.text import format_time, printable
+
+KEY_ADVICE = "Store it outside the cluster. Without it, a lost cluster's backups cannot be read."
 
 
 def describe_backup(backup: Backup) -> str:
@@ -59,3 +63,23 @@ def list_warnings(catalog: ListBackupsResponse) -> list[str]:
             "destination set'"
         )
     return warnings
+
+
+def format_retention(keep: Retention | None) -> str:
+    """Return retention rules in the form that `parse_retention` accepts."""
+    rules = msgspec.structs.asdict(keep or DEFAULT_RETENTION).items()
+    return ",".join(f"{name}={count}" for name, count in rules if count)
+
+
+def parse_retention(text: str) -> Retention:
+    """Parse a count, or rules such as "daily=7,weekly=4". Raise ValueError if one is invalid."""
+    counts: dict[str, int] = {}
+    for rule in (f"last={text}" if text.isdecimal() else text).split(","):
+        name, _, count = rule.strip().partition("=")
+        if name in counts or name not in Retention.__struct_fields__ or not count.isdecimal():
+            raise ValueError(
+                f"invalid or repeated rule '{rule}'; use a list such as daily=7,weekly=4 "
+                f"with the rules {', '.join(Retention.__struct_fields__)}"
+            )
+        counts[name] = int(count)
+    return Retention(**counts)

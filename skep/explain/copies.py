@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import shlex
+from collections.abc import Mapping
 
 from skep.domain.rows.copies import LossCause, RecordedCopy
 from skep.domain.rows.objects import LostVolume, Volume
@@ -12,6 +13,18 @@ from skep.domain.rows.objects import LostVolume, Volume
 def name_storage(name: str) -> str:
     """Return "volume NAME" or "bind mount PATH"."""
     return f"{'bind mount' if name.startswith('/') else 'volume'} {name}"
+
+
+def describe_state(volume: Volume, names: Mapping[str, str]) -> str:
+    """Return what is unusual about a volume, or "". `names` maps node IDs to names."""
+    if volume.lock:
+        return f"being {volume.lock.activity}"
+    nodes = ", ".join(names.get(node, node) for node in volume.partly_restored_on)
+    states = [f"partly restored on {nodes}"] if nodes else []
+    diverged = (copy.node_id for copy in volume.copies if copy.is_undecided)
+    states += (f"directory changed on {names.get(node, node)}" for node in diverged)
+    states += (f"unknown copy on {names.get(c.node_id, c.node_id)}" for c in volume.unknown_copies)
+    return ", ".join(states)
 
 
 def describe_lost(name: str, lost: LostVolume) -> str:

@@ -3,7 +3,17 @@
 from __future__ import annotations
 
 from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.objects import Volume
 from skep.explain.text import data_size, format_time, short_id
+
+
+def list_retained(volume: Volume) -> list[RetainedCopy]:
+    """Return the retained copies that users can select, oldest first."""
+    return [
+        copy
+        for copy in sorted(volume.retained_copies, key=lambda copy: copy.retained_at_ns)
+        if copy.is_available and (copy.id or not volume.is_located_on(copy.node_id))
+    ]
 
 
 def name_copy(copy: RetainedCopy, node_name: str) -> str:

@@ -11,7 +11,8 @@ from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.messages.backup_policy import BackupPolicyView
 from skep.domain.rows.backups import UncoveredData
-from skep.domain.spec.backups import DEFAULT_RETENTION, BackupPolicy, Retention
+from skep.domain.spec.backups import BackupPolicy
+from skep.explain.backup_status import KEY_ADVICE, format_retention, parse_retention
 from skep.explain.text import printable
 
 
@@ -38,17 +39,21 @@ async def _set(cluster: Cluster, options: PolicyOptions) -> None:
     for flag in ("schedule", "timezone", "destination"):
         if getattr(options, flag) == "":
             raise Failure(f"--{flag} must not be empty", Exit.USAGE)
+    try:
+        keep = None if options.keep is None else parse_retention(options.keep)
+    except ValueError as error:
+        raise Failure(f"--keep: {error}", Exit.USAGE) from None
     changes = BackupPolicy(
         schedule=options.schedule or "",
         timezone=options.timezone or "",
-        keep=None if options.keep is None else _parse_retention(options.keep),
+        keep=keep,
         destination=options.destination or "",
     )
     view = await cluster.backup_policy.set(changes)
     _print_policy(view, (await cluster.backups.list()).uncovered)
     if not options.quiet:
         print(f"\nRecovery key: {await cluster.backup_policy.recovery_key()}")
-        print("Store it outside the cluster. Without it, a lost cluster's backups cannot be read.")
+        print(KEY_ADVICE)
     print("\nVolumes are first backed up at the scheduled time. To start now: skep backup run")
 
 
@@ -69,20 +74,6 @@ async def key(cluster: Cluster, options: RecoveryKeyOptions) -> None:
     print(await cluster.backup_policy.recovery_key(allow_stale=options.stale))
 
 
-def _parse_retention(text: str) -> Retention:
-    counts: dict[str, int] = {}
-    for rule in (f"last={text}" if text.isdecimal() else text).split(","):
-        name, _, count = rule.strip().partition("=")
-        if name in counts or name not in Retention.__struct_fields__ or not count.isdecimal():
-            raise Failure(
-                f"--keep: invalid or repeated rule '{rule}'; use a list such as daily=7,weekly=4 "
-                f"with the rules {', '.join(Retention.__struct_fields__)}",
-                Exit.USAGE,
-            )
-        counts[name] = int(count)
-    return Retention(**counts)
-
-
 def _print_policy(view: BackupPolicyView, uncovered: tuple[UncoveredData, ...]) -> None:
     if (policy := view.policy) is None:
         print(
@@ -90,9 +81,8 @@ def _print_policy(view: BackupPolicyView, uncovered: tuple[UncoveredData, ...]) 
             "@daily"
         )
     else:
-        rules = msgspec.structs.asdict(policy.keep or DEFAULT_RETENTION).items()
         print(f"Schedule:     {policy.schedule} ({policy.timezone})")
-        print(f"Keep:         {','.join(f'{name}={count}' for name, count in rules if count)}")
+        print(f"Keep:         {format_retention(policy.keep)}")
         print(f"Destination:  {policy.destination}")
     if uncovered:
         print("\nNot covered:")

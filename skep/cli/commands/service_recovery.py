@@ -11,9 +11,11 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.volume_restore import ServiceRecoverOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS, matches_id
+from skep.client.volume_data import use_old_files
+from skep.domain.base import matches_id
 from skep.domain.messages.restores import RecoveryChoice, RecoveryPlan
-from skep.explain.text import ago, format_time, pluralize, short_id
+from skep.explain.restores import describe_choice
+from skep.explain.text import pluralize
 
 # Older backups are selected with --at or --backup.
 SHOWN_LIMIT = 15
@@ -46,14 +48,6 @@ async def recover(cluster: Cluster, options: ServiceRecoverOptions) -> None:
         await restore_wait.wait_for_services(cluster, services)
 
 
-def _describe(choice: RecoveryChoice) -> str:
-    if not choice.backups:
-        return "start empty"
-    taken_at_ns = min(backup.taken_at_ns for backup in choice.backups)
-    names = " and ".join(f"{row.kind.value} backup {short_id(row.id)}" for row in choice.backups)
-    return f"restore {names} ({format_time(taken_at_ns)}, {ago(taken_at_ns / SECOND_NS)})"
-
-
 def _prompt(plan: RecoveryPlan) -> RecoveryChoice | None:
     """Print the choices and return the user's selection. None stands for the old files."""
     origin = f" from node {plan.old_node}" if plan.old_node else ""
@@ -63,7 +57,7 @@ def _prompt(plan: RecoveryPlan) -> RecoveryChoice | None:
     shown = [*plan.choices[:-1][:SHOWN_LIMIT], plan.choices[-1]]
     choices = {str(number): choice for number, choice in enumerate(shown, 2)}
     for number, choice in choices.items():
-        print(f"{number:>2}. {_describe(choice)}\n    loses {choice.loss}", flush=True)
+        print(f"{number:>2}. {describe_choice(choice)}\n    loses {choice.loss}", flush=True)
     if older := len(plan.choices) - len(shown):
         note(f"{pluralize(older, 'older backup')} can be selected with --at or --backup")
     if not sys.stdin.isatty():
@@ -112,7 +106,7 @@ async def _restore(
     cluster: Cluster, plan: RecoveryPlan, choice: RecoveryChoice, options: ServiceRecoverOptions
 ) -> tuple[str, ...]:
     """Carry out a choice, and return the names of the affected services."""
-    note(f"{', '.join(plan.volumes)}: {_describe(choice)}, which loses {choice.loss}")
+    note(f"{', '.join(plan.volumes)}: {describe_choice(choice)}, which loses {choice.loss}")
     if not options.force:
         deletion.confirm(f"Recover {', '.join(plan.services)}?", UNCHANGED)
     operation = await cluster.restores.recover(
@@ -132,11 +126,5 @@ async def _restore(
 async def _use_old_files(cluster: Cluster, plan: RecoveryPlan, node: str) -> None:
     if not (plan.can_use_old_files or node):
         raise Failure(f"{UNCHANGED}: {plan.old_files}", Exit.REFUSED)
-    node = node or plan.surviving_node or plan.old_node
-    for name in plan.volumes:
-        if not name.startswith("/"):
-            # This fails if the node has no files for the volume.
-            await cluster.volumes.measure(name, node=node)
-    for name in plan.volumes:
-        await cluster.volumes.renew(name, node=node)
+    await use_old_files(cluster, plan, node)
     print(f"using the existing files of {', '.join(plan.volumes)}", flush=True)

@@ -16,10 +16,12 @@ from skep.cli.parser.storage import (
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.client.volume_data import measure_copies
 from skep.domain.messages.files import VolumeView
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
-from skep.explain.retained import describe_copy, name_copy
+from skep.explain.copies import describe_state
+from skep.explain.retained import describe_copy, list_retained, name_copy
 from skep.explain.text import megabytes, to_seconds
 from skep.listing import filters
 from skep.listing.fields import Field, Fields
@@ -87,7 +89,7 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         return "global" if view.volume.driver == SHARED else "local"
 
     def state(view: VolumeView) -> str:
-        return _describe_state(view.volume, names)
+        return describe_state(view.volume, names)
 
     def retained(view: VolumeView) -> list[dict[str, Any]]:
         return _list_retained(view.volume, names)
@@ -118,17 +120,6 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     show(matching, fields, options, key="name")
 
 
-def _describe_state(volume: Volume, names: Mapping[str, str]) -> str:
-    if volume.lock:
-        return f"being {volume.lock.activity}"
-    nodes = ", ".join(names.get(node, node) for node in volume.partly_restored_on)
-    states = [f"partly restored on {nodes}"] if nodes else []
-    diverged = (copy.node_id for copy in volume.copies if copy.is_undecided)
-    states += (f"directory changed on {names.get(node, node)}" for node in diverged)
-    states += (f"unknown copy on {names.get(c.node_id, c.node_id)}" for c in volume.unknown_copies)
-    return ", ".join(states)
-
-
 _LOSSES = {"": "", "node": "lost with ", "missing": "missing on ", "replaced": "replaced on "}
 
 
@@ -141,8 +132,7 @@ def _list_retained(volume: Volume, names: Mapping[str, str]) -> list[dict[str, A
             "expires": to_seconds(copy.expires_at_ns),
             "description": describe_copy(copy, node),
         }
-        for copy in sorted(volume.retained_copies, key=lambda copy: copy.retained_at_ns)
-        if copy.is_available and (copy.id or not volume.is_located_on(copy.node_id))
+        for copy in list_retained(volume)
     ]
 
 
@@ -165,9 +155,8 @@ async def _size(cluster: Cluster, view: VolumeView) -> int | None:
     """Return a volume's total size across nodes, or None if it cannot be measured now."""
     if view.volume.is_bind:
         return None
-    nodes = dict.fromkeys(str(location.node_id) for location in view.volume.locations) or {"": None}
     try:
-        return sum([await cluster.volumes.measure(view.volume.id, node=node) for node in nodes])
+        return await measure_copies(cluster, view.volume)
     except (client.FailedPrecondition, client.NotFound) as error:
         output.note(f"skep: note: cannot measure {view.volume.name}: {error}")
         return None

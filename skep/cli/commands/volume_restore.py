@@ -13,9 +13,7 @@ from skep.cli.parser.volume_restore import (
 )
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS
-from skep.domain.rows.restores import RestorePart, RestoreTarget
-from skep.explain.text import ago, format_time, short_id
+from skep.explain.restores import ask_to_replace, describe_source, describe_verified, list_doubts
 
 
 @session.on_cluster
@@ -35,22 +33,16 @@ async def restore(cluster: Cluster, options: BackupRestoreOptions) -> None:
     dry_run = await start(backup=options.backup or "", at_ns=at_ns, slot=options.slot, dry_run=True)
     plan = restore_wait.get_restore(dry_run)
     part = plan.parts[0]
-    if part.anomaly:
-        note(f"warning: this backup is suspect: {part.anomaly}")
-    if part.is_possibly_inconsistent:
-        note("warning: this backup is possibly inconsistent, because a task was using the files")
-    if plan.target is RestoreTarget.EXISTING and not options.force:
-        restarts = f", and restart {', '.join(plan.services)}" if plan.services else ""
-        question = f"Replace all data in {part.volume} with {_describe(part)}{restarts}?"
-        if options.no_retain:
-            question += " The current data will not be retained."
+    for warning in list_doubts(part):
+        note(warning)
+    if (question := ask_to_replace(plan)) and not options.force:
         deletion.confirm(question, "nothing was restored")
     started = await start(backup=part.backup_id)
     if options.detach:
         print(started.id)
         return
     finished = await restore_wait.follow(cluster, started)
-    print(f"restored {part.volume} from {_describe(part)}", flush=True)
+    print(f"restored {part.volume} from {describe_source(part)}", flush=True)
     view = await cluster.volumes.get(part.volume)
     names = {*finished.services, *view.services}
     if previews := names & await _list_preview_services(cluster, view.volume.stack):
@@ -82,12 +74,4 @@ async def verify(cluster: Cluster, options: BackupVerifyOptions) -> None:
         print(started.id)
         return
     finished = await restore_wait.follow(cluster, started)
-    result = "passed the check" if finished.check else "can be restored"
-    print(f"{options.volume}: {_describe(finished.parts[0])} {result}")
-
-
-def _describe(part: RestorePart) -> str:
-    if part.retained is not None:
-        return f"the copy retained at {format_time(part.retained.retained_at_ns)}"
-    taken = f"{format_time(part.taken_at_ns)}, {ago(part.taken_at_ns / SECOND_NS)}"
-    return f"backup {short_id(part.backup_id)} ({taken})"
+    print(f"{options.volume}: {describe_verified(finished)}")
