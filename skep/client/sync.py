@@ -494,6 +494,7 @@ class ClusterBackupPolicy(Blocking[backup_policy.ClusterBackupPolicy]):
     get = blocking(backup_policy.ClusterBackupPolicy.get)
     remove = blocking(backup_policy.ClusterBackupPolicy.remove)
     recovery_key = blocking(backup_policy.ClusterBackupPolicy.recovery_key)
+    confirm_key = blocking(backup_policy.ClusterBackupPolicy.confirm_key)
 
 
 class Autolock(Blocking[autolock.Autolock]):

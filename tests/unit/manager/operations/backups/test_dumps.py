@@ -60,7 +60,7 @@ async def test_files_next_to_a_dump_are_saved_and_expire_with_it(leader: Leader)
 @with_leader
 async def test_a_series_is_ok_only_if_its_latest_backup_is_consistent(leader: Leader) -> None:
     statuses = []
-    for backup in (BackupSpec(), DUMP):
+    for backup in (SPEC, DUMP):
         await leader.put(*database(backup))
         await leader.back_up()
         (series,) = leader.view.all(BackupSeries)
