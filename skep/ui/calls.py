@@ -7,12 +7,18 @@ from dataclasses import dataclass
 
 from skep.client import Cluster
 from skep.domain.base import Struct
+from skep.domain.rows.users import UserRole
+from skep.ui.forms import Field
 
 Params = Mapping[str, object]
 """Request parameters, including the server-supplied `at` (see `skep.ui.users.Authenticator`)."""
 
-Calls = Mapping[str, Callable[[Cluster, Params], Awaitable[object]]]
-"""Request handlers by name. Their results are encoded as JSON."""
+NO_BODY_BYTES = 1024
+FORM_BYTES = 16 * 1024
+TEXT_BYTES = 1024**2
+"""The size limit for environment variables, or for text that is pasted into a terminal."""
+FILES_BYTES = 2 * 1024**2
+"""The size limit for a config, or for a stack file with its configs. No request is larger."""
 
 
 class Problem(Struct, frozen=True, kw_only=True):
@@ -61,6 +67,30 @@ def optional_int(params: Params, name: str) -> int | None:
         raise BadRequest(f"invalid '{name}': must be an integer, got {str(value)[:20]!r}") from None
 
 
+class Result(Struct, frozen=True, kw_only=True):
+    """What the dialog shows once a change is applied. `Plan.apply` may return it."""
+
+    notes: tuple[str, ...] = ()
+    text: str = ""
+    """Text to copy, such as a key. It is shown only this once."""
+    filename: str = ""
+    """If set, `text` can also be downloaded under this name."""
+    acknowledgment: str = ""
+    """If set, the label of a checkbox that the user must select to close the dialog."""
+    goto: str = ""
+    """The path of the page to open afterward."""
+
+
+@dataclass(frozen=True)
+class Override:
+    """A setting that a change gives another value than its stack file does."""
+
+    stack: str | None
+    """The name or ID of the stack, or None if the object is in no stack."""
+    service: str = ""
+    """The name of the changed service. No deploy undoes the change if the stack lacks it."""
+
+
 @dataclass(frozen=True)
 class Plan:
     """A planned change that is awaiting user confirmation."""
@@ -68,7 +98,7 @@ class Plan:
     effects: tuple[str, ...]
     """Sentences that describe what the change will do."""
     apply: Callable[[], Awaitable[object]]
-    """Applies the change."""
+    """Applies the change. Its return value is ignored unless it is a `Result`."""
     command: str = ""
     """The equivalent CLI command, if there is one."""
     is_dangerous: bool = False
@@ -77,3 +107,37 @@ class Plan:
     """Additional data for the view that displays this change."""
     redefines: str | None = None
     """The name or ID of the stack whose definition changes, which pauses its deploys from Git."""
+    overrides: Override | None = None
+    """Set if the next deploy of a stack file may undo the change. Adds the warning."""
+    confirmation: str = ""
+    """Text that the user must type to confirm, such as the name of what will be deleted."""
+    identity: object = None
+    """What the user agrees to, if `effects` contain values that keep changing, such as ages.
+
+    It is compared instead of `effects` and `details` when the user confirms.
+    """
+
+
+@dataclass(frozen=True)
+class Change:
+    """The declaration of a change, which is served at /do/NAME."""
+
+    name: str
+    call: str
+    """The API call that the user's role must permit, such as "Control/UpdateService"."""
+    plan: Callable[[Cluster, Params], Awaitable[Plan]]
+    fields: tuple[Field, ...] = ()
+    role: UserRole = UserRole.DEPLOYER
+    """The lowest role that may make `call`. A test compares it with the manager's table."""
+    limit_bytes: int = FORM_BYTES
+
+
+@dataclass(frozen=True)
+class Read:
+    """The declaration of a read, which is served at /ask/NAME."""
+
+    name: str
+    call: str
+    """The API call that the user's role must permit."""
+    handle: Callable[[Cluster, Params], Awaitable[object]]
+    """Returns the data, which is encoded as JSON and may contain offers."""

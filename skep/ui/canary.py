@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from skep.client import Cluster
 from skep.domain.rows.objects import Service
-from skep.ui.calls import BadRequest, Params, Plan, require_str
+from skep.ui.calls import (
+    BadRequest,
+    Change,
+    Params,
+    Plan,
+    require_str,
+)
 
 
 async def promote(cluster: Cluster, params: Params) -> Plan:
@@ -17,6 +23,7 @@ async def promote(cluster: Cluster, params: Params) -> Plan:
     return Plan(
         effects=tuple(effects),
         command=f"skep service approve {service.name}",
+        identity=(service.id, number, len(effects)),
         apply=lambda: cluster.services.promote(service.id, revision=number),
     )
 
@@ -41,3 +48,9 @@ async def _find_releasing(cluster: Cluster, params: Params) -> tuple[Service, in
     if service.canary is None:
         raise BadRequest(f"{service.name} has no canary or blue-green release in progress")
     return service, service.canary.revision
+
+
+CHANGES = (
+    Change("promote", "Control/PromoteService", promote),
+    Change("abort", "Control/AbortService", abort),
+)

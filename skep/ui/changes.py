@@ -1,63 +1,105 @@
-"""Changes made from the web UI, using the same API calls as the CLI.
+"""The reads and changes of the web UI, which use the same API calls as the CLI.
 
-Every change is planned first. The UI shows its effects and the equivalent command, and applies it
-only after the user confirms.
+Each area has a module that is listed in `_AREAS`, and that declares `CHANGES`, `READS` or both:
+
+    CHANGES = (Change("scale", "Control/UpdateService", scale, (Field(name=..., label=...),)),)
+    READS = (Read("service", "Control/GetService", service),)
+
+A read handler puts an `Offer` wherever its result should have a button, whoever is asking:
+
+    Offer("Scale", "scale", {"ref": name}, values={"replicas": 2}, service=name)
+
+`answer` replaces the offers that the user may not use with null. The browser shows an offer's form
+and then its `Plan`, with the effects and the equivalent command. When the user confirms, the change
+is planned again, and is applied only if the plan is still the one that was shown.
+
+The types are in `skep.ui.calls`, `skep.ui.forms` and `skep.ui.offers`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import hashlib
+import importlib
+from collections.abc import Mapping
+
+import msgspec
 
 from skep.client import ClientError, Cluster
+from skep.domain.base import replace
 from skep.domain.rows.git import GitState
+from skep.domain.rows.users import UserRole
 from skep.explain.following import list_messages
-from skep.ui import canary, files, nodes, operations, services, stacks
-from skep.ui.calls import BadRequest, Params, Plan
+from skep.ui.actions import SESSION_ACTIONS, Action
+from skep.ui.calls import NO_BODY_BYTES, BadRequest, Change, Params, Plan, Read, Result
+from skep.ui.offers import encode_for
 
-Planner = Callable[[Cluster, Params], Awaitable[Plan]]
+_AREAS = (
+    "canary",
+    "files",
+    "nodes",
+    "operations",
+    "reads",
+    "services",
+    "stacks",
+)
+_MODULES = [importlib.import_module(f"skep.ui.{name}") for name in _AREAS]
 
-PLANNERS: Mapping[str, Planner] = {
-    "scale": services.scale,
-    "edit": services.edit,
-    "rollback": services.rollback,
-    "promote": canary.promote,
-    "abort": canary.abort,
-    "resume": services.resume,
-    "pause": services.pause,
-    "start": services.start,
-    "restart": services.restart,
-    "restart-service": services.restart_all,
-    "remove": services.remove,
-    "deploy": stacks.deploy,
-    "rollback-stack": stacks.rollback,
-    "remove-stack": stacks.remove,
-    "create-file": files.create,
-    "remove-file": files.remove,
-    "availability": nodes.availability,
-    "label": nodes.label,
-    "start-operation": operations.start,
-    "schedule-operation": operations.schedule,
-    "cancel-operation": operations.cancel,
-    "role": nodes.role,
+CHANGES: Mapping[str, Change] = {
+    change.name: change for module in _MODULES for change in getattr(module, "CHANGES", ())
 }
-"""The function that plans each change."""
+READS: Mapping[str, Read] = {
+    read.name: read for module in _MODULES for read in getattr(module, "READS", ())
+}
+ACTIONS: Mapping[str, Action] = {
+    **SESSION_ACTIONS,
+    **{f"/ask/{r.name}": Action(f"skep.v1.{r.call}", NO_BODY_BYTES) for r in READS.values()},
+    **{f"/do/{c.name}": Action(f"skep.v1.{c.call}", c.limit_bytes) for c in CHANGES.values()},
+}
+"""The required permission and size limit of every endpoint, by request path."""
 
 
-async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> object:
-    """Plan a change, and apply it if the user has confirmed it."""
-    if name not in PLANNERS:
+async def answer(cluster: Cluster, role: UserRole, name: str, params: Params) -> msgspec.Raw:
+    """Perform a read, and return its JSON with only the offers that the user may use."""
+    result = await READS[name].handle(cluster, params)
+    return msgspec.Raw(await encode_for(cluster, role, CHANGES, result))
+
+
+async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> dict[str, object]:
+    """Plan a change, and apply it if the user has confirmed this plan.
+
+    A confirmation has `is_confirmed`, the `digest` of the plan that was shown, and any text that
+    the plan asks for as `confirmation`. Only a plan that is not dangerous can be applied unseen.
+
+    Returns:
+        The `Result` and `is_applied`, or else the plan.
+    """
+    if name not in CHANGES:
         raise BadRequest(f"unknown action {name[:40]!r}")
-    plan = await PLANNERS[name](cluster, params)
-    if not params.get("is_confirmed"):
+    plan = await CHANGES[name].plan(cluster, params)
+    digest = _digest(plan)
+    shown = params.get("digest", None if plan.is_dangerous else digest)
+    if not params.get("is_confirmed") or shown != digest:
         return {
             "effects": (*await _warn_of_pause(cluster, plan), *plan.effects),
             "command": plan.command and plan.command + str(params.get("at", "")),
             "is_dangerous": plan.is_dangerous,
             "details": plan.details,
+            "confirmation": plan.confirmation,
+            "digest": digest,
         }
-    await plan.apply()
+    if plan.confirmation and params.get("confirmation") != plan.confirmation:
+        raise BadRequest(f"type {plan.confirmation!r} to confirm; nothing was changed")
+    outcome = await plan.apply()
+    result = outcome if isinstance(outcome, Result) else Result()
     # The plan has shown every other effect.
-    return {"notes": await _report_pause(cluster, plan)}
+    result = replace(result, notes=(*result.notes, *await _report_pause(cluster, plan)))
+    return {**msgspec.structs.asdict(result), "notes": list(result.notes), "is_applied": True}
+
+
+def _digest(plan: Plan) -> str:
+    content = (plan.effects, plan.details) if plan.identity is None else plan.identity
+    encoded = msgspec.json.encode((content, plan.is_dangerous, plan.confirmation), order="sorted")
+    return hashlib.sha256(encoded).hexdigest()
 
 
 async def _report_pause(cluster: Cluster, plan: Plan) -> list[str]:

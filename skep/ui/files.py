@@ -7,7 +7,15 @@ import shlex
 from skep.client import Cluster
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.explain.text import join_names
-from skep.ui.calls import BadRequest, Params, Plan, require_str
+from skep.ui.calls import (
+    FILES_BYTES,
+    BadRequest,
+    Change,
+    Params,
+    Plan,
+    require_str,
+)
+from skep.ui.forms import Field
 
 
 async def create(cluster: Cluster, params: Params) -> Plan:
@@ -42,3 +50,14 @@ async def remove(cluster: Cluster, params: Params) -> Plan:
         is_dangerous=True,
         apply=lambda: resources.remove(ref),
     )
+
+
+_FIELDS = (
+    Field(name="name", label="Name", is_required=True),
+    Field(name="data", label="Content", kind="multiline", is_required=True),
+)
+
+CHANGES = (
+    Change("create-file", "Control/CreateSecret", create, _FIELDS, limit_bytes=FILES_BYTES),
+    Change("remove-file", "Control/RemoveSecret", remove),
+)

@@ -10,9 +10,18 @@ from skep.client import Cluster
 from skep.client.errors import PermissionDenied
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeRole
+from skep.domain.rows.users import UserRole
 from skep.explain.drains import NAMED_LIMIT, budgets_text, without_routers
 from skep.explain.text import format_duration, join_names, pluralize
-from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
+from skep.ui.calls import (
+    BadRequest,
+    Change,
+    Params,
+    Plan,
+    optional_int,
+    require_str,
+)
+from skep.ui.forms import Field
 
 
 async def availability(cluster: Cluster, params: Params) -> Plan:
@@ -124,3 +133,16 @@ async def role(cluster: Cluster, params: Params) -> Plan:
 def _is_local(node: Node) -> bool:
     address = node.description.address
     return bool(address) and ipaddress.ip_address(address).is_loopback
+
+
+_LABEL_FIELDS = (
+    Field(name="ref", label="Node", kind="select"),
+    Field(name="key", label="Key", is_required=True),
+    Field(name="value", label="Value", help="Leave it empty to remove the label."),
+)
+
+CHANGES = (
+    Change("availability", "Control/UpdateNode", availability, role=UserRole.ADMIN),
+    Change("label", "Control/UpdateNode", label, _LABEL_FIELDS, role=UserRole.ADMIN),
+    Change("role", "Identity/SetNodeRole", role, role=UserRole.ADMIN),
+)

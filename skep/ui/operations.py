@@ -5,13 +5,21 @@ from __future__ import annotations
 from skep.client import Cluster
 from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
+from skep.domain.rows.users import UserRole
 from skep.explain.backup_status import describe_backup, describe_series, list_warnings
 from skep.explain.notifications import PAUSED, describe_channel, describe_delivery
 from skep.explain.operations import describe_status, display_id
 from skep.explain.rebalance import describe_plan, describe_skipped
 from skep.explain.releases import format_author
 from skep.explain.text import format_duration, to_seconds
-from skep.ui.calls import BadRequest, Params, Plan, require_str
+from skep.ui.calls import (
+    BadRequest,
+    Change,
+    Params,
+    Plan,
+    require_str,
+)
+from skep.ui.forms import Field
 
 # `skep backup ls` lists all of them.
 MAX_BACKUPS = 200
@@ -164,3 +172,12 @@ async def notifications(cluster: Cluster, params: Params) -> dict[str, object]:
             for row in status.notifications
         ],
     }
+
+
+_MODE = Field(name="mode", label="Automatic rebalancing", kind="select", options=("on", "off"))
+
+CHANGES = (
+    Change("start-operation", "Control/StartOperation", start, role=UserRole.ADMIN),
+    Change("schedule-operation", "Control/ScheduleOperation", schedule, (_MODE,), UserRole.ADMIN),
+    Change("cancel-operation", "Control/CancelOperation", cancel),
+)

@@ -23,7 +23,7 @@ from skep.explain.services import Finding
 from skep.explain.stack_diagnosis import StackDiagnosis
 from skep.ui import backfill, operations, output, stacks
 from skep.ui.accounts import compute
-from skep.ui.calls import BadRequest, Calls, Params, optional_int, require_str
+from skep.ui.calls import BadRequest, Params, Read, optional_int, require_str
 from skep.ui.core import viewmodels
 from skep.ui.users import allowed_service_actions
 
@@ -338,18 +338,18 @@ async def history(cluster: Cluster, params: Params) -> dict[str, object]:
     }
 
 
-READS: Calls = {
-    "history": history,
-    "images": images,
-    "lines": output.read_context,
-    "past": backfill.read_steps,
-    "service": service,
-    "diff": diff,
-    "stack": stack,
-    "network": network,
-    "file": file,
-    "volumes": volumes,
-    "operations": operations.operations,
-    "backups": operations.backups,
-    "notifications": operations.notifications,
-}
+READS = (
+    Read("history", "Control/GetHistory", history),
+    Read("images", "Control/ListImages", images),
+    Read("lines", "Control/ReadLogs", output.read_context),
+    Read("past", "Control/Watch", backfill.read_steps),
+    Read("service", "Control/GetService", service),
+    Read("diff", "Control/ListRevisions", diff),
+    Read("stack", "Control/GetStack", stack),
+    Read("network", "Control/DiagnoseNetwork", network),
+    Read("file", "Control/GetConfig", file),
+    Read("volumes", "Control/ListVolumes", volumes),
+    Read("operations", "Control/ListOperations", operations.operations),
+    Read("backups", "Control/ListBackups", operations.backups),
+    Read("notifications", "Control/GetNotifications", operations.notifications),
+)

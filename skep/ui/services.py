@@ -16,7 +16,16 @@ from skep.explain import diff as differ
 from skep.explain.autoscale import MANUAL_SCALE_NOTE
 from skep.explain.text import pluralize
 from skep.ui.accounts import compute
-from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
+from skep.ui.calls import (
+    TEXT_BYTES,
+    BadRequest,
+    Change,
+    Params,
+    Plan,
+    optional_int,
+    require_str,
+)
+from skep.ui.forms import Field
 
 
 async def scale(cluster: Cluster, params: Params) -> Plan:
@@ -209,3 +218,20 @@ async def start(cluster: Cluster, params: Params) -> Plan:
         command=f"skep run -d --no-deps service/{service.name}",
         apply=lambda: cluster.jobs.start(service.id),
     )
+
+
+_REPLICAS = Field(name="replicas", label="Replicas", kind="number", is_required=True)
+_IMAGE = Field(name="image", label="Image")
+_ENV = Field(name="env", label="Environment", kind="multiline", help="One KEY=VALUE per line.")
+
+CHANGES = (
+    Change("scale", "Control/UpdateService", scale, (_REPLICAS,)),
+    Change("edit", "Control/UpdateService", edit, (_IMAGE, _ENV), limit_bytes=TEXT_BYTES),
+    Change("rollback", "Control/RollbackService", rollback),
+    Change("resume", "Control/UpdateService", resume),
+    Change("pause", "Control/PauseJob", pause),
+    Change("start", "Control/RunJob", start),
+    Change("restart", "Control/RestartTask", restart),
+    Change("restart-service", "Control/UpdateService", restart_all),
+    Change("remove", "Control/RemoveService", remove),
+)

@@ -40,7 +40,16 @@ from skep.explain.storage import may_have_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.ui.accounts import compute, parse
-from skep.ui.calls import BadRequest, Params, Plan, Problem, optional_int, require_str
+from skep.ui.calls import (
+    FILES_BYTES,
+    BadRequest,
+    Change,
+    Params,
+    Plan,
+    Problem,
+    optional_int,
+    require_str,
+)
 from skep.ui.uploads import scan_uploads
 
 T = TypeVar("T")
@@ -384,3 +393,10 @@ async def remove(cluster: Cluster, params: Params) -> Plan:
         is_dangerous=True,
         apply=lambda: cluster.stacks.remove(stack.id),
     )
+
+
+CHANGES = (
+    Change("deploy", "Control/DeployStack", deploy, limit_bytes=FILES_BYTES),
+    Change("rollback-stack", "Control/DeployStack", rollback),
+    Change("remove-stack", "Control/RemoveStack", remove),
+)

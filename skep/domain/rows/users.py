@@ -34,6 +34,11 @@ class UserRole(enum.Enum):
         """The corresponding role in certificates."""
         return Role(self.value)
 
+    def includes(self, other: UserRole) -> bool:
+        """Return whether this role may do everything that `other` may."""
+        order = list(UserRole)
+        return order.index(self) >= order.index(other)
+
 
 class Quota(Struct, frozen=True, kw_only=True):
     """The resource limits of a deployer or viewer."""

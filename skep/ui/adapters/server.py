@@ -22,10 +22,10 @@ from skep.client.errors import from_call
 from skep.errors import BudgetExceeded, CallError
 from skep.runtime.rejections import create_rejection_log
 from skep.ui.accounts import current_account
-from skep.ui.actions import ACTIONS
+from skep.ui.actions import SESSION_ACTIONS
 from skep.ui.adapters import terminals
 from skep.ui.adapters.connections import ConnectionLimiter
-from skep.ui.calls import BadRequest
+from skep.ui.calls import FILES_BYTES, BadRequest
 from skep.ui.core import access
 from skep.ui.follower import Follower
 from skep.ui.output import Lines, follow
@@ -106,8 +106,7 @@ class Server:
             except CallError as error:
                 return _client_error_response(from_call(error))
 
-        body_limit = max(action.limit_bytes for action in ACTIONS.values())
-        app = web.Application(middlewares=[authorize], client_max_size=body_limit)
+        app = web.Application(middlewares=[authorize], client_max_size=FILES_BYTES)
         app.router.add_routes(web.post(path, handler) for path, handler in hooks.items())
         app.router.add_post("/login", self._login)
         app.router.add_get("/me", self._me)
@@ -175,7 +174,8 @@ class Server:
         """
         if self._is_public(request):
             return await handler(request)
-        action = ACTIONS.get(request.path)
+        path = request.path
+        action = SESSION_ACTIONS.get(path) or (await _import_changes()).ACTIONS.get(path)
         if action is None:
             return _error_response(404, "unknown action")
         account = self._authenticator.account_for(request[USER])
@@ -300,7 +300,7 @@ class Server:
             heartbeat=PING_PERIOD_S,
             compress=True,
             protocols=(SUBPROTOCOL,),
-            max_msg_size=ACTIONS[request.path].limit_bytes,
+            max_msg_size=SESSION_ACTIONS[request.path].limit_bytes,
         )
         await sock.prepare(request)
         try:
@@ -321,16 +321,17 @@ class Server:
 
     async def _handle_read(self, request: web.Request) -> web.StreamResponse:
         """Handle a read request."""
-        read = (await _import_module("reads")).READS[request.match_info["what"]]
-        cluster = self._authenticator.cluster_for(request[USER])
+        user, params = request[USER], {**request.query, "at": self._authenticator.at}
+        cluster, name = self._authenticator.cluster_for(user), request.match_info["what"]
+        changes = await _import_changes()
         async with current_account.get().build_response():
-            return await _respond(read(cluster, {**request.query, "at": self._authenticator.at}))
+            return await _respond(changes.answer(cluster, user.role, name, params))
 
     async def _handle_change(self, request: web.Request) -> web.StreamResponse:
         """Plan or apply a change."""
         params = {**_decode(await request.read()), "at": self._authenticator.at}
         cluster = self._authenticator.cluster_for(request[USER])
-        changes = await _import_module("changes")
+        changes = await _import_changes()
         return await _respond(changes.plan_or_apply(cluster, request.match_info["what"], params))
 
 
@@ -343,13 +344,13 @@ _STATUS: dict[type[Exception], int] = {
 }
 
 
-async def _import_module(name: str) -> Any:
-    """Import a `skep.ui` module on demand, in a thread.
+async def _import_changes() -> Any:
+    """Import `skep.ui.changes` on demand, in a thread.
 
     The import takes about 0.25 s, which is too long to block a manager's event loop.
     """
     loop = asyncio.get_running_loop()
-    return await loop.run_in_executor(None, importlib.import_module, f"skep.ui.{name}")
+    return await loop.run_in_executor(None, importlib.import_module, "skep.ui.changes")
 
 
 async def _respond(work: Awaitable[object]) -> web.Response:

@@ -1,9 +1,9 @@
 // Diagnostic findings and suggested fixes. A fix that the UI can apply gets a button, which shows its plan
 // first.
 
-import { action, change, edit } from "./api.js";
+import { action, change, edit } from "./forms.js";
 import { byName, el } from "./dom.js";
-import { linkTo } from "./lists.js";
+import { linkTo } from "./page.js";
 
 /** Button labels by action name. */
 const TITLES = {

@@ -2,6 +2,7 @@
 
 import { deploy } from "./deploy.js";
 import { el, fill, focusHeading, restoreFocus, focusKey, setText } from "./dom.js";
+import { dismiss } from "./forms.js";
 import { Live } from "./live.js";
 import { logIn } from "./login.js";
 import { home } from "./home.js";
@@ -38,7 +39,22 @@ const VIEWS = {
   networks: list("networks"),
   files: list("files"),
 };
-const MENU = { "/": "Overview", "/stacks": "Stacks", "/networks": "Networks", "/files": "Configs & secrets", "/volumes": "Volumes", "/images": "Images", "/backups": "Backups", "/operations": "Operations" };
+const PAGES = {
+  "/": "Overview",
+  "/stacks": "Stacks",
+  "/logs": "Logs",
+  "/hosts": "Hosts",
+  "/networks": "Networks",
+  "/files": "Configs & secrets",
+  "/volumes": "Volumes",
+  "/images": "Images",
+  "/backups": "Backups",
+  "/operations": "Operations",
+  "/notifications": "Notifications",
+  "/users": "Users",
+};
+const ADMIN_PAGES = ["/notifications", "/users"];
+const MENU = Object.fromEntries(Object.entries(PAGES).filter(([path]) => Object.hasOwn(VIEWS, path.slice(1))));
 
 const live = new Live();
 const bar = document.getElementById("bar");
@@ -67,7 +83,8 @@ function show() {
   const close = update.close;
   update = () => {};
   close?.();
-  document.getElementById("dialog").close();
+  dismiss();
+  document.getElementById("menu").ariaExpanded = "false";
   for (const link of bar.querySelectorAll("nav a")) {
     if (link.getAttribute("href") === `/${kind}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
@@ -112,7 +129,7 @@ addEventListener("popstate", ({ state }) => {
 addEventListener("hashchange", () => location.hash.startsWith("#login=") && location.reload());
 // Canvases must be redrawn when the theme changes.
 addEventListener("themed", () => {
-  if (!isShown) return;
+  if (!isShown || document.getElementById("dialog").open) return;
   const key = focusKey();
   show();
   if (document.activeElement === document.body) restoreFocus(key);
@@ -122,18 +139,22 @@ addEventListener("goto", (event) => open(event.detail));
 function showBar() {
   const name = el("span", { class: "cluster" });
   const identity = el("span", { class: "who" });
-  const adminLink = el("a", { href: "/notifications", hidden: true }, "Notifications");
+  const links = Object.entries(MENU).map(([href, text]) => el("a", { href }, text));
+  // On a small screen, the links are behind this button.
+  const toggle = el("button", { id: "menu", "aria-expanded": "false", "aria-controls": "pages" }, "Menu");
+  toggle.addEventListener("click", () => (toggle.ariaExpanded = String(toggle.ariaExpanded !== "true")));
   fill(
     bar,
     el("a", { href: "/", class: "brand" }, el("img", { src: "/page/skep.svg", alt: "", width: 22, height: 22 }), "Skep"),
     name,
-    el("nav", { "aria-label": "Main" }, Object.entries(MENU).map(([href, text]) => el("a", { href }, text)), adminLink),
+    toggle,
+    el("nav", { id: "pages", "aria-label": "Main" }, links),
     search(live, MENU, open),
     identity,
   );
   return () => {
     setText(name, live.named("cluster", "cluster")?.name ?? "");
-    adminLink.hidden = live.me.role !== "admin";
+    for (const link of links) link.hidden = ADMIN_PAGES.includes(link.pathname) && live.me.role !== "admin";
     setText(identity, [...new Set([live.me.user, live.me.role])].join(", "));
   };
 }

@@ -1,6 +1,7 @@
 // The deploy page: a stack file editor with inline errors and a preview of the plan.
 
-import { query, copyButton, send } from "./api.js";
+import { apply, query, send } from "./api.js";
+import { PLAN_CHANGED, copyButton } from "./forms.js";
 import { pluralize, el, fill, setText } from "./dom.js";
 import { editor } from "./editor.js";
 import { examples, serviceForm } from "./examples.js";
@@ -24,6 +25,7 @@ export function deploy(main, live, ref) {
   const prune = el("input", { type: "checkbox", on: { change: changed } });
   const deployButton = el("button", { class: "main", disabled: true, on: { click: run } }, "Deploy");
   let timer = 0;
+  let shownPlan = null;
   let lastRequested = 0;
 
   fill(
@@ -59,7 +61,7 @@ export function deploy(main, live, ref) {
         el("div", { class: "command" }, el("code", {}, result.command), copyButton(result.command)),
       );
       setText(deployButton, `Deploy ${result.details.stack}`);
-      deployButton.dataset.stack = result.details.stack;
+      shownPlan = result;
       deployButton.classList.toggle("danger", result.is_dangerous);
       deployButton.disabled = false;
     } catch (error) {
@@ -84,9 +86,14 @@ export function deploy(main, live, ref) {
     const requestId = lastRequested;
     deployButton.disabled = true;
     try {
-      await send("deploy", { ...params(), is_confirmed: true });
+      const { is_applied: isApplied } = await apply("deploy", params(), shownPlan);
+      if (!isApplied) {
+        await check();
+        plan.prepend(el("p", { class: "problem", role: "alert" }, PLAN_CHANGED));
+        return;
+      }
       // Do not navigate if the user has already left this page.
-      if (deployButton.isConnected) dispatchEvent(new CustomEvent("goto", { detail: `/stack/${encodeURIComponent(deployButton.dataset.stack)}` }));
+      if (deployButton.isConnected) dispatchEvent(new CustomEvent("goto", { detail: `/stack/${encodeURIComponent(shownPlan.details.stack)}` }));
     } catch (error) {
       if (requestId !== lastRequested) return;
       showErrors(error);

@@ -3,7 +3,8 @@
 import { draw, sortTasks } from "./cells.js";
 import { byName, pluralize, el, fill, setText, size } from "./dom.js";
 import { sparkline } from "./charts.js";
-import { action, change, edit, query, createLoader } from "./api.js";
+import { query, createLoader } from "./api.js";
+import { action, change, edit } from "./forms.js";
 import { gitOverview, isNews } from "./git.js";
 import { nodeView } from "./map.js";
 import { timeline } from "./timeline.js";

@@ -1,21 +1,12 @@
 // List pages, and the simple detail pages for networks, configs and secrets.
 
-import { REFRESH_DELAY_MS, action, query, change, edit, createLoader } from "./api.js";
+import { REFRESH_DELAY_MS, query, createLoader } from "./api.js";
+import { action, change, edit } from "./forms.js";
 import { sortTasks } from "./cells.js";
-import { age, byName, el, fill, setText, size, table } from "./dom.js";
+import { age, byName, el, fill, setText, size } from "./dom.js";
 import { gitMark } from "./git.js";
 import { summarizeTasks, nodeStatus } from "./nodes.js";
-
-/** Creates a table from rows of cells. The first cell of each row is its header. */
-export function dataTable(heads, rows) {
-  const row = (values) => el("tr", {}, values.map((cell, index) => (index ? el("td", {}, cell) : el("th", { scope: "row" }, cell))));
-  return table(heads, el("tbody", {}, rows.map(row)));
-}
-
-/** Returns a link to an object's detail page. */
-export function linkTo(kind, name, text = name) {
-  return name ? el("a", { href: `/${kind}/${encodeURIComponent(name)}` }, text) : "";
-}
+import { dataTable, linkTo, linksTo } from "./page.js";
 
 /** Returns all stacks, including those that are waiting for their first deploy from Git. */
 function listStacks(live) {
@@ -135,10 +126,6 @@ export const images = fetchedList("Images in the built-in registry", "images", [
   image.nodes.join(", ") || "none",
   linksTo("service", image.services),
 ]);
-
-function linksTo(kind, names) {
-  return (names ?? []).flatMap((name, index) => [index ? ", " : "", linkTo(kind, name)]);
-}
 
 /** Returns a detail view that fetches its object and refetches it after changes. */
 function detailPage(kind, title, read) {

@@ -1,6 +1,6 @@
 // The node detail page: status, attributes, resource usage and tasks.
 
-import { action, change, edit } from "./api.js";
+import { action, change, edit } from "./forms.js";
 import { STATE_LABELS, sortTasks } from "./cells.js";
 import { charts } from "./charts.js";
 import { age, clock, el, fill, setText, size, table } from "./dom.js";

@@ -1,40 +1,12 @@
 // The pages for operations, backups and notifications.
 
-import { change, createLoader, query, showLines } from "./api.js";
-import { age, el, fill, saveFocus, size } from "./dom.js";
-import { dataTable, linkTo } from "./lists.js";
+import { el, size } from "./dom.js";
+import { change, showLines } from "./forms.js";
+import { ago, linkTo, polledPage, section, status } from "./page.js";
 
-// These objects are not part of the live state.
-const POLL_INTERVAL_MS = 5000;
 const OPERATIONS_POLL_INTERVAL_MS = 1000;
 
-const ago = (time) => (time ? el("span", { title: new Date(time * 1000).toLocaleString() }, `${age(time)} ago`) : "never");
-const status = ([look, text]) => el("span", { data: { look } }, el("span", { class: "words" }, text));
 const volumeName = (row) => row.volume || "(cluster)";
-
-function section(title, heads, rows, emptyText) {
-  return el("section", {}, el("h2", {}, title), rows.length ? dataTable(heads, rows) : el("p", { class: "summary" }, emptyText));
-}
-
-/** Returns a view that periodically fetches and renders an endpoint's data. */
-function polledPage(title, endpoint, render, intervalMs = POLL_INTERVAL_MS) {
-  return (main, live) => {
-    const body = el("div", { class: "page polled" }, "…");
-    fill(main, el("h1", {}, title), body);
-    const show = (...parts) => {
-      const restoreFocus = saveFocus(body);
-      fill(body, parts);
-      restoreFocus();
-      loader.refresh(intervalMs);
-    };
-    const loader = createLoader(
-      () => query(endpoint),
-      (data) => show(data.warnings.map((text) => el("p", { class: "finding message" }, text)), render(data, live)),
-      (error) => show(el("p", { class: "problem" }, error.message)),
-    );
-    return Object.assign(() => {}, { close: loader.close });
-  };
-}
 
 function operationTable(title, rows, may, emptyText) {
   const cancelButton = (row) => {
@@ -60,7 +32,7 @@ export const operations = polledPage(
     operationTable("In progress", data.active, live.me.may, "No operations are in progress."),
     operationTable("Recently finished", data.finished, live.me.may, "No operations have finished."),
   ],
-  OPERATIONS_POLL_INTERVAL_MS,
+  { intervalMs: OPERATIONS_POLL_INTERVAL_MS },
 );
 
 export const backups = polledPage("Backups", "backups", (data) => [

@@ -1,12 +1,13 @@
 // The service detail page: diagnosis, tasks, logs and revisions.
 
 import { finding } from "./advice.js";
-import { action, query, change, edit, createLoader, showLines } from "./api.js";
+import { query, createLoader } from "./api.js";
+import { action, change, edit, showLines } from "./forms.js";
 import { STATE_LABELS } from "./cells.js";
 import { age, pluralize, el, fill, setText, size, table } from "./dom.js";
 import { charts } from "./charts.js";
 import { portLinks } from "./home.js";
-import { linkTo } from "./lists.js";
+import { linkTo } from "./page.js";
 import { logView } from "./logs.js";
 
 const RETRY_MS = 3000;

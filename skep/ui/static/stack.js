@@ -1,9 +1,10 @@
 // The stack detail page: overall status, services, logs and revisions.
 
 import { finding } from "./advice.js";
-import { action, query, change, createLoader } from "./api.js";
+import { query, createLoader } from "./api.js";
+import { action, change } from "./forms.js";
 import { age, byName, el, fill, setText, table } from "./dom.js";
-import { dataTable, linkTo } from "./lists.js";
+import { dataTable, linkTo } from "./page.js";
 import { charts } from "./charts.js";
 import { gitDetails } from "./git.js";
 import { logView } from "./logs.js";

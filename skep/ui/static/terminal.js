@@ -1,8 +1,8 @@
 // An interactive terminal in a task, using xterm.js.
 
-import { copyButton } from "./api.js";
+import { copyButton } from "./forms.js";
 import { el, fill, setText } from "./dom.js";
-import { linkTo } from "./lists.js";
+import { linkTo } from "./page.js";
 import { connect } from "./login.js";
 
 const SHELL = "sh";

@@ -17,6 +17,7 @@ from skep.errors import CallError, Code
 from skep.ui.changes import plan_or_apply
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import STACK, Shell
+from tests.support.ui import plan_and_apply
 
 
 class Terminal(io.StringIO):
@@ -73,7 +74,7 @@ def test_the_web_ui_warns_before_the_user_confirms(upgraded: Shell) -> None:
             plan: Any = await plan_or_apply(cluster, "rollback-stack", {"ref": "shop"})
             assert plan["is_dangerous"]
             assert "earlier version of shop_clock" in plan["effects"][0]
-            await plan_or_apply(cluster, "rollback-stack", {"ref": "shop", "is_confirmed": True})
+            await plan_and_apply(cluster, "rollback-stack", ref="shop")
             assert (await cluster.stacks.get("shop")).revision == 3
 
     asyncio.run(script())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 
@@ -18,9 +17,9 @@ from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from skep.ui import reads
 from skep.ui.calls import BadRequest
-from skep.ui.changes import PLANNERS, plan_or_apply
-from skep.ui.users import MINIMUM_ROLES, SERVICE_ACTIONS
+from skep.ui.changes import CHANGES, plan_or_apply
 from tests.support.inprocess import ADDRESSES, InProcessCluster, Run
+from tests.support.ui import plan_and_apply
 
 RUN = RunSpec(command=("x",), image="shop:1", env=pairs({"LEVEL": "info", "OLD": "1"}))
 SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RUN))
@@ -35,14 +34,6 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]])
         await script(sdk)
 
     asyncio.run(go())
-
-
-async def plan_and_apply(sdk: Cluster, name: str, /, **params: object) -> dict[str, Any]:
-    """Plan a change, apply it, and return the plan."""
-    plan = await plan_or_apply(sdk, name, params)
-    assert isinstance(plan, dict)
-    await plan_or_apply(sdk, name, {**params, "is_confirmed": True})
-    return plan
 
 
 def test_edit_changes_image_and_environment(cluster: InProcessCluster) -> None:
@@ -206,25 +197,10 @@ def test_resume_requires_paused_update(cluster: InProcessCluster) -> None:
 
 
 def test_minimum_roles_match_api_permissions() -> None:
-    calls = {
-        "deploy": "Control/DeployStack",
-        "rollback-stack": "Control/DeployStack",
-        "remove-stack": "Control/RemoveStack",
-        "create-file": "Control/CreateSecret",
-        "remove-file": "Control/RemoveSecret",
-        "availability": "Control/UpdateNode",
-        "label": "Control/UpdateNode",
-        "start-operation": "Control/StartOperation",
-        "schedule-operation": "Control/ScheduleOperation",
-        "role": "Identity/SetNodeRole",
-        "cancel-operation": "Control/CancelOperation",
-    }
-    service_actions = {*SERVICE_ACTIONS, "edit", "rollback"}
-    assert PLANNERS.keys() - service_actions == MINIMUM_ROLES.keys() == calls.keys()
-    for name, call in calls.items():
-        allowed = PERMISSIONS[f"skep.v1.{call}"]
+    for change in CHANGES.values():
+        allowed = PERMISSIONS[f"skep.v1.{change.call}"]
         minimum = next(role for role in UserRole if role.certificate_role in allowed)
-        assert MINIMUM_ROLES[name] is minimum, name
+        assert change.role is minimum, change.name
 
 
 def test_available_actions_follow_manager_permissions(cluster: InProcessCluster) -> None:

@@ -21,6 +21,7 @@ from skep.ui.calls import BadRequest, Problem
 from skep.ui.changes import plan_or_apply
 from skep.ui.stacks import read, write
 from tests.support.inprocess import ADDRESSES, InProcessCluster
+from tests.support.ui import plan_and_apply
 
 WEB = """\
 name: shop
@@ -182,7 +183,7 @@ configs: {note: {content: a}}
     async def script(sdk: Cluster) -> None:
         await plan_or_apply(sdk, "deploy", {"file": text, "is_confirmed": True})
         later = text.replace("serve", "crash").replace("db", "api")
-        await plan_or_apply(sdk, "deploy", {"file": later, "prune": True, "is_confirmed": True})
+        await plan_and_apply(sdk, "deploy", file=later, prune=True)
         await sdk.stacks.wait("shop", timeout_s=60)
         page = await reads.stack(sdk, {"ref": "shop"})
         assert (page.revision, page.can_deploy, page.story.is_healthy) == (2, True, True)
@@ -204,7 +205,7 @@ configs: {note: {content: a}}
             "- command: crash",
             "+ command: serve",
         )
-        await plan_or_apply(sdk, "rollback-stack", {"ref": "shop", "is_confirmed": True})
+        await plan_and_apply(sdk, "rollback-stack", ref="shop")
         await sdk.stacks.wait("shop", timeout_s=60)
         names = [view.service.name for view in await sdk.services.list()]
         assert names == ["shop_db", "shop_web"]

@@ -47,8 +47,7 @@ from skep.rpc.errors import grpc
 from skep.rpc.server import CONVERSION_LIMIT_BYTES
 from skep.runtime.env import Sandbox
 from skep.runtime.sandbox import ProcessSandbox
-from skep.ui import changes, reads
-from skep.ui.actions import ACTIONS
+from skep.ui.changes import ACTIONS
 from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.api.webui.test_page import Browser, visit
 from tests.unit.manager.server import test_foreign as foreign
@@ -72,10 +71,6 @@ def test_every_call_and_action_declares_a_permission_and_a_budget(tmp_path: Path
         assert methods <= PERMISSIONS.keys() == BUDGETS.keys()
 
     visit(tmp_path, script)
-    assert {path for path in ACTIONS if path.count("/") > 1} == {
-        *(f"/do/{name}" for name in changes.PLANNERS),
-        *(f"/ask/{name}" for name in reads.READS),
-    }
     assert {action.call for action in ACTIONS.values()} <= PERMISSIONS.keys() & METHODS.keys()
 
 

@@ -21,10 +21,10 @@ from skep.manager.api.control.images import ImageResolver
 from skep.manager.controllers.git.actor import GitController
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.images.core.digests import Resolution
-from skep.ui.changes import plan_or_apply
 from tests.support.inprocess.agents import Exit, Hold
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
+from tests.support.ui import plan_and_apply
 from tests.unit.manager.controllers.git.following import Following, compose
 
 NOTE = "deploys from Git are paused for stack shop"
@@ -367,8 +367,7 @@ def test_docker_clients_pause_following_and_remove_the_source(shop: Following) -
 def test_web_ui_reports_the_pause(shop: Following) -> None:
     shop.start()
     cluster = client.connect(ADDRESSES)
-    params = {"ref": "shop_web", "is_confirmed": True}
-    result = asyncio.run(plan_or_apply(cluster, "remove", params))
+    result = asyncio.run(plan_and_apply(cluster, "remove", ref="shop_web"))["result"]
     assert "deploys from Git are paused after a service removal" in str(result)
 
 

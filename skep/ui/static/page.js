@@ -1,0 +1,84 @@
+// The parts that pages share: polling, sections, tables and their cells.
+
+import { createLoader, query } from "./api.js";
+import { age, el, fill, table } from "./dom.js";
+import { buttons } from "./forms.js";
+
+const POLL_INTERVAL_MS = 5000;
+
+/** Renders a Unix time as "5 min ago". */
+export const ago = (time) => (time ? el("span", { title: new Date(time * 1000).toLocaleString() }, `${age(time)} ago`) : "never");
+
+/** Renders a status. `look` is "good", "busy", "bad" or "". */
+export const status = ([look, text]) => el("span", { data: { look } }, el("span", { class: "words" }, text));
+
+/** Returns a link to an object's detail page. */
+export function linkTo(kind, name, text = name) {
+  return name ? el("a", { href: `/${kind}/${encodeURIComponent(name)}` }, text) : "";
+}
+
+export function linksTo(kind, names) {
+  return (names ?? []).flatMap((name, index) => [index ? ", " : "", linkTo(kind, name)]);
+}
+
+/** Creates a table from rows of cells. The first cell of each row is its header. */
+export function dataTable(heads, rows) {
+  const row = (values) => el("tr", {}, values.map((cell, index) => (index ? el("td", {}, cell) : el("th", { scope: "row" }, cell))));
+  return table(heads, el("tbody", {}, rows.map(row)));
+}
+
+/** Creates a section with a table, or with `emptyText` if it has no rows. `offers` go beside the heading. */
+export function section(title, heads, rows, emptyText, offers = []) {
+  return el(
+    "section",
+    {},
+    title ? el("div", { class: "heading" }, el("h2", {}, title), buttons(offers)) : null,
+    rows.length ? dataTable(heads, rows) : el("p", { class: "summary" }, emptyText),
+  );
+}
+
+/**
+ * Keeps `container` filled with `render(data)` for the data of a read, which is repeated periodically and after
+ * each change. Returns {refresh, close}. The focus and open <details> elements are preserved, and nothing is
+ * replaced while the user is typing or has selected text in the container.
+ */
+export function poll(container, endpoint, params, render, intervalMs = POLL_INTERVAL_MS) {
+  let [lastData, lastKey] = [null, ""];
+
+  function show(data, problem = "") {
+    loader.refresh(intervalMs);
+    lastData = data;
+    const selection = getSelection();
+    const isTyping = container.contains(document.activeElement) && document.activeElement.matches("input, textarea, select");
+    if (isTyping || (!selection.isCollapsed && container.contains(selection.anchorNode))) return;
+    const content = el("div", {}, problem ? el("p", { class: "problem", role: "alert" }, problem) : null, data ? render(data) : null);
+    // The text has ages, which change even if the data does not.
+    const key = JSON.stringify(data) + content.textContent;
+    if (key === lastKey) return;
+    lastKey = key;
+    const opened = [...container.querySelectorAll("details[open] > summary")].map((summary) => summary.textContent);
+    for (const summary of content.querySelectorAll("details > summary")) summary.parentNode.open ||= opened.includes(summary.textContent);
+    fill(container, [...content.childNodes]);
+  }
+
+  const loader = createLoader(() => query(endpoint, params), show, (error) => show(error.status === 404 ? null : lastData, error.message));
+  return loader;
+}
+
+/**
+ * Returns a view with a title, the `offers` and `warnings` of a read's data, and `render(data, live, ...segments)`.
+ * `params` receives the remaining path segments and returns the parameters of the read.
+ */
+export function polledPage(title, endpoint, render, { intervalMs, params = () => ({}) } = {}) {
+  return (main, live, ...segments) => {
+    const body = el("div", { class: "page polled" }, "…");
+    fill(main, el("h1", {}, title), body);
+    const renderAll = (data) => [buttons(data.offers), (data.warnings ?? []).map(warning), render(data, live, ...segments)];
+    return Object.assign(() => {}, { close: poll(body, endpoint, params(...segments), renderAll, intervalMs).close });
+  };
+}
+
+/** Renders a warning, which is a string, or {text, offers} if it has a remedy. */
+export function warning(item) {
+  return el("div", { class: "finding message" }, el("p", {}, item.text ?? item), buttons(item.offers));
+}
