@@ -27,6 +27,8 @@ class LogOrigin(Struct, frozen=True, kw_only=True):
     user: str = ""
     """The account that is charged for the log's size; see `Principal.user`."""
     has_failed: bool = False
+    finished_at_ns: int = 0
+    """When the task finished, or 0 if that is unknown. It tells crash loops apart."""
 
     @property
     def owner_id(self) -> str:

@@ -89,17 +89,19 @@ def pressure_of(usage: DiskUsage, disk_percent: int) -> Pressure:
     return Pressure.NONE
 
 
-def reserve_of(usage: DiskUsage, level: Pressure) -> tuple[int, int]:
+def reserve_of(
+    usage: DiskUsage, level: Pressure, disk_percent: int = DEFAULT_DISK_PERCENT
+) -> tuple[int, int]:
     """Return the bytes and inodes that must stay free for pressure to stay below `level`.
 
-    `level` is HIGH or CRITICAL. `disk_percent` is taken to have its default.
+    `level` is HIGH or CRITICAL.
     """
     size, inodes = usage.size_bytes, usage.used_inodes + usage.free_inodes
     share = (100 - CRITICAL_PERCENT) / 100
     kept_bytes = [min(size * share, CRITICAL_BYTES), FULL_BYTES * RECOVERY_FACTOR]
     kept_inodes = [inodes * share, FULL_INODES * RECOVERY_FACTOR]
     if level is Pressure.HIGH:
-        share = (100 - DEFAULT_DISK_PERCENT) / 100
+        share = (100 - disk_percent) / 100
         kept_bytes += min(size * share, AMPLE_BYTES), min(MIN_HEADROOM_BYTES, size // 2)
         kept_inodes += inodes * share, min(MIN_HEADROOM_INODES, inodes // 2)
     return math.floor(max(kept_bytes)) + 1, math.floor(max(kept_inodes)) + 1

@@ -10,6 +10,9 @@ from skep.domain.base import ServiceId, Struct, TaskId
 from skep.domain.logs import LogFilter, LogOrigin, LogRetention
 from skep.worker.engine.protocol import LogReader
 
+POSITION_PREFIX = "retained:"
+"""Starts the positions of retained logs, which differ from those of the engines."""
+
 
 class RetainedLog(Struct, frozen=True, kw_only=True):
     """The complete, durable copy of a task's log."""
@@ -44,7 +47,10 @@ class LogLoss(Struct, frozen=True, kw_only=True):
     first_revision: int
     last_revision: int
     first_line_at_ns: int
+    """0 if it is unknown."""
     last_line_at_ns: int
+    is_partial: bool = False
+    """Whether the rest of these tasks' logs is retained."""
 
 
 class LogStore(Protocol):
@@ -53,7 +59,8 @@ class LogStore(Protocol):
     async def retain(self, origin: LogOrigin, reader: LogReader) -> None:
         """Copy a finished task's log, and delete others if the limits require it. Idempotent.
 
-        If the copy fails or is canceled, the loss is recorded.
+        If the copy fails or is canceled, the lines so far are kept and the loss is recorded; a
+        later call copies the log again. The reader is closed.
         """
 
     async def record_loss(self, origin: LogOrigin, reason: LossReason) -> None:
@@ -74,7 +81,7 @@ class LogStore(Protocol):
         """Return a reader of the matching lines, or of the last `tail` of them.
 
         It opens no file until it is read, and each read takes a bounded time. A chunk can therefore
-        be empty although the end has not been reached.
+        be empty although the end has not been reached. An engine's `position` is ignored.
 
         Raises:
             Rejected: The log is not retained, or the pattern is invalid.

@@ -1,0 +1,1 @@
+"""Access to the directory of retained logs."""

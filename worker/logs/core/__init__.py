@@ -1,0 +1,1 @@
+"""The file format, the eviction policy and the records of losses."""
