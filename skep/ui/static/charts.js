@@ -2,18 +2,19 @@
 
 import { query, createLoader } from "./api.js";
 import { resetCanvas } from "./cells.js";
-import { clock, el, fill, setText, size } from "./dom.js";
+import { age, clock, el, fill, setText, size } from "./dom.js";
 
 const PERIOD_MS = 10_000;
 const RANGES = { "5 minutes": [300, 5], "1 hour": [3600, 60], "1 day": [86400, 900], "14 days": [1209600, 7200] };
+// The [since, step] of queries, from the longest. A range that its data does not fill is read at a finer step.
+const RESOLUTIONS = [...Object.values(RANGES), [1200, 15]].sort(([a], [b]) => b - a);
 // Number of recent points that determine the current value.
 const RECENT_POINTS = 3;
 const MAX_ANNOTATIONS = 8;
-const MIN_POINTS = 6;
 
 const percent = (value) => `${Math.round(value * 100)}%`;
 const rate = (value) => `${value < 10 ? value.toFixed(1) : Math.round(value)}/s`;
-const duration = (value) => (value < 1 ? `${Math.round(value * 1000)} ms` : `${value.toFixed(1)} s`);
+export const duration = (value) => (value < 1 ? `${Math.round(value * 1000)} ms` : `${value.toFixed(1)} s`);
 /** The title and value formatter of each metric. */
 const MEASURES = {
   cpu: ["CPU", (value) => value.toFixed(2)],
@@ -41,22 +42,39 @@ function currentValue(points) {
   return values.length ? values.sort((a, b) => a - b)[Math.floor((values.length - 1) / 2)] : null;
 }
 
+/** Returns the time of a response's earliest point, or Infinity if it has none. */
+function findStart({ first, step, series }) {
+  const columns = Object.values(series).flatMap(Object.values);
+  const indexes = columns.map((points) => points.findIndex((point) => point !== null)).filter((index) => index >= 0);
+  return first + Math.min(...indexes) * step;
+}
+
+/** Reads all sources at the finest resolution that covers the first source's data in the last `range` seconds. */
+async function readFitted([primary, ...others], range) {
+  const read = async ([kind, ref], [since, step]) => ({ ...(await query("history", { of: kind, ref, since, step })), of: ref });
+  for (let index = RESOLUTIONS.findIndex(([since]) => since === range); ; index += 1) {
+    const [resolution, finer] = RESOLUTIONS.slice(index);
+    const response = await read(primary, resolution);
+    // The step in progress is not part of the response.
+    const span = response.first + resolution[0] + response.step - findStart(response);
+    if (!finer || span > finer[0]) return [response, ...(await Promise.all(others.map((source) => read(source, resolution))))];
+  }
+}
+
 /** Creates the charts for one object. `sources` is a list of [kind, name]; annotations come from the first. */
 export function charts(sources) {
   // Reserve the height while loading to avoid a layout shift.
   const grid = el("div", { class: "curves awaited" });
   const marks = el("ol", { class: "events marks" });
   const problem = el("p", { class: "summary" });
-  let [since, step] = RANGES["1 hour"];
-  let isChosen = false;
-  const buttons = Object.entries(RANGES).map(([text, span]) => {
+  let [range] = RANGES["1 hour"];
+  const buttons = Object.entries(RANGES).map(([text, [since]]) => {
     const choose = () => {
-      [since, step] = span;
-      isChosen = true;
+      range = since;
       for (const button of buttons) button.setAttribute("aria-pressed", String(button.textContent === text));
       loader.refresh(0);
     };
-    return el("button", { class: "small", "aria-pressed": String(span[0] === since), on: { click: choose } }, text);
+    return el("button", { class: "small", "aria-pressed": String(since === range), on: { click: choose } }, text);
   });
   const head = el("div", { class: "heading" }, el("h2", {}, "Resource usage"), el("div", { class: "buttons" }, buttons));
   const element = el("section", {}, head, problem, grid, marks);
@@ -65,35 +83,30 @@ export function charts(sources) {
   function show(responses) {
     grid.classList.remove("awaited");
     const [primary] = responses;
-    // Default to the shortest range for a new object, which has too little data to fill an hour.
-    const pointCount = Math.max(0, ...Object.values(primary.series).map(({ cpu = [] }) => cpu.filter((point) => point !== null).length));
-    if (!isChosen && pointCount < MIN_POINTS) {
-      buttons[0].click();
-      return;
-    }
-    isChosen = true;
+    const start = Math.min(...responses.map(findStart));
     const visibleKeys = new Set();
     for (const { first, step: seriesStep, series } of responses) {
+      const skipped = Math.max(0, Math.floor((start - first) / seriesStep));
       for (const [name, measures] of Object.entries(series)) {
         for (const [measure, points] of Object.entries(measures)) {
           if (!points.some((point) => point) && !(ALWAYS_SHOWN.includes(measure) && points.some((point) => point !== null))) continue;
           const key = `${name} ${measure}`;
           visibleKeys.add(key);
           if (!chartsByKey.has(key)) chartsByKey.set(key, createChart(measure, name === primary.of ? "" : name.replace(`${primary.of}:`, "")));
-          chartsByKey.get(key).show(points, first, seriesStep, primary.annotations);
+          chartsByKey.get(key).show(points.slice(skipped), first + skipped * seriesStep, seriesStep, primary.annotations);
         }
       }
     }
     for (const key of chartsByKey.keys()) if (!visibleKeys.has(key)) chartsByKey.delete(key);
     fill(grid, [...chartsByKey.values()].map((chart) => chart.element));
     for (const chart of chartsByKey.values()) chart.paint();
-    setText(problem, visibleKeys.size ? "" : "No data in this time range. Metrics appear about 10 seconds after a task starts.");
+    setText(problem, visibleKeys.size ? `Last ${age(start)}` : "No data in this time range. Metrics appear about 10 seconds after a task starts.");
     fill(marks, primary.annotations.slice(-MAX_ANNOTATIONS).map(annotationItem));
     loader.refresh(PERIOD_MS);
   }
 
   const loader = createLoader(
-    () => Promise.all(sources.map(async ([kind, ref]) => ({ ...(await query("history", { of: kind, ref, since, step })), of: ref }))),
+    () => readFitted(sources, range),
     show,
     (error) => {
       grid.classList.remove("awaited");
@@ -130,7 +143,7 @@ function createChart(measure, label) {
       const top = Math.max(...points.map((point) => point ?? 0));
       setText(value, now !== null ? format(now) : measure === "requests" ? "no data" : "–");
       setText(maximum, `max ${format(top)}`);
-      drawn = [points, marks.map((mark) => [(mark.at_s - first) / step, mark.kind])];
+      drawn = [[points], marks.map((mark) => [(mark.at_s - first) / step, mark.kind])];
     },
     paint: () => drawChart(canvas, ...drawn),
   };
@@ -168,28 +181,31 @@ export function sparkline() {
   };
 }
 
-/** Draws a line chart scaled to its maximum, with annotations as vertical lines. */
-function drawChart(canvas, points, marks) {
+/**
+ * Draws lines on a common scale, with annotations as vertical lines. The first line has the canvas's color, and
+ * any other is dashed.
+ */
+export function drawChart(canvas, lines, marks = []) {
   const { ctx, width, height, style } = resetCanvas(canvas);
   if (!width) return;
-  const top = Math.max(...points.map((point) => point ?? 0)) || 1;
-  const toX = (index) => (index / Math.max(1, points.length - 1)) * width;
+  const top = Math.max(...lines.flat().map((point) => point ?? 0)) || 1;
+  const toX = (index) => 1 + (index / Math.max(1, lines[0].length - 1)) * (width - 2);
   for (const [index, what] of marks) {
     ctx.fillStyle = style.getPropertyValue(["crash", "lost"].includes(what) ? "--bad" : "--muted");
     ctx.fillRect(toX(index), 0, 1, height);
   }
-  ctx.strokeStyle = style.color;
   ctx.lineWidth = 1.5;
-  ctx.beginPath();
-  let isPenDown = false;
-  points.forEach((point, index) => {
-    const at = [toX(index), height - 1 - ((point ?? 0) / top) * (height - 3)];
-    if (point === null) isPenDown = false;
-    else if (isPenDown) ctx.lineTo(...at);
-    else {
-      ctx.moveTo(...at);
-      isPenDown = true;
-    }
+  lines.forEach((points, line) => {
+    ctx.strokeStyle = line ? style.getPropertyValue("--muted") : style.color;
+    ctx.setLineDash(line ? [4, 3] : []);
+    ctx.beginPath();
+    points.forEach((point, index) => {
+      if (point === null) return;
+      const [x, y] = [toX(index), height - 1 - (point / top) * (height - 3)];
+      // Starting to the left makes a point without neighbors visible.
+      if ((points[index - 1] ?? null) === null) ctx.moveTo(x - 2, y);
+      ctx.lineTo(x, y);
+    });
+    ctx.stroke();
   });
-  ctx.stroke();
 }
