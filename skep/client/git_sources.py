@@ -37,6 +37,14 @@ from skep.domain.rows.git import (
 # The leader waits up to 100 seconds for the repository, and then plans the deploy.
 DEADLINE_S = 130.0
 POLL_INTERVAL_S = 0.2
+# GitHub, GitLab and Gitea accept any username with an access token.
+DEFAULT_USERNAME = "git"
+
+
+def has_new_host_key(planned: GitSource, old: GitSource | None) -> bool:
+    """Return whether a plan has an SSH host key that the stack does not trust yet."""
+    server = planned.spec.url, planned.spec.host_key
+    return bool(server[1]) and (old is None or (old.spec.url, old.spec.host_key) != server)
 
 
 class GitSources(ResourceClient):

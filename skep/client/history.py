@@ -18,6 +18,7 @@ class History(ResourceClient):
         since_s: int = 3600,
         step_s: int = 60,
         allow_stale: bool = False,
+        average: bool = False,
     ) -> GetHistoryResponse:
         """Query time series and their annotations.
 
@@ -32,6 +33,7 @@ class History(ResourceClient):
                 response.
             allow_stale: Read from the connected manager's local state, which may be out of date.
                 This works without a leader.
+            average: Return one point for the whole range. Latency quantiles cover all requests.
 
         Returns:
             The series and annotations; see `skep.domain.messages.history`.
@@ -40,6 +42,11 @@ class History(ResourceClient):
             InvalidArgument: The range or step is invalid, or the query is too large for any step.
         """
         request = GetHistoryRequest(
-            scope=kind, names=names, since_s=since_s, step_s=step_s, allow_stale=allow_stale
+            scope=kind,
+            names=names,
+            since_s=since_s,
+            step_s=step_s,
+            allow_stale=allow_stale,
+            average=average,
         )
         return await self._caller.call("GetHistory", request, GetHistoryResponse)

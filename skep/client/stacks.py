@@ -76,6 +76,32 @@ S = TypeVar("S", bound=Struct)
 Progress = Callable[[StackView], Awaitable[None] | None]
 
 
+def build_release(
+    view: StackView, specs: Sequence[ServiceSpec], *, partial: bool, with_jobs: bool = False
+) -> StackSpec:
+    """Return the spec of a deploy that changes only these services of a stack.
+
+    Args:
+        view: The stack.
+        specs: The new specs of the services.
+        partial: Leave out the other services, for a partial deploy.
+        with_jobs: Keep the jobs that share an image with the services.
+
+    Raises:
+        FailedPrecondition: The stack is being updated.
+    """
+    stack = view.stack
+    if stack.update is not None and stack.update.state.is_active:
+        advice = f"wait for the update to finish: skep service wait -p {stack.name}"
+        raise FailedPrecondition(f"stack {stack.name!r} is being updated; {advice}")
+    current = (item.service.spec for item in view.services if not item.service.is_removing)
+    released = with_release(stack.spec, current, *specs)
+    names = [spec.name for spec in specs]
+    for spec in specs if with_jobs else ():
+        names += list_image_jobs(released.services, spec)
+    return select_services(released, names, no_deps=True) if partial else released
+
+
 class Stacks(StackLifecycle):
     """Operations on stacks, which are groups of services that are deployed together."""
 
@@ -482,24 +508,13 @@ class Stacks(StackLifecycle):
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
-        stack_view = await self.status(ref)
-        stack = stack_view.stack
-        if stack.update is not None and stack.update.state.is_active:
-            advice = f"wait for the update to finish: skep service wait -p {stack.name}"
-            raise FailedPrecondition(f"stack {stack.name!r} is being updated; {advice}")
-        current_specs = (
-            view.service.spec for view in stack_view.services if not view.service.is_removing
-        )
-        released = with_release(stack.spec, current_specs, spec)
+        view = await self.status(ref)
+        is_resolved = resolve_image is ResolveImage.ALWAYS
+        if is_resolved and view.stack.preview is not None:
+            raise FailedPrecondition("cannot update the image of only one service of a preview")
         # Deploying the whole stack would start its stopped services.
-        partial = any(view.service.is_stopped for view in stack_view.services)
-        names = [spec.name]
-        if resolve_image is ResolveImage.ALWAYS:
-            if stack.preview is not None:
-                raise FailedPrecondition("cannot update the image of only one service of a preview")
-            partial, names = True, [spec.name, *list_image_jobs(released.services, spec)]
-        if partial:
-            released = select_services(released, names, no_deps=True)
+        partial = is_resolved or any(item.service.is_stopped for item in view.services)
+        released = build_release(view, [spec], partial=partial, with_jobs=is_resolved)
         return await self.deploy(released, resolve_image=resolve_image, partial=partial)
 
     async def plan(  # noqa: PLR0913 - the arguments of `deploy`

@@ -230,19 +230,17 @@ def list_image_jobs(specs: Iterable[ServiceSpec], service: ServiceSpec) -> list[
     ]
 
 
-def with_release(stack: StackSpec, current: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:
-    """Return the stack with one service and its pre-start step jobs updated to the spec `new`.
+def with_release(stack: StackSpec, current: Iterable[ServiceSpec], *new: ServiceSpec) -> StackSpec:
+    """Return the stack with some services and their pre-start step jobs updated to `new`.
 
     All other services stay as they are in `current`, even if they were changed or removed since the
     stack was deployed.
     """
     specs = {item.name: item for item in current}
-    is_scaled = new.name in specs and specs[new.name].replicas != new.replicas
-    specs |= {item.name: item for item in (new, *step_jobs(new))}
+    scaled = {spec.name for spec in new if specs.get(spec.name, spec).replicas != spec.replicas}
+    specs |= {item.name: item for spec in new for item in (spec, *step_jobs(spec))}
     preserve_replicas = (
-        name
-        for name in stack.preserve_replicas
-        if name in specs and (name != new.name or not is_scaled)
+        name for name in stack.preserve_replicas if name in specs and name not in scaled
     )
     order = (item for item in stack.dependencies if {item.service, item.on} <= specs.keys())
     services = (specs[item.name] for item in stack.services if item.name in specs)

@@ -6,14 +6,16 @@ from collections.abc import Iterable
 
 import msgspec
 
-from skep.domain.rows.git import GitState, GitView
+from skep.domain.messages.git import UnfollowStackResponse
+from skep.domain.rows.git import GitSpec, GitState, GitView
 from skep.explain.advice import command
 from skep.explain.services import Observation, render_findings
 from skep.explain.stack_diagnosis import StackDiagnosis
-from skep.explain.text import format_duration, join_names
+from skep.explain.text import format_duration, join_names, printable
 
 SUBJECT = "git"
 """The subject of the findings about following."""
+PRIVILEGED_WARNING = "everyone who can push to it gets your admin permissions on this cluster"
 
 _STATES = {
     GitState.FOLLOWING: ("good", "Following"),
@@ -43,15 +45,23 @@ def is_interrupted(view: GitView) -> bool:
     return view.state not in (GitState.FOLLOWING, GitState.DEPLOYING)
 
 
-def short_reference(view: GitView) -> str:
+def short_reference(view: GitView | GitSpec) -> str:
     """Return the name of the branch or tag, such as "main"."""
     return view.reference.split("/", 2)[-1]
 
 
-def describe_source(view: GitView) -> str:
+def describe_source(view: GitView | GitSpec) -> str:
     """Return text such as "branch main of https://example.org/shop.git"."""
     kind = "tag" if view.reference.startswith("refs/tags/") else "branch"
-    return f"{kind} {short_reference(view)} of {view.url}"
+    return printable(f"{kind} {short_reference(view)} of {view.url}")
+
+
+def describe_unfollowed(response: UnfollowStackResponse) -> list[str]:
+    """Describe what has been removed when a stack stopped following its repository."""
+    lines = [f"no longer following {response.url}; no service was changed"] if response.url else []
+    if response.is_key_removed:
+        lines.append("removed the age key, because the stack does not exist")
+    return lines
 
 
 def short_commit(commit: str) -> str:

@@ -33,6 +33,7 @@ def without_data(view: ConfigView) -> SecretView:
         stack=config.stack,
         services=view.services,
         is_template=config.spec.is_template,
+        family=config.family,
     )
 
 

@@ -86,7 +86,7 @@ class Queries:
             table = self._sum_by_stack(table)
         if request.scope is HistoryScope.NODES:
             table = {find_node_name(self._store, name): columns for name, columns in table.items()}
-        series = with_pauses(self._env, _build_series(SUBJECTS[scope], table))
+        series = with_pauses(self._env, _build_series(SUBJECTS[scope], table, request.average))
         return GetHistoryResponse(
             first_at_s=query.first_at_s,
             step_s=query.step_s,
@@ -178,8 +178,14 @@ def _validate_query(request: GetHistoryRequest) -> tuple[int, int]:
     return step_s, count
 
 
-def _build_series(subject: Subject, table: Table) -> Iterable[Series]:
-    for name, columns in sorted(table.items()):
+def _average(points: Iterable[float]) -> list[float]:
+    known = [point for point in points if not math.isnan(point)]
+    return [sum(known) / len(known) if known else math.nan]
+
+
+def _build_series(subject: Subject, table: Table, average: bool) -> Iterable[Series]:
+    for name, stored in sorted(table.items()):
+        columns = list(map(_average, stored)) if average else stored
         measures = list(zip(MEASURES[subject], columns, strict=True))
         if subject in REQUEST_SUBJECTS:
             counts = [column for _, column in measures[2:]]

@@ -14,17 +14,17 @@ from skep.cli.options import ListOptions
 from skep.cli.parser.follow import FollowOptions, StackNameOptions
 from skep.cli.terminal import output
 from skep.client import ClientError, Cluster, NotFound
+from skep.client.git_sources import DEFAULT_USERNAME, has_new_host_key
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackResponse
 from skep.domain.messages.git import FollowStackResponse
 from skep.domain.rows.git import AttemptState, GitCredentials, GitSource, GitSpec
 from skep.errors import relabel_field
+from skep.explain.following import PRIVILEGED_WARNING, describe_source, describe_unfollowed
 from skep.explain.text import printable
 
 # The leader reads the commit again, which may wait for the reads of other stacks.
 ATTEMPT_TIMEOUT_S = 180.0
-# GitHub, GitLab and Gitea accept any username with an access token.
-DEFAULT_USERNAME = "git"
 _TABLE = ListOptions(format="table", quiet=False, no_trunc=False)
 _FLAGS = {
     "url": "URL",
@@ -54,7 +54,7 @@ def follow(options: FollowOptions) -> None:
         await _confirm(cluster, options, planned, old)
         following = await cluster.git.follow(planned.source, credentials=credentials)
         source = following.source
-        output.note(f"stack {source.id} follows {_describe_reference(source.spec)}")
+        output.note(f"stack {source.id} follows {describe_source(source.spec)}")
         output.note(f"optional webhook: {following.webhook_url}")
         output.note(f"webhook secret: {following.webhook_secret}")
         if options.detach:
@@ -147,29 +147,24 @@ async def _confirm(
     source, plan = planned.source, planned.plan
     assert plan is not None
     key, is_trusted = source.spec.host_key, True
-    if key and (old is None or (old.spec.url, old.spec.host_key) != (source.spec.url, key)):
+    if has_new_host_key(source, old):
         from skep.cli.files.ssh_keys import verify_host_key
 
         is_trusted = verify_host_key(planned.host, planned.port, key)
     commit = source.confirmed_commit[:12]
-    output.note(f"commit {commit} of {_describe_reference(source.spec)}")
+    output.note(f"commit {commit} of {describe_source(source.spec)}")
     if planned.subject:
         output.note(f"  {printable(planned.subject)}")
     for warning in planned.warnings:
         output.warn(printable(warning))
     if source.is_privileged:
-        output.warn("everyone who can push to it gets your admin permissions on this cluster")
+        output.warn(PRIVILEGED_WARNING)
     await print_plan(cluster, plan, _TABLE)
     if (plan.is_changed or not is_trusted) and not options.force:
         question = "Deploy" if is_trusted else "Trust this host key, and deploy"
         deletion.confirm(
             f"{question} this commit and every later one?", "nothing was changed", flag="--yes"
         )
-
-
-def _describe_reference(spec: GitSpec) -> str:
-    _, kind, name = spec.reference.split("/", 2)
-    return printable(f"{'tag' if kind == 'tags' else 'branch'} {name} of {spec.url}")
 
 
 async def _wait(cluster: Cluster, source: GitSource, timeout_s: float | None) -> None:
@@ -205,10 +200,8 @@ async def unfollow(cluster: Cluster, options: StackNameOptions) -> None:
     """Stop following a repository."""
     response = await cluster.git.unfollow(options.name)
     print(options.name)
-    if response.url:
-        output.note(f"no longer following {response.url}; no service was changed")
-    if response.is_key_removed:
-        output.note("removed the age key, because the stack does not exist")
+    for line in describe_unfollowed(response):
+        output.note(line)
 
 
 @session.on_cluster

@@ -352,14 +352,10 @@ async def _deploy_through_stack(
 
     Returns whether the update was deployed through the stack.
     """
-    from skep.domain.releases import needs_steps
+    from skep.client.releases import choose_stack_release
 
-    if before.stack_id is None:
-        return False
-    resolve_image = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.CHANGED
-    if _resolve_policy(options) is ResolveImage.ALWAYS and await _shares_tag(cluster, before, spec):
-        resolve_image = ResolveImage.ALWAYS
-    elif not needs_steps(before.spec, spec):
+    resolve_image = await choose_stack_release(cluster, before, spec, _resolve_policy(options))
+    if before.stack_id is None or resolve_image is None:
         return False
     if spec.autoscale is not None and options.replicas is not None:
         raise Failure(
@@ -373,20 +369,6 @@ async def _deploy_through_stack(
     print(before.name, flush=True)
     await report_and_wait(cluster, response, options)
     return True
-
-
-async def _shares_tag(cluster: Cluster, before: Service, spec: ServiceSpec) -> bool:
-    """Return whether an update keeps a service's tag, and steps or jobs must follow its digest."""
-    from skep.domain.releases import list_image_jobs, step_jobs
-    from skep.domain.spec.imagename import is_same_reference
-
-    image = spec.task.run.image
-    if "@" in image or not is_same_reference(before.spec.task.run.image, image):
-        return False
-    stack = (await cluster.stacks.status(before.stack_id or "")).stack
-    is_declared = any(item.name == spec.name for item in stack.spec.services)
-    has_jobs = bool(step_jobs(spec) or list_image_jobs(stack.spec.services, spec))
-    return is_declared and has_jobs and stack.preview is None
 
 
 def _warn_of_steps(before: Service, after: Service) -> None:

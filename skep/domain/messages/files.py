@@ -75,6 +75,8 @@ class SecretView(Struct, frozen=True, kw_only=True):
     stack: str = ""
     services: tuple[str, ...] = ()
     is_template: bool = False
+    family: str = ""
+    """For a version of a secret that a stack file defines, the name that all versions share."""
 
 
 class ListSecretsRequest(Struct, frozen=True, kw_only=True):

@@ -157,6 +157,10 @@ class GetHistoryRequest(Struct, frozen=True, kw_only=True):
     900. A query with more than 250,000 points, or that reads too many samples, gets a longer step.
     """
     allow_stale: bool = False
+    average: bool = False
+    """Return one point for the whole range: the mean of the points that exist, or the quantile of
+    all latencies.
+    """
 
 
 class Series(Struct, frozen=True, kw_only=True):

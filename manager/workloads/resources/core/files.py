@@ -287,6 +287,7 @@ def to_secret_view(row: Secret, services: tuple[str, ...] = ()) -> SecretView:
         stack=row.stack,
         services=services,
         is_template=row.spec.is_template,
+        family=row.family,
     )
 
 

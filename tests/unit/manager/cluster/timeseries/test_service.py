@@ -264,6 +264,8 @@ def test_requests_by_protocol_and_revision_are_stored_and_recent(tmp_path: Path)
             requests = response.series[0]
             assert (requests.name, requests.points.count(2.0)) == (name, 1)
             assert response.first_at_s + (len(requests.points) - 1) * STEP_S > now_s - 7
+            averages = (await manager.query(scope, "web", average=True)).series
+            assert [series.points for series in averages[:3]] == [(2.0,), (2.0,), (0.25,)]
 
     run(tmp_path, report, query)
 
