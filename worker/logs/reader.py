@@ -89,18 +89,17 @@ class _Scan:
 
     def _walk(self, file: OpenFile) -> None:
         entry = self.search.entry
-        previous_at_ns = 0
+        previous_at_ns, has_debris = 0, False
         for offset, header in blocks.walk_blocks(file, self.offset):
             has_advanced, self.offset = offset > self.offset, offset
             if self.position >= self.end or (has_advanced and self._is_spent()):
                 return
             self._scanned_bytes += _SKIP_BYTES
             if header is None:
-                # Only a record may be where there is no block. It precedes or follows all text.
-                if offset and self.lines:
-                    return
-                self.is_corrupt |= offset > 0
+                has_debris = offset > 0
                 continue
+            # The only other data in a file are the records at its start and its end.
+            self.is_corrupt |= has_debris
             if not self._skip_gap(header.start, previous_at_ns, header.first_line_at_ns):
                 return
             if self.position < min(header.end, self.end) and not self._visit(file, header):
@@ -238,7 +237,7 @@ class RetainedLogReader:
             except FileNotFoundError:
                 raise Rejected("the retained log was deleted while it was being read") from None
         self._cursor = Cursor(scan.position, scan.offset, scan.file_size)
-        if scan.is_corrupt and scan.lost_bytes:
+        if scan.lost_bytes and (scan.is_corrupt or not self._search.entry.gaps):
             self._on_corrupt()
         return scan
 

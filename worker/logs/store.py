@@ -59,34 +59,33 @@ class FileLogStore:
     async def retain(self, origin: LogOrigin, reader: LogReader) -> None:
         with contextlib.closing(reader):
             await self._catalog.load()
-            while copy := self._copies.get(origin.task_id):
-                await copy[1].wait()
-            known = self._catalog.entries.get(origin.task_id)
-            if self._is_disabled() or (known and not known.is_interrupted):
+            limits = self._retention or LogRetention()
+            if not limits.max_age_ns or not limits.max_size_bytes:
+                reason = LossReason.SIZE_LIMIT if limits.max_age_ns else LossReason.EXPIRED
+                await self.record_loss(origin, reason)
                 return
-            self._copies[origin.task_id] = origin, asyncio.Event()
+            if not await self._claim(origin):
+                return
             now_ns = self._env.wall()
             at_ns = origin.finished_at_ns or now_ns
             entry = Entry(
                 origin=origin, retained_at_ns=now_ns, first_line_at_ns=at_ns, last_line_at_ns=at_ns
             )
-            limits = self._retention or LogRetention()
             writer = LogWriter(self._files, entry, limits.max_size_bytes)
             is_complete, failure = False, None
             try:
                 is_complete = await self._copy(reader, writer)
             except OSError as error:
                 failure = error
-            except asyncio.CancelledError:
-                self._env.spawn("retained-logs", self._finish(writer, is_complete, failure))
-                raise
-            await self._shield(self._finish(writer, is_complete, failure))
+            finally:
+                finishing = self._spawn(self._finish(writer, is_complete, failure))
+            await asyncio.shield(finishing)
 
     async def record_loss(self, origin: LogOrigin, reason: LossReason) -> None:
         await self._catalog.load()
         is_known = origin.task_id in self._catalog.entries or origin.task_id in self._copies
-        if not self._is_disabled() and not (is_known and reason is not LossReason.ROTATED):
-            await self._shield(self._record_loss(origin, reason))
+        if not is_known or reason is LossReason.ROTATED:
+            await asyncio.shield(self._spawn(self._record_loss(origin, reason)))
 
     async def list_logs(self, owner_ids: Collection[str]) -> Sequence[RetainedLog]:
         await self._catalog.load()
@@ -130,7 +129,7 @@ class FileLogStore:
     async def enforce(self, retention: LogRetention) -> None:
         self._retention = retention
         await self._catalog.load()
-        await self._shield(self._enforce())
+        await asyncio.shield(self._spawn(self._enforce()))
 
     async def remove_owners(self, owner_ids: Collection[str]) -> None:
         await self._catalog.load()
@@ -138,21 +137,35 @@ class FileLogStore:
         for task_id, (origin, _) in self._copies.items():
             if origin.owner_id in owners:
                 self._abandoned.add(task_id)
-        await self._shield(self._remove_owners(owners))
+        await asyncio.shield(self._spawn(self._remove_owners(owners)))
 
     async def reclaim(self, size_bytes: int) -> int:
         await self._catalog.load()
-        return await self._shield(self._reclaim(size_bytes))
+        return await asyncio.shield(self._spawn(self._reclaim(size_bytes)))
 
-    def _is_disabled(self) -> bool:
-        limits = self._retention
-        return limits is not None and not (limits.max_age_ns and limits.max_size_bytes)
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        return self._env.spawn("retained-logs", work)
 
-    async def _shield(self, work: Coroutine[Any, Any, T]) -> T:
-        return await asyncio.shield(self._env.spawn("retained-logs", work))
+    async def _claim(self, origin: LogOrigin) -> bool:
+        """Become the only writer of a task's file. Return False if it is already complete."""
+        while copy := self._copies.get(origin.task_id):
+            await copy[1].wait()
+        known = self._catalog.entries.get(origin.task_id)
+        if known is not None and not known.is_interrupted:
+            return False
+        self._copies[origin.task_id] = origin, asyncio.Event()
+        return True
+
+    def _list_evictable(self) -> list[Entry]:
+        """Return the logs, except for interrupted copies that are being replaced."""
+        return [entry for key, entry in self._catalog.entries.items() if key not in self._copies]
 
     async def _copy(self, reader: LogReader, writer: LogWriter) -> bool:
         """Return whether all lines could be read. Raises OSError if they cannot be written."""
+        if writer.entry.origin.task_id in self._catalog.entries:
+            # An eviction that started before the claim may still change the interrupted copy.
+            async with self._evicting:
+                pass
         while True:
             chunks, is_readable = await _read_batch(reader, writer.entry.origin)
             room_bytes = await self._files.room_bytes()
@@ -184,12 +197,13 @@ class FileLogStore:
             await self._enforce(make_room=True)
 
     async def _commit(self, writer: LogWriter, is_complete: bool) -> bool:
-        """Make a copy durable, unless it is incomplete and adds nothing. Return whether it was."""
+        """Make a copy durable, and return True. An incomplete copy does not replace another."""
+        if not is_complete and writer.entry.origin.task_id in self._catalog.entries:
+            return False
         await self._files.run(partial(writer.flush, await self._files.room_bytes()))
         entry = writer.entry
         if not is_complete:
-            known = self._catalog.entries.get(entry.origin.task_id)
-            if entry.text_bytes <= (known.text_bytes if known else 0):
+            if not entry.text_bytes:
                 return False
             entry = entry.with_gap(LossReason.NOT_COPIED, entry.last_line_at_ns, self._env.wall())
         others = self._catalog.select([entry.origin.owner_id])
@@ -220,9 +234,7 @@ class FileLogStore:
             if (limits := self._retention) is not None:
                 now_ns = self._env.wall()
                 if not limits.max_age_ns or catalog.oldest_at_ns <= now_ns - limits.max_age_ns:
-                    plan = eviction.find_expired(
-                        catalog.entries.values(), now_ns, limits.max_age_ns
-                    )
+                    plan = eviction.find_expired(self._list_evictable(), now_ns, limits.max_age_ns)
                     await catalog.apply(plan, LossReason.EXPIRED)
                 if catalog.size_bytes > limits.max_size_bytes:
                     limit = _add_slack(limits.max_size_bytes)
@@ -245,7 +257,7 @@ class FileLogStore:
     async def _evict(
         self, fit: Callable[[Sequence[Entry], int], eviction.Plan], limit: int, reason: LossReason
     ) -> int:
-        plan = await self._files.run(partial(fit, list(self._catalog.entries.values()), limit))
+        plan = await self._files.run(partial(fit, self._list_evictable(), limit))
         return await self._catalog.apply(plan, reason)
 
 

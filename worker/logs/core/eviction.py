@@ -170,6 +170,9 @@ class _Service:
         ordered = order_for_eviction(entries)
         essential = [entry for entry in ordered[-_ESSENTIAL_COUNT:-1] if entry.is_first_failure]
         self._essential_count = len(essential) + 1
+        self._distinct_count = 1 + sum(
+            entry.is_first_failure or not entry.origin.has_failed for entry in ordered[:-1]
+        )
         self._queue = [entry.origin.task_id for entry in reversed(ordered)]
         self._sizes = {entry.origin.task_id: cost(entry) for entry in ordered}
         self._largest = [(-size, task_id) for task_id, size in self._sizes.items()]
@@ -182,7 +185,8 @@ class _Service:
             heapq.heappop(self._largest)
         task_id = self._largest[0][1]
         size = self._sizes[task_id]
-        is_dominant = 2 * size > self.usage
+        # One large log must not push out all others, except for the middle of a crash loop.
+        is_dominant = 2 * size > self.usage and len(self._queue) <= self._distinct_count
         if size > MIN_TRIMMED_BYTES and (is_dominant or len(self._queue) <= self._essential_count):
             # Trimming rewrites the file, so it takes a large step.
             new_size = max(size * 3 // 4 // PAGE_BYTES * PAGE_BYTES, MIN_TRIMMED_BYTES)
