@@ -11,7 +11,10 @@ from skep.domain.rows.users import UserRole
 from skep.ui.forms import Field
 
 Params = Mapping[str, object]
-"""Request parameters, including the server-supplied `at` (see `skep.ui.users.Authenticator`)."""
+"""Request parameters, including the server-supplied `at` (see `skep.ui.users.Authenticator`).
+
+A read also receives the user's `role`, so that it can omit the calls that would be denied.
+"""
 
 NO_BODY_BYTES = 1024
 FORM_BYTES = 16 * 1024
@@ -77,6 +80,10 @@ class Result(Struct, frozen=True, kw_only=True):
     """If set, `text` can also be downloaded under this name."""
     acknowledgment: str = ""
     """If set, the label of a checkbox that the user must select to close the dialog."""
+    on_acknowledged: str = ""
+    """The change that records the acknowledgment. The user must first copy or download `text`, and
+    may postpone this, so `text` must be available again.
+    """
     goto: str = ""
     """The path of the page to open afterward."""
 

@@ -34,6 +34,8 @@ from skep.ui.calls import NO_BODY_BYTES, BadRequest, Change, Params, Plan, Read,
 from skep.ui.offers import encode_for
 
 _AREAS = (
+    "backup_setup",
+    "backups",
     "canary",
     "files",
     "nodes",
@@ -41,6 +43,8 @@ _AREAS = (
     "reads",
     "services",
     "stacks",
+    "volume_changes",
+    "volumes",
 )
 _MODULES = [importlib.import_module(f"skep.ui.{name}") for name in _AREAS]
 
@@ -60,7 +64,7 @@ ACTIONS: Mapping[str, Action] = {
 
 async def answer(cluster: Cluster, role: UserRole, name: str, params: Params) -> msgspec.Raw:
     """Perform a read, and return its JSON with only the offers that the user may use."""
-    result = await READS[name].handle(cluster, params)
+    result = await READS[name].handle(cluster, {**params, "role": role})
     return msgspec.Raw(await encode_for(cluster, role, CHANGES, result))
 
 

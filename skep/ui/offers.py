@@ -8,6 +8,7 @@ import msgspec
 
 from skep.client import Cluster, NotFound
 from skep.domain.base import replace
+from skep.domain.principal import DataRestriction
 from skep.domain.rows.users import Permissions, UserRole
 from skep.ui.calls import Change, Params
 from skep.ui.forms import Option
@@ -32,6 +33,7 @@ class Offer:
         service: str = "",
         revision: int | None = None,
         href: str = "",
+        restriction: DataRestriction | None = None,
     ) -> None:
         """Create an offer.
 
@@ -47,10 +49,12 @@ class Offer:
             service: The name or ID of the service that the user must be allowed to change.
             revision: The revision of `service` whose spec the change submits again.
             href: The page on which the change is made, if it has its own instead of a dialog.
+            restriction: That of the data that the change reads, such as a backup.
         """
         self.label, self.change, self.params = label, change, params or {}
         self.title, self.values, self.options = title, values or {}, options or {}
         self.stack, self.service, self.revision, self.href = stack, service, revision, href
+        self.restriction = restriction or DataRestriction()
 
 
 async def encode_for(
@@ -63,15 +67,22 @@ async def encode_for(
         return body
     known: dict[tuple[str, str], Permissions] = {}
 
+    async def look_up(service: str, stack: str) -> Permissions:
+        if (service, stack) not in known:
+            known[service, stack] = await _read_permissions(cluster, service, stack)
+        return known[service, stack]
+
     async def is_allowed(offer: Offer) -> bool:
         if not role.includes(changes[offer.change].role):
             return False
-        if role is UserRole.ADMIN or (offer.stack is None and not offer.service):
+        if role is UserRole.ADMIN:
             return True
-        target = (offer.service, offer.stack or "")
-        if target not in known:
-            known[target] = await _read_permissions(cluster, *target)
-        permissions = known[target]
+        others = [await look_up("", stack) for stack in offer.restriction.stacks]
+        if offer.restriction.is_admin_only or any(other.denial_reason for other in others):
+            return False
+        if offer.stack is None and not offer.service:
+            return True
+        permissions = await look_up(offer.service, offer.stack or "")
         return not permissions.denial_reason and offer.revision in (None, *permissions.revisions)
 
     shown = {

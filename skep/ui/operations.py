@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from skep.client import Cluster
-from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.users import UserRole
-from skep.explain.backup_status import describe_backup, describe_series, list_warnings
 from skep.explain.notifications import PAUSED, describe_channel, describe_delivery
 from skep.explain.operations import describe_status, display_id
 from skep.explain.rebalance import describe_plan, describe_skipped
@@ -21,8 +19,6 @@ from skep.ui.calls import (
 )
 from skep.ui.forms import Field
 
-# `skep backup ls` lists all of them.
-MAX_BACKUPS = 200
 MAX_FINISHED_OPERATIONS = 50
 
 # The commands for the kinds that the web UI can start.
@@ -100,47 +96,6 @@ def _require_kind(params: Params) -> OperationKind:
         if kind.value == require_str(params, "kind"):
             return kind
     raise BadRequest("invalid kind: the web UI cannot start this operation")
-
-
-async def backups(cluster: Cluster, params: Params) -> dict[str, object]:
-    """Return the health of each series, and the latest backups."""
-    catalog = await cluster.backups.list()
-    series = {row.id: row for row in catalog.series}
-    return {
-        "warnings": list_warnings(catalog),
-        "series": list(map(_build_series, catalog.series, catalog.health)),
-        "backups": [
-            _build_backup(row, series[row.series_id]) for row in catalog.backups[:MAX_BACKUPS]
-        ],
-        "total": len(catalog.backups),
-    }
-
-
-def _build_series(series: BackupSeries, health: BackupHealth) -> dict[str, object]:
-    return {
-        "volume": series.volume,
-        "stack": series.stack,
-        "node": series.node_name,
-        "schedule": series.policy.schedule if series.policy else "",
-        "destination": series.policy.destination if series.policy else "",
-        "latest": to_seconds(health.last_good_at_ns),
-        "status": ("bad" if health.reason else "", describe_series(series, health)),
-    }
-
-
-def _build_backup(backup: Backup, series: BackupSeries) -> dict[str, object]:
-    is_unusable = backup.is_corrupt or backup.unavailable_reason
-    is_doubtful = backup.is_possibly_inconsistent or backup.anomaly
-    severity = "bad" if is_unusable else "busy" if is_doubtful else ""
-    return {
-        "id": backup.id,
-        "volume": series.volume,
-        "slot": series.slot,
-        "taken": to_seconds(backup.taken_at_ns),
-        "kind": backup.kind.value,
-        "size": backup.size_bytes,
-        "status": (severity, describe_backup(backup)),
-    }
 
 
 async def notifications(cluster: Cluster, params: Params) -> dict[str, object]:

@@ -273,25 +273,6 @@ async def file(cluster: Cluster, params: Params) -> dict[str, object]:
     }
 
 
-async def volumes(cluster: Cluster, params: Params) -> list[dict[str, object]]:
-    """Return all volumes and the nodes that store them."""
-    names = {str(node.id): node.name for node in await cluster.nodes.list()}
-    return [
-        {
-            "name": view.volume.name,
-            "stack": view.volume.stack,
-            "nodes": sorted(
-                {
-                    names.get(location.node_id, location.node_id)
-                    for location in view.volume.locations
-                }
-            ),
-            "services": view.services,
-        }
-        for view in await cluster.volumes.list()
-    ]
-
-
 async def images(cluster: Cluster, params: Params) -> list[dict[str, object]]:
     """Return the images in the built-in registry and the nodes that store them."""
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
@@ -348,8 +329,6 @@ READS = (
     Read("stack", "Control/GetStack", stack),
     Read("network", "Control/DiagnoseNetwork", network),
     Read("file", "Control/GetConfig", file),
-    Read("volumes", "Control/ListVolumes", volumes),
     Read("operations", "Control/ListOperations", operations.operations),
-    Read("backups", "Control/ListBackups", operations.backups),
     Read("notifications", "Control/GetNotifications", operations.notifications),
 )

@@ -19,7 +19,7 @@ PAGES = {
     "/stacks": "demo",
     "/networks": "demo_default",
     "/files": "Create a secret",
-    "/volumes": "Nothing to display",
+    "/volumes": "There are no volumes",
     "/images": "Nothing to display",
     "/operations": "No operations are in progress",
     "/backups": "There are no backups",

@@ -98,6 +98,11 @@ class Browser:
     def _chrome(self, command: str, parameters: dict[str, Any]) -> None:
         self._call("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})
 
+    def download_to(self, directory: Path) -> None:
+        """Save downloads in a directory."""
+        behavior = {"behavior": "allow", "downloadPath": str(directory)}
+        self._chrome("Page.setDownloadBehavior", behavior)
+
     def block(self, *addresses: str) -> None:
         """Block requests that match these URL patterns, replacing any earlier patterns."""
         self._chrome("Network.enable", {})

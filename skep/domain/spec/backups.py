@@ -25,6 +25,8 @@ class Retention(Struct, frozen=True, kw_only=True):
 
 
 DEFAULT_RETENTION = Retention(last=3, daily=7, weekly=4)
+DEFAULT_SCHEDULE = "0 3 * * *"
+"""The schedule of a new cluster policy."""
 
 
 class BackupPolicy(Struct, frozen=True, kw_only=True):

@@ -1,18 +1,20 @@
 // Application shell: login, the navigation bar, and routing.
 
+import { backups } from "./backups.js";
 import { deploy } from "./deploy.js";
 import { el, fill, focusHeading, restoreFocus, focusKey, setText } from "./dom.js";
 import { dismiss } from "./forms.js";
 import { Live } from "./live.js";
 import { logIn } from "./login.js";
 import { home } from "./home.js";
-import { file, images, list, network, volumes } from "./lists.js";
+import { file, images, list, network } from "./lists.js";
 import { service } from "./service.js";
 import { node } from "./node.js";
-import { backups, notifications, operations } from "./operations.js";
+import { notifications, operations } from "./operations.js";
 import { search } from "./search.js";
 import { stack } from "./stack.js";
 import { terminal } from "./terminal.js";
+import { volume, volumes } from "./volumes.js";
 import { wall } from "./wall.js";
 
 /**
@@ -26,6 +28,7 @@ const VIEWS = {
   stack,
   network,
   file,
+  volume,
   volumes,
   images,
   operations,

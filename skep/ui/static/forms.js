@@ -149,14 +149,22 @@ function finish({ goto }) {
 
 /** Shows a `Result` (see skep/ui/calls.py). */
 function showResult(title, result) {
-  const { notes, text, filename, acknowledgment } = result;
+  const { notes, text, filename, acknowledgment, on_acknowledged: record } = result;
+  let isTaken = false;
+  const take = () => (isTaken = true);
   const saved = acknowledgment ? renderField({ name: "saved", label: acknowledgment, kind: "checkbox", is_required: true }) : null;
   const content = [
     el("div", { class: "effects" }, notes.map(planLine)),
-    text ? [el("pre", { class: "file result", tabindex: 0 }, text), el("div", { class: "buttons" }, copyButton(text), filename ? downloadButton(text, filename) : null)] : null,
+    text ? [el("pre", { class: "file result", tabindex: 0 }, text), el("div", { class: "buttons" }, copyButton(text, take), filename ? downloadButton(text, filename, take) : null)] : null,
     saved?.element,
   ];
-  const form = step(title, content, [el("button", {}, "Close")], () => finish(result));
+  const controls = record ? [plainButton("Later", () => finish(result)), el("button", { class: "main" }, "Confirm")] : [el("button", {}, "Close")];
+  const form = step(title, content, controls, async () => {
+    if (record && !isTaken) throw new Error("Download or copy it first.");
+    if (record) await apply(record, {}, await send(record, {}));
+    finish(result);
+  });
+  form.addEventListener("copy", take);
   isHeld = Boolean(text);
   show(form, form.querySelector("button"));
 }
@@ -172,12 +180,13 @@ export function planLine(text) {
   return el("p", { class: look ? `difference ${look}` : text.startsWith("warning: ") ? "warning-line" : null }, text);
 }
 
-export function copyButton(text) {
+export function copyButton(text, onCopied) {
   const copy = el("button", { type: "button", class: "small" }, "Copy");
   copy.addEventListener("click", async () => {
     try {
       await navigator.clipboard.writeText(text);
       fill(copy, "Copied");
+      onCopied?.();
     } catch {
       fill(copy, "Copy failed");
     }
@@ -186,12 +195,13 @@ export function copyButton(text) {
   return copy;
 }
 
-function downloadButton(text, filename) {
+function downloadButton(text, filename, onDownloaded) {
   const click = () => {
     const link = el("a", { download: filename });
     link.href = URL.createObjectURL(new Blob([text], { type: "application/octet-stream" }));
     link.click();
     URL.revokeObjectURL(link.href);
+    onDownloaded();
   };
   return el("button", { type: "button", class: "small", on: { click } }, "Download");
 }

@@ -111,13 +111,6 @@ function fetchedList(title, what, heads, row) {
   };
 }
 
-export const volumes = fetchedList("Volumes", "volumes", ["Volume", "Stack", "Nodes", "Used by"], (volume) => [
-  volume.name,
-  linkTo("stack", volume.stack),
-  volume.nodes.join(", "),
-  linksTo("service", volume.services),
-]);
-
 export const images = fetchedList("Images in the built-in registry", "images", ["Image", "Digest", "Size", "Pushed", "Nodes", "Used by"], (image) => [
   image.name,
   image.digest.slice(0, 19),

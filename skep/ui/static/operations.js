@@ -1,12 +1,10 @@
 // The pages for operations, backups and notifications.
 
-import { el, size } from "./dom.js";
+import { el } from "./dom.js";
 import { change, showLines } from "./forms.js";
 import { ago, linkTo, polledPage, section, status } from "./page.js";
 
 const OPERATIONS_POLL_INTERVAL_MS = 1000;
-
-const volumeName = (row) => row.volume || "(cluster)";
 
 function operationTable(title, rows, may, emptyText) {
   const cancelButton = (row) => {
@@ -34,21 +32,6 @@ export const operations = polledPage(
   ],
   { intervalMs: OPERATIONS_POLL_INTERVAL_MS },
 );
-
-export const backups = polledPage("Backups", "backups", (data) => [
-  section(
-    "Status",
-    ["Volume", "Stack", "Node", "Schedule", "Destination", "Last good backup", "Status"],
-    data.series.map((row) => [volumeName(row), linkTo("stack", row.stack), linkTo("node", row.node), row.schedule, row.destination, ago(row.latest), status(row.status)]),
-    "No backups are scheduled. Add x-backup to a service, or set a cluster policy with 'skep backup policy'.",
-  ),
-  section(
-    data.total > data.backups.length ? `Latest ${data.backups.length} of ${data.total} backups` : "All backups",
-    ["ID", "Volume", "Slot", "Taken", "Kind", "Size", "Status"],
-    data.backups.map((row) => [row.id.slice(0, 12), volumeName(row), row.slot || "", ago(row.taken), row.kind, size(row.size), status(row.status)]),
-    "There are no backups.",
-  ),
-]);
 
 export const notifications = polledPage("Notifications", "notifications", (data) => [
   section(

@@ -53,7 +53,7 @@ export function search(live, pages, open) {
   }
 
   input.addEventListener("focus", async () => {
-    const all = await query("volumes").catch(() => []);
+    const all = await query("volumes").then((data) => data.volumes, () => []);
     volumes = all.map(({ name }) => ({ name, kind: "volume" }));
   });
   input.addEventListener("input", () => {
@@ -98,6 +98,5 @@ function matches(items, text) {
 function pathOf(live, item) {
   if (item.address) return item.address;
   if (item.kind === "task") return `/service/${encodeURIComponent(live.all("service").get(item.service)?.name ?? item.service)}`;
-  if (item.kind === "volume") return "/volumes";
   return `/${item.kind}/${encodeURIComponent(item.name)}`;
 }

@@ -9,7 +9,7 @@ from skep.domain.checks.backups import check_policy
 from skep.domain.messages.backup_policy import BackupPolicyView
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
-from skep.domain.spec.backups import BackupPolicy
+from skep.domain.spec.backups import DEFAULT_SCHEDULE, BackupPolicy
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -22,7 +22,6 @@ from skep.manager.operations.backups.core.settings import (
 )
 from skep.manager.orchestration.services.revisions import stack_name
 
-DEFAULT_SCHEDULE = "0 3 * * *"
 WARNINGS_LIMIT = 100
 
 

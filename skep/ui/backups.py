@@ -1,0 +1,212 @@
+"""The Backups page, and the rows that a volume's page shares with it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from skep.client import Cluster
+from skep.domain.messages.catalog import ListBackupsResponse
+from skep.domain.messages.files import VolumeView
+from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupHealth, BackupSeries
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
+from skep.domain.rows.restores import RestoreTarget
+from skep.domain.rows.users import UserRole
+from skep.explain.backup_status import describe_backup, describe_series, list_warnings
+from skep.explain.operations import describe_status, display_id
+from skep.explain.releases import format_author
+from skep.explain.restores import describe_source, describe_verified
+from skep.explain.retained import list_retained
+from skep.explain.text import data_size, printable, short_id, to_seconds
+from skep.ui.backup_setup import describe_setup
+from skep.ui.calls import Params, Read
+from skep.ui.offers import Offer
+from skep.ui.volume_changes import get_volume_path
+
+# `skep backup ls` and the Operations page list more.
+MAX_BACKUPS = 200
+MAX_FINISHED = 5
+
+_SEVERITIES = {
+    OperationPhase.COMPLETED: "good",
+    OperationPhase.FAILED: "bad",
+    OperationPhase.CANCELED: "",
+}
+
+
+async def backups(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Return the setup, the recent operations, the health of each series, and the backups."""
+    is_admin = params["role"] is UserRole.ADMIN
+    catalog, views = await cluster.backups.list(), await cluster.volumes.list()
+    operations = await cluster.operations.list(include_finished=True)
+    can_run = any(view.services for view in views) and not catalog.is_paused
+    return {
+        "offers": [Offer("Back up everything", "back-up")] if can_run else [],
+        "warnings": list_warnings(catalog),
+        "setup": await describe_setup(cluster) if is_admin else None,
+        "activity": list_activity([row for row in operations if not row.move], catalog, views),
+        "series": [
+            build_series(series, health, is_admin=is_admin)
+            for series, health in zip(catalog.series, catalog.health, strict=True)
+        ],
+        **list_backups(catalog),
+    }
+
+
+def rate_series(series: BackupSeries, health: BackupHealth) -> tuple[str, str]:
+    """Return the severity and the text of a series' status."""
+    text = describe_series(series, health)
+    return "bad" if health.reason else {"ok": "good", "inactive": ""}.get(text, "busy"), text
+
+
+def _rate_backup(backup: Backup) -> tuple[str, str]:
+    is_doubtful = backup.is_possibly_inconsistent or backup.anomaly
+    severity = "bad" if _is_unusable(backup) else "busy" if is_doubtful else "good"
+    return severity, describe_backup(backup)
+
+
+def _is_unusable(backup: Backup) -> bool:
+    return backup.is_corrupt or bool(backup.unavailable_reason)
+
+
+def offer_backup(volume: str, stack: str) -> Offer:
+    """Return the button that backs up a volume."""
+    return Offer("Back up", "back-up", {"ref": volume}, title=f"Back up {volume}", stack=stack)
+
+
+def build_series(
+    series: BackupSeries, health: BackupHealth, *, is_admin: bool = False
+) -> dict[str, object]:
+    """Return the row of a series."""
+    offers = []
+    if health.is_lost:
+        path = get_volume_path(series.volume)
+        offers.append(Offer("Recover", "recover-service", stack=series.stack, href=path))
+    elif series.policy is not None and (series.volume or is_admin):
+        offers.append(offer_backup(series.volume or CLUSTER_SERIES, series.stack))
+    return {
+        "volume": series.volume,
+        "stack": series.stack,
+        "node": series.node_name,
+        "schedule": series.policy.schedule if series.policy else "",
+        "next": to_seconds(series.next_at_ns or None),
+        "destination": series.policy.destination if series.policy else "",
+        "latest": to_seconds(health.last_good_at_ns),
+        "status": rate_series(series, health),
+        "offers": offers,
+    }
+
+
+def list_backups(catalog: ListBackupsResponse) -> dict[str, object]:
+    """Return the rows of the latest backups, and the number of all backups."""
+    series = {row.id: row for row in catalog.series}
+    rows = [_build_backup(row, series[row.series_id]) for row in catalog.backups[:MAX_BACKUPS]]
+    return {"backups": rows, "total": len(catalog.backups)}
+
+
+def _build_backup(backup: Backup, series: BackupSeries) -> dict[str, object]:
+    offers = [
+        Offer(
+            label,
+            change,
+            {"ref": series.volume, "backup": backup.id},
+            title=f"{label} backup {short_id(backup.id)} of {series.volume}",
+            stack=series.stack,
+            restriction=backup.restriction,
+        )
+        for label, change in (("Restore", "restore-backup"), ("Verify", "verify-backup"))
+        if series.volume and not _is_unusable(backup)
+    ]
+    return {
+        "id": short_id(backup.id),
+        "volume": series.volume,
+        "slot": series.slot,
+        "taken": to_seconds(backup.taken_at_ns),
+        "kind": backup.kind.value,
+        "size": backup.size_bytes,
+        "destination": backup.repository.destination,
+        "status": _rate_backup(backup),
+        "offers": offers,
+    }
+
+
+def list_volume_names(operation: Operation) -> set[str]:
+    """Return the names of the volumes that an operation reads or writes."""
+    if operation.restore is not None:
+        return {name for part in operation.restore.parts for name in (part.volume, part.replaces)}
+    if operation.move is not None:
+        return set(operation.move.names)
+    return {operation.backup.volume} if operation.backup else set()
+
+
+def list_activity(
+    operations: Sequence[Operation], catalog: ListBackupsResponse, views: Sequence[VolumeView]
+) -> list[dict[str, object]]:
+    """Return the unfinished operations on data, followed by the latest finished operations."""
+    rows = [row for row in operations if list_volume_names(row)]
+    finished = sorted((r for r in rows if r.is_finished), key=lambda r: -r.phase_started_at_ns)
+    saved = {backup.id: backup for backup in catalog.backups}
+    volumes = {view.volume.name: view.volume for view in views}
+    return [
+        {
+            "title": row.title,
+            "author": format_author(row.author),
+            "started": to_seconds(row.created_at_ns),
+            "is_finished": row.is_finished,
+            **_describe_outcome(row, saved.get(row.backup.backup_id) if row.backup else None),
+            "offers": _offer_reversal(row, volumes),
+        }
+        for row in (*(row for row in rows if not row.is_finished), *finished[:MAX_FINISHED])
+    ]
+
+
+def _describe_outcome(operation: Operation, backup: Backup | None) -> dict[str, object]:
+    severity, details = _SEVERITIES.get(operation.phase, "busy"), [describe_status(operation)]
+    restore = operation.restore
+    if operation.phase is OperationPhase.COMPLETED:
+        if backup is not None:
+            severity, marks = _rate_backup(backup)
+            details.insert(0, f"{short_id(backup.id)} ({data_size(backup.size_bytes)}, {marks})")
+        elif restore is not None and restore.target is RestoreTarget.SCRATCH:
+            details.insert(0, describe_verified(restore))
+        elif restore is not None and operation.kind is OperationKind.RESTORE:
+            details[:0] = (
+                f"restored {part.volume} from {describe_source(part)}"
+                if part.backup_id or part.retained
+                else f"{part.volume} starts empty"
+                for part in restore.parts
+            )
+        if restore and any(part.is_possibly_inconsistent or part.anomaly for part in restore.parts):
+            severity = "busy"
+    return {
+        "status": (severity, operation.phase.value),
+        "details": "; ".join(filter(None, details)),
+        "output": "\n".join(map(printable, str(restore.output).splitlines())) if restore else "",
+    }
+
+
+def _offer_reversal(operation: Operation, volumes: dict[str, Volume]) -> list[Offer]:
+    """Offer to cancel an operation, or to undo the restore that last replaced a volume's data."""
+    if not operation.is_finished:
+        params, title = {"ref": display_id(operation)}, f"Cancel the {operation.title}"
+        offer = Offer("Cancel", "cancel-operation", params, title=title, stack=operation.stack)
+        return [offer]
+    restore = operation.restore
+    if restore is None or operation.error or restore.target is not RestoreTarget.EXISTING:
+        return []
+    volume = volumes.get(restore.parts[0].volume)
+    return [
+        Offer(
+            "Undo",
+            "restore-retained",
+            {"ref": restore.parts[0].volume, "retained": short_id(copy.id)},
+            title=f"Undo the {operation.title}",
+            stack=operation.stack,
+            restriction=copy.restriction,
+        )
+        for copy in (list_retained(volume)[-1:] if volume else ())
+        if copy.id == operation.id and not copy.is_partial
+    ]
+
+
+READS = (Read("backups", "Control/ListBackups", backups),)

@@ -1,0 +1,249 @@
+"""The Volumes page, and the page of one volume."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from skep.client import ClientError, Cluster, FailedPrecondition, NotFound, PermissionDenied
+from skep.client.volume_data import measure_copies
+from skep.domain.base import replace
+from skep.domain.messages.catalog import ListBackupsResponse
+from skep.domain.messages.files import VolumeView
+from skep.domain.messages.restores import RecoveryPlan
+from skep.domain.rows.backups import BackupKind
+from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Volume
+from skep.domain.rows.users import UserRole
+from skep.domain.spec.storage import SHARED
+from skep.explain import copies
+from skep.explain.backup_status import list_warnings
+from skep.explain.restores import describe_choice
+from skep.explain.retained import describe_copy, list_retained, name_copy
+from skep.explain.text import to_seconds
+from skep.ui import backups
+from skep.ui.calls import Params, Read, require_str
+from skep.ui.offers import Offer
+from skep.ui.volume_changes import EXISTING, get_volume_path, name_choice
+
+Nodes = Mapping[str, Node]
+"""Nodes by ID."""
+
+# `skep service recover` can select older backups.
+MAX_CHOICES = 15
+_WORST_FIRST = ("bad", "busy", "", "good")
+
+
+async def volumes(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Return all volumes, and the bind mounts that need a recovery."""
+    nodes = {str(node.id): node for node in await cluster.nodes.list()}
+    catalog = await cluster.backups.list()
+    return {
+        "volumes": [
+            _build_volume(view, nodes, _select(catalog, view.volume.name))
+            for view in await cluster.volumes.list(bind_mounts=True)
+            if not view.volume.is_bind or _list_stranded(view, nodes)
+        ]
+    }
+
+
+async def volume(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Return a volume with its operations, retained copies and backups, which outlive it."""
+    name, role = require_str(params, "ref"), params["role"]
+    nodes = {str(node.id): node for node in await cluster.nodes.list()}
+    catalog = _select(await cluster.backups.list(name), name)
+    views = [v for v in await cluster.volumes.list(bind_mounts=True) if v.volume.name == name]
+    operations = await cluster.operations.list(include_finished=True)
+    operations = tuple(row for row in operations if name in backups.list_volume_names(row))
+    if not (views or catalog.series or operations):
+        raise NotFound(f"volume {name[:100]!r} not found")
+    data = {
+        "warnings": list_warnings(catalog),
+        "activity": backups.list_activity(operations, catalog, views),
+        **backups.list_backups(catalog),
+    }
+    if not views:
+        return data
+    view = views[0]
+    is_restoring = any(row.restore and not row.is_finished for row in operations)
+    can_recover = role is not UserRole.VIEWER and not is_restoring
+    return data | {
+        "volume": _build_volume(view, nodes, catalog),
+        "retained": [_build_copy(view.volume, c, nodes) for c in list_retained(view.volume)[::-1]],
+        "recoveries": await _list_recoveries(cluster, view, nodes) if can_recover else [],
+    }
+
+
+async def size(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Measure a volume. That reads all of its directories, so pages do not poll it."""
+    row = (await cluster.volumes.get(require_str(params, "ref"))).volume
+    # Do not record a denied call in the audit log just because a user has opened the page.
+    if reason := (await cluster.users.permissions(stack=row.stack)).denial_reason:
+        return {"problem": reason}
+    try:
+        return {"size": await measure_copies(cluster, row)}
+    except ClientError as error:
+        return {"problem": str(error)}
+
+
+def _select(catalog: ListBackupsResponse, name: str) -> ListBackupsResponse:
+    """Return the part of the catalog that is about one volume."""
+    ids = {row.id for row in catalog.series if row.volume == name}
+    return replace(
+        catalog,
+        series=tuple(row for row in catalog.series if row.id in ids),
+        health=tuple(row for row in catalog.health if row.series_id in ids),
+        backups=tuple(row for row in catalog.backups if row.series_id in ids) if ids else (),
+        uncovered=tuple(row for row in catalog.uncovered if row.name == name),
+    )
+
+
+def _build_volume(
+    view: VolumeView, nodes: Nodes, catalog: ListBackupsResponse
+) -> dict[str, object]:
+    row, names = view.volume, {id_: node.name for id_, node in nodes.items()}
+    located = sorted({names.get(at.node_id, at.node_id) for at in row.locations})
+    offers = []
+    if _list_stranded(view, nodes):
+        path = get_volume_path(row.name)
+        offers.append(Offer("Recover", "recover-service", stack=row.stack, href=path))
+    elif not row.is_bind:
+        offers += [backups.offer_backup(row.name, row.stack)] if view.services else []
+        offers += _offer_move(row, located, nodes)
+    return {
+        "name": row.name,
+        "stack": row.stack,
+        "nodes": located,
+        "is_shared": row.driver == SHARED,
+        "services": view.services,
+        "state": _rate_volume(row, nodes, names),
+        "backup": _describe_last_backup(catalog),
+        "retained": len(list_retained(row)),
+        "offers": offers,
+    }
+
+
+def _rate_volume(row: Volume, nodes: Nodes, names: Mapping[str, str]) -> tuple[str, str]:
+    state = copies.describe_state(row, names)
+    if row.lock:
+        return "busy", state
+    down = (node.name for at in row.locations if _is_down(node := nodes.get(at.node_id)) and node)
+    problems = (
+        *(copies.describe_lost(row.name, lost) for lost in row.lost),
+        *(f"node {name} is down" for name in down),
+        state,
+    )
+    text = "; ".join(dict.fromkeys(filter(None, problems)))
+    return "bad" if text else "", text
+
+
+def _is_down(node: Node | None) -> bool:
+    return node is not None and node.state is NodeState.DOWN
+
+
+def _describe_last_backup(catalog: ListBackupsResponse) -> dict[str, object] | None:
+    """Describe the copy that is worst off, because a volume is only as safe as that copy."""
+    pairs = list(zip(catalog.series, catalog.health, strict=True))
+    pairs = [pair for pair in pairs if pair[0].policy is not None] or pairs
+    if not pairs:
+        return None
+    times = [health.last_good_at_ns or 0 for _, health in pairs]
+    statuses = (backups.rate_series(*pair) for pair in pairs)
+    latest = catalog.backups[0] if catalog.backups and len(pairs) == 1 else None
+    return {
+        "taken": to_seconds(min(times)),
+        "status": min(statuses, key=lambda status: _WORST_FIRST.index(status[0])),
+        "size": latest.size_bytes if latest and latest.kind is BackupKind.FILES else None,
+    }
+
+
+def _list_targets(nodes: Nodes) -> list[str]:
+    return sorted(n.name for n in nodes.values() if n.state is NodeState.READY and n.runs_tasks)
+
+
+def _offer_move(row: Volume, located: list[str], nodes: Nodes) -> list[Offer]:
+    targets = [name for name in _list_targets(nodes) if name not in located]
+    if not (located and targets) or row.driver == SHARED or row.driver_options:
+        return []
+    params = {"ref": row.name} | ({} if len(located) > 1 else {"source": ""})
+    options = {"source": located, "node": targets}
+    return [Offer("Move", "move-volume", params, title=f"Move {row.name}", options=options)]
+
+
+def _build_copy(row: Volume, copy: RetainedCopy, nodes: Nodes) -> dict[str, object]:
+    node = nodes[copy.node_id].name if copy.node_id in nodes else copy.node_id
+    name = name_copy(copy, node)
+    offers = [
+        Offer(
+            label,
+            change,
+            {"ref": row.name, "retained": name},
+            title=f"{label} the retained copy {name}",
+            stack=row.stack,
+            restriction=copy.restriction,
+        )
+        for label, change in (("Restore", "restore-retained"), ("Delete", "remove-retained"))
+        if not (copy.is_partial and change == "restore-retained")
+    ]
+    return {
+        "description": describe_copy(copy, node),
+        "retained": to_seconds(copy.retained_at_ns),
+        "offers": offers,
+    }
+
+
+def _list_stranded(view: VolumeView, nodes: Nodes) -> list[str]:
+    """Return the services whose copy of a volume is lost, or is on a node that is down."""
+    names = {at.service_name for at in view.volume.locations if _is_down(nodes.get(at.node_id))}
+    names |= {lost.service_name for lost in view.volume.lost}
+    is_shared_loss = any(not lost.service_name for lost in view.volume.lost)
+    return [name for name in view.services if name in names or is_shared_loss]
+
+
+async def _list_recoveries(
+    cluster: Cluster, view: VolumeView, nodes: Nodes
+) -> list[dict[str, object]]:
+    plans: dict[object, RecoveryPlan] = {}
+    for service in _list_stranded(view, nodes):
+        if (await cluster.users.permissions(service=service)).denial_reason:
+            continue
+        try:
+            plan = await cluster.restores.plan_recovery(service)
+        except (FailedPrecondition, NotFound, PermissionDenied):
+            continue
+        plans.setdefault((plan.volumes, plan.old_node), plan)
+    return [_build_recovery(plan, nodes) for plan in plans.values()]
+
+
+def _build_recovery(plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
+    def offer(label: str, choice: str, title: str) -> Offer:
+        options = {"node": [("", "Automatic"), *_list_targets(nodes)]}
+        params = {"ref": plan.service, "choice": choice}
+        return Offer(label, "recover-service", params, title=title, options=options)
+
+    old_files = offer("Use the files", EXISTING, f"Recover {plan.service} with its old files")
+    choices = [
+        {
+            "text": plan.old_files,
+            "loss": "nothing, if the files are intact",
+            "offers": [old_files] if plan.can_use_old_files else [],
+        }
+    ]
+    for choice in (*plan.choices[:-1][:MAX_CHOICES], plan.choices[-1]):
+        label = "Recover" if choice.backups else "Start empty"
+        source = "from a backup" if choice.backups else "without its data"
+        offers = [offer(label, name_choice(choice), f"Recover {plan.service} {source}")]
+        choices.append({"text": describe_choice(choice), "loss": choice.loss, "offers": offers})
+    return {
+        "services": plan.services,
+        "volumes": plan.volumes,
+        "notes": plan.notes,
+        "choices": choices,
+    }
+
+
+READS = (
+    Read("volumes", "Control/ListVolumes", volumes),
+    Read("volume", "Control/ListVolumes", volume),
+    Read("volume-size", "Control/GetVolume", size),
+)
