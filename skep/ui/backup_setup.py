@@ -83,7 +83,7 @@ async def describe_setup(cluster: Cluster) -> dict[str, object]:
     view = await cluster.backup_policy.get()
     destinations = await cluster.backup_destinations.list()
     steps = (
-        _describe_destination_step(destinations),
+        _describe_destination_step(view, destinations),
         _describe_policy_step(view, destinations),
         _describe_key_step(view),
     )
@@ -106,11 +106,15 @@ def _offer_removal(name: str) -> Offer:
     return Offer("Remove", "remove-destination", {"name": name}, title=f"Remove destination {name}")
 
 
-def _describe_destination_step(rows: tuple[BackupDestinationView, ...]) -> dict[str, object]:
+def _describe_destination_step(
+    view: BackupPolicyView, rows: tuple[BackupDestinationView, ...]
+) -> dict[str, object]:
     names = ", ".join(row.name for row in rows if row.url)
+    is_unused = view.policy is not None and view.policy.destination == NODES_DESTINATION
+    added = ("busy", "not used by the policy") if is_unused else ("good", "added")
     return {
         "title": "Destination",
-        "status": ("good", "added") if names else ("", "recommended"),
+        "status": added if names else ("", "recommended"),
         "text": names or "Without S3 or SFTP, backups do not survive losing the cluster.",
         "offers": [Offer("Add a destination", "add-destination")],
     }

@@ -10,6 +10,7 @@ from skep.domain.base import replace
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.messages.files import VolumeView
 from skep.domain.messages.restores import RecoveryPlan
+from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node, NodeState
@@ -216,10 +217,12 @@ async def _list_recoveries(
 
 
 def _build_recovery(plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
-    def offer(label: str, choice: str, title: str) -> Offer:
+    def offer(label: str, choice: str, title: str, data: DataRestriction | None = None) -> Offer:
         options = {"node": [("", "Automatic"), *_list_targets(nodes)]}
         params = {"ref": plan.service, "choice": choice}
-        return Offer(label, "recover-service", params, title=title, options=options)
+        return Offer(
+            label, "recover-service", params, title=title, options=options, restriction=data
+        )
 
     old_files = offer("Use the files", EXISTING, f"Recover {plan.service} with its old files")
     choices = [
@@ -232,7 +235,8 @@ def _build_recovery(plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
     for choice in (*plan.choices[:-1][:MAX_CHOICES], plan.choices[-1]):
         label = "Recover" if choice.backups else "Start empty"
         source = "from a backup" if choice.backups else "without its data"
-        offers = [offer(label, name_choice(choice), f"Recover {plan.service} {source}")]
+        data = merge_restrictions(*(backup.restriction for backup in choice.backups))
+        offers = [offer(label, name_choice(choice), f"Recover {plan.service} {source}", data)]
         choices.append({"text": describe_choice(choice), "loss": choice.loss, "offers": offers})
     return {
         "services": plan.services,

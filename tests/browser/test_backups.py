@@ -56,11 +56,13 @@ class Shop:
         eventually(lambda: "Cancel" not in buttons(self.window), WITHIN_S)
 
     def screenshot(self, name: str) -> None:
-        self.window.resize(375, 1800, is_dark=True)
-        self.window.screenshot(self.directory / f"{name}-phone.png")
-        assert self.window.run("return document.documentElement.scrollWidth") <= 375
-        self.window.resize(1440, 1100)
-        self.window.screenshot(self.directory / f"{name}.png")
+        for width, height, suffix in ((375, 1800, "-phone"), (1440, 1100, "")):
+            self.window.resize(width, height, is_dark=bool(suffix))
+            # A new theme renders the page again.
+            self.window.run("return new Promise((done) => requestAnimationFrame(() => done()))")
+            eventually(lambda: self.window.text("main table"), WITHIN_S)
+            self.window.screenshot(self.directory / f"{name}{suffix}.png")
+            assert self.window.run("return document.documentElement.scrollWidth") <= width
 
 
 @pytest.fixture
@@ -207,19 +209,20 @@ def recover(shop: Shop) -> None:
 
 
 def check_other_users(shop: Shop) -> None:
+    """Only admins may restore this backup, because its service runs as root on the host."""
     expected = {
-        ("anna", "--role", "deployer", "--stack", "shop"): {
-            *("Back up everything", "Back up", "Restore", "Verify")
-        },
+        ("anna", "--role", "deployer", "--stack", "shop"): {"Back up everything", "Back up"},
         ("vera", "--role", "viewer"): set(),
     }
     for (name, *options), labels in expected.items():
         (directory := shop.directory / name).mkdir()
-        with running_ui(create_user(shop.cluster, directory, name, *options)) as address:
+        user = create_user(shop.cluster, directory, name, *options)
+        assert "admins" in user.run("backup", "restore", "shop_data", "--yes").stderr or not labels
+        with running_ui(user) as address:
             shop.window.open(address)
             shop.window.click("Backups")
             shop.window.sees("shop_data", "files,", within="main")
-            assert buttons(shop.window) - {"Undo", "Cancel"} == labels
+            assert buttons(shop.window) - {"Cancel"} == labels
             shop.window.click("shop_data")
             shop.window.sees("Retained copies", "KiB" if labels else "in the last backup")
             assert "Move" not in buttons(shop.window)

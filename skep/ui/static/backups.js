@@ -1,6 +1,6 @@
 // The Backups page, and the sections that a volume's page shares with it.
 
-import { el, size } from "./dom.js";
+import { el, pluralize, size } from "./dom.js";
 import { rowButtons } from "./forms.js";
 import { ago, dataTable, linkTo, polledPage, section, status } from "./page.js";
 
@@ -50,7 +50,9 @@ function setupSection({ is_done: isDone, steps }) {
 }
 
 function destinationsSection({ destinations }) {
-  const cells = (row) => [row.name, el("div", { class: "prose" }, row.url), el("div", { class: "prose" }, row.warnings.map((text) => el("p", {}, text))), rowButtons(row.offers)];
+  const limitations = ({ name, warnings }) =>
+    warnings.length ? el("details", { class: "prose" }, el("summary", {}, `${pluralize(warnings.length, "limitation")} of ${name}`), el("ul", {}, warnings.map((text) => el("li", {}, text)))) : "none";
+  const cells = (row) => [row.name, el("div", { class: "prose" }, row.url), limitations(row), rowButtons(row.offers)];
   return section("Destinations", ["Destination", "Location", "Limitations", ""], destinations.map(cells));
 }
 
