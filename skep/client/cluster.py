@@ -231,7 +231,7 @@ class Cluster:
 
         return Recovery(self._caller)
 
-    async def update(
+    async def update(  # noqa: PLR0913 - one keyword per setting
         self,
         *,
         processes: ProcessPolicy | None = None,
@@ -239,6 +239,8 @@ class Cluster:
         ingress_subnet: str | None = None,
         mesh_mtu: int | None = None,
         checks_images: bool | None = None,
+        log_max_age_s: float | None = None,
+        log_max_size_bytes: int | None = None,
     ) -> ClusterRow:
         """Update the cluster's settings. Omitted settings are unchanged.
 
@@ -250,6 +252,9 @@ class Cluster:
                 uses. This closes the connections to published ports. Tasks keep running.
             mesh_mtu: The MTU of a mesh's tunnel, in bytes.
             checks_images: Whether the leader checks registries for newer images.
+            log_max_age_s: How long nodes retain the logs of removed tasks. 0 retains none.
+            log_max_size_bytes: The compressed size of the retained logs on each node. 0 retains
+                none. Lowering either limit deletes the logs that exceed it.
 
         Returns:
             The updated cluster object. Nodes apply network settings in the background.
@@ -266,6 +271,8 @@ class Cluster:
             ingress_subnet=ingress_subnet,
             mesh_mtu=mesh_mtu,
             checks_images=checks_images,
+            log_max_age_ns=None if log_max_age_s is None else int(log_max_age_s * SECOND_NS),
+            log_max_size_bytes=log_max_size_bytes,
         )
         return await self._caller.call("UpdateCluster", request, ClusterRow)
 

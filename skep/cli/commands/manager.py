@@ -19,6 +19,7 @@ from skep.cli.views import manager_status
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.discovery.local import core
+from skep.domain.logs import LogRetention
 from skep.domain.rows.objects import ProcessPolicy
 from skep.domain.rows.pool import StorageView
 from skep.explain import following
@@ -30,7 +31,8 @@ def update(options: ClusterUpdateOptions) -> None:
     """Update the cluster's settings."""
     subnet, mtu = options.ingress_subnet, options.mesh_mtu
     settings = options.processes, options.node_timeout_s, subnet, mtu, options.image_checks
-    has_settings = any(setting is not None for setting in settings)
+    log_limits = options.log_max_age_s, options.log_max_size
+    has_settings = any(setting is not None for setting in (*settings, *log_limits))
     has_storage = options.storage or options.storage_node or options.replace_after is not None
     if options.storage is False:
         raise Failure("shared storage cannot be disabled", Exit.USAGE)
@@ -41,13 +43,16 @@ def update(options: ClusterUpdateOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         if has_settings:
-            await cluster.update(
+            row = await cluster.update(
                 processes=ProcessPolicy(options.processes) if options.processes else None,
                 node_timeout_s=options.node_timeout_s,
                 ingress_subnet=subnet,
                 mesh_mtu=mtu,
                 checks_images=options.image_checks,
+                log_max_age_s=options.log_max_age_s,
+                log_max_size_bytes=options.log_max_size,
             )
+            _print_log_retention(options, row.log_retention)
         if options.storage:
             output.note(SHARED_TRUST)
             view = await cluster.volumes.enable_shared(
@@ -70,6 +75,11 @@ def update(options: ClusterUpdateOptions) -> None:
             print(f"mesh MTU: {mtu}")
 
     session.run(options, script)
+
+
+def _print_log_retention(options: ClusterUpdateOptions, retention: LogRetention) -> None:
+    if options.log_max_age_s is not None or options.log_max_size is not None:
+        print(manager_status.describe_log_retention(retention))
 
 
 async def _print_storage(cluster: Cluster, view: StorageView) -> None:
@@ -101,6 +111,7 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
         has_leader = any(view.node_id == snapshot.leader_id for view in snapshot.managers)
         if has_leader:
             info = await cluster.info(allow_stale=True)
+            print(f"\n{manager_status.describe_log_retention(info.cluster.log_retention)}")
             if info.is_paused:
                 output.note(PAUSED_NOTICE)
             nodes = await cluster.nodes.list(allow_stale=True)

@@ -22,6 +22,7 @@ from skep.cli.parser.options import (
     node_timeout_flag,
     remote_target,
     seconds,
+    size,
     target,
     waiting,
 )
@@ -142,6 +143,8 @@ class ClusterUpdateOptions(ClusterOptions):
     mesh_mtu: int | None
     autolock: bool | None
     image_checks: bool | None
+    log_max_age_s: float | None
+    log_max_size: int | None
     storage: bool | None
     storage_node: list[str]
     replace_after: float | None
@@ -194,6 +197,10 @@ def cluster(cluster: Subparsers) -> None:
     text = "move the ingress network, which interrupts published ports; auto selects a free subnet"
     update.value("--ingress-subnet", "CIDR|auto", text)
     update.value("--mesh-mtu", "BYTES", "MTU of the mesh's tunnel, a multiple of 16", type=count)
+    text = "how long nodes retain the logs of removed tasks (default: 7d); 0 retains none"
+    update.value("--log-max-age", "DURATION", text, dest="log_max_age_s", type=seconds)
+    text = "disk space for retained logs on each node (default: 1G); 0 retains none"
+    update.value("--log-max-size", "SIZE", text, type=size)
     _add_feature_flags(update)
     text = "transfer leadership to another manager"
     transfer = command(

@@ -5,8 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from skep.domain.logs import LogRetention
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
-from skep.explain.text import ago, format_time, megabytes, pluralize, to_seconds
+from skep.explain.text import (
+    ago,
+    data_size,
+    format_duration,
+    format_time,
+    megabytes,
+    pluralize,
+    to_seconds,
+)
 from skep.listing.fields import Field, Fields
 
 MS_NS = 1_000_000
@@ -129,3 +138,11 @@ def summary(response: ListManagersResponse) -> str:
 def voters(managers: Iterable[ManagerView]) -> int:
     """Return the number of voting managers."""
     return sum(view.role is not ManagerRole.LEARNER for view in managers)
+
+
+def describe_log_retention(retention: LogRetention) -> str:
+    """Describe the cluster's limits on retained logs in one line."""
+    if not (retention.max_age_ns and retention.max_size_bytes):
+        return "logs of removed tasks are not retained"
+    age, size = format_duration(retention.max_age_ns), data_size(retention.max_size_bytes)
+    return f"logs of removed tasks are retained for {age}, up to {size} per node"

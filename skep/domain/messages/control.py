@@ -66,6 +66,8 @@ class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
     """A new subnet for the ingress network, or "auto" for one that no node uses."""
     mesh_mtu: int | None = None
     checks_images: bool | None = None
+    log_max_age_ns: int | None = None
+    log_max_size_bytes: int | None = None
 
 
 class GetClusterResponse(Struct, frozen=True, kw_only=True):

@@ -27,6 +27,7 @@ from skep.domain.base import (
     replace,
 )
 from skep.domain.confidential import Confidential
+from skep.domain.logs import LogRetention
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.principal import UNKNOWN_PRINCIPAL, DataRestriction, Principal
 from skep.domain.rows.auto_updates import AutoUpdateStatus
@@ -131,6 +132,7 @@ class Cluster(Object, frozen=True, kw_only=True):
     """The unknown workers that are trying to register."""
     checks_images: bool = True
     """Whether the leader checks registries for newer images."""
+    log_retention: LogRetention = LogRetention()
 
     def get_interval_ns(self, kind: str) -> int:
         """Return the interval of a kind of operation, or 0 if it has no schedule."""

@@ -5,15 +5,16 @@ from __future__ import annotations
 from ipaddress import IPv4Network
 
 from skep.domain import mesh
-from skep.domain.base import replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.checks.service import check_subnet
 from skep.domain.host_networks import AUTO_SUBNET, describe_overlaps, is_private
+from skep.domain.logs import LogRetention
 from skep.domain.messages.control import UpdateClusterRequest
 from skep.domain.messages.endpoints import project_node
 from skep.domain.node_timeout import check_node_timeout
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Network
-from skep.errors import Rejected
+from skep.errors import Rejected, invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -21,6 +22,10 @@ from skep.manager.orchestration.allocator.core import ingress
 from skep.manager.orchestration.allocator.core.networks import find_ingress_network
 
 _FIELD = "ingress_subnet"
+MAX_LOG_AGE_DAYS = 3650
+# Catches a size without a unit, which would delete every retained log.
+MIN_LOG_SIZE_BYTES = 1024**2
+MAX_LOG_SIZE_BYTES = 1024**4
 
 
 def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
@@ -39,11 +44,24 @@ def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
         cluster = replace(cluster, mesh_mtu=request.mesh_mtu)
     if request.checks_images is not None:
         cluster = replace(cluster, checks_images=request.checks_images)
+    cluster = replace(cluster, log_retention=_update_log_retention(cluster.log_retention, request))
     if request.ingress_subnet is not None:
         _move_ingress(tx, request.ingress_subnet)
     tx.update(replace(cluster, processes=request.processes or cluster.processes))
     [changed] = tx.all(Cluster)
     return changed
+
+
+def _update_log_retention(retention: LogRetention, request: UpdateClusterRequest) -> LogRetention:
+    if (age_ns := request.log_max_age_ns) is not None:
+        if not 0 <= age_ns <= MAX_LOG_AGE_DAYS * 24 * 3600 * SECOND_NS:
+            raise invalid_field("log_max_age_ns", f"must be between 0 and {MAX_LOG_AGE_DAYS}d")
+        retention = replace(retention, max_age_ns=age_ns)
+    if (size_bytes := request.log_max_size_bytes) is not None:
+        if size_bytes and not MIN_LOG_SIZE_BYTES <= size_bytes <= MAX_LOG_SIZE_BYTES:
+            raise invalid_field("log_max_size_bytes", "must be 0, or between 1 MiB and 1 TiB")
+        retention = replace(retention, max_size_bytes=size_bytes)
+    return retention
 
 
 def _check_mesh_mtu(view: View, cluster: Cluster, mtu: int) -> None:
