@@ -90,7 +90,7 @@ from skep.worker.engine.protocol import TaskLeftovers
 from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from skep.worker.images.adapters.peers import node_links
 from skep.worker.images.managers import ManagerClient
-from skep.worker.purge import purge_tasks, saved_assignments
+from skep.worker.purge import purge_node
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session import manager_addresses
 from skep.worker.session.actor import NodeRemoved
@@ -271,6 +271,7 @@ async def _run(
         fingerprint=read_fingerprint(Path(config.data_dir)),
     )
     agent = Agent(env, agent_config, runtime, on_escalate)
+    _connect_logs(agent, engines, reclaimer)
     _serve_metrics(config, credentials, agent, usages, reclaimer)
     telemetry.watch_records(lambda: quarantine.count(describer.records))
     stalls = telemetry.watch_loop(env, STALLS_PERIOD_S)
@@ -294,8 +295,7 @@ async def _run(
         agent.update_description, reclaimer, partial(agent.outages.record, NETPROXY)
     )
     log.info("worker=%s state=started managers=%s", config.name, ",".join(config.managers))
-    lock_code()
-    _freeze_heap()
+    _settle_memory()
 
     await stop.wait()
     is_removed = any(isinstance(error, NodeRemoved) for error in failures)
@@ -305,14 +305,21 @@ async def _run(
     await agent.stop()
     if is_removed:
         # The cluster has replaced these tasks and can no longer reach them.
-        await purge_tasks(engines, saved_assignments(disk, config.cluster_id, config.node_id))
+        await purge_node(engines, disk, config.cluster_id, config.node_id)
     await images.close()
     await engines.close()
     return _exit_code(config, failures)
 
 
-def _freeze_heap() -> None:
-    """Exclude objects created during startup from garbage collection."""
+def _connect_logs(agent: Agent, engines: Engines, reclaimer: Reclaimer) -> None:
+    """Connect the agent to the other components that delete logs."""
+    engines.save_logs_with(agent.log_capture.save_now)
+    reclaimer.log_capture = agent.log_capture
+
+
+def _settle_memory() -> None:
+    """Lock the code in memory, and exclude objects created at startup from garbage collection."""
+    lock_code()
     gc.collect()
     gc.freeze()
 
@@ -438,6 +445,7 @@ def _engine_settings(config: ConfigFile, launcher: str) -> EngineSettings:
         cleanup=CleanupPolicy(unused_s=config.image_unused_s),
         shared=shared_directory(config),
         launcher=launcher,
+        disk_percent=config.disk_percent,
     )
 
 

@@ -19,7 +19,7 @@ from skep.errors import Rejected, Retryable
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Disk, Env, real_env
-from skep.worker.adapters.engines import Engines, EngineSettings
+from skep.worker.adapters.engines import LOGS_DIRECTORY, Engines, EngineSettings
 from skep.worker.agent.state_store import StateStore
 from skep.worker.core.stopping import policy_of, retained_volumes
 from skep.worker.engine.protocol import Engine, ExistingTask
@@ -47,7 +47,6 @@ def main() -> None:
     try:
         # Opening the disk takes a lock that excludes agents and other purges.
         disk = RealDisk(arguments.agent)
-        assignments = saved_assignments(disk, arguments.cluster_id, arguments.node_id)
         settings = EngineSettings(
             node_id=arguments.node_id,
             cluster_id=arguments.cluster_id,
@@ -55,7 +54,7 @@ def main() -> None:
             containers=arguments.containers,
             docker=arguments.docker,
         )
-        asyncio.run(_purge(real_env("purge", GrpcTransport(), disk), settings, assignments))
+        asyncio.run(_purge(real_env("purge", GrpcTransport(), disk), settings))
     except (Rejected, Retryable) as error:
         sys.exit(f"skep-purge: {error}")
     disk.close()
@@ -73,13 +72,19 @@ def saved_assignments(disk: Disk, cluster_id: str, node_id: str) -> Assignments:
         return {}
 
 
-async def _purge(env: Env, settings: EngineSettings, assignments: Assignments) -> None:
+async def _purge(env: Env, settings: EngineSettings) -> None:
     engines = Engines(env, settings)
     try:
-        await purge_tasks(engines, assignments)
+        await purge_node(engines, env.disk, settings.cluster_id, settings.node_id)
     finally:
         # Otherwise, warnings about open connections would obscure the error.
         await engines.close()
+
+
+async def purge_node(engines: Engines, disk: Disk, cluster_id: str, node_id: str) -> None:
+    """Remove a node's retained logs and its tasks. No agent may be using them."""
+    disk.remove(LOGS_DIRECTORY)
+    await purge_tasks(engines, saved_assignments(disk, cluster_id, node_id))
 
 
 async def purge_tasks(engines: Engines, assignments: Assignments) -> None:

@@ -21,6 +21,7 @@ from skep.worker.engine.protocol import (
     HookRun,
     LogQuery,
     LogReader,
+    LogsNotStored,
     NodeFacts,
     PortState,
     PortWatch,
@@ -178,7 +179,7 @@ class SimulatedEngine:
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         """Reject the request, because simulated tasks have no logs."""
-        raise Rejected("simulated tasks have no logs")
+        raise LogsNotStored("simulated tasks have no logs")
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> Execution:
         """Reject the request, because simulated tasks have no processes."""

@@ -33,8 +33,10 @@ from skep.identity.adapters.credentials import Credentials
 from skep.runtime.env import real_env
 from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
+from skep.worker.logs.lazy import LazyLogStore
 from tests.sim.cluster.copies import SimCopyStore
 from tests.sim.cluster.volumes import MachineVolumes
+from tests.sim.environment.log_files import SimLogFiles
 
 # Limit concurrent starts, because all workers share one core.
 STARTING_AT_ONCE = 32
@@ -122,7 +124,11 @@ def _agent(identity: Path, managers: tuple[str, ...], link: Link) -> Agent:
         print(f"{name}: {error!r}", file=sys.stderr, flush=True)
 
     volumes = SimCopyStore(MachineVolumes(name, {}), "process", ("process",))
-    runtime = AgentRuntime({"process": SimulatedEngine(env)}, copies={"process": volumes})
+    runtime = AgentRuntime(
+        {"process": SimulatedEngine(env)},
+        log_store=LazyLogStore(env, SimLogFiles(env.disk)),
+        copies={"process": volumes},
+    )
     return Agent(env, config, runtime, on_error)
 
 

@@ -22,6 +22,7 @@ from skep.domain.identity import current_caller
 from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
 from skep.domain.messages.paths import NAMES_LIMIT, PATHS_LIMIT
 from skep.domain.messages.preflight import CHECKS_LIMIT
+from skep.domain.messages.session import LOG_OWNERS_LIMIT
 from skep.domain.messages.sleep import REPORTED_SERVICES_LIMIT, REPORTED_TASKS_LIMIT
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT
 from skep.domain.rows.datapaths import CHECKED_PATHS_LIMIT, REPORTED_FAILURES_LIMIT
@@ -116,6 +117,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "tasks": Budget(items=HELD_TASKS_LIMIT),
         "outages": Budget(items=4),
     },
+    "LogOwnerQuery": {"owner_ids": Budget(length=128, items=LOG_OWNERS_LIMIT)},
     "OutageReport": {"outages": Budget(items=4)},
     "NodeOutage": {
         "component": WORD,

@@ -14,6 +14,7 @@ from skep.domain.spec.storage import LOCAL
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Retryable
 from skep.runtime.env import Env
+from skep.runtime.pressure import DEFAULT_DISK_PERCENT
 from skep.worker.adapters.copies import DiskCopies
 from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import AgentRuntime
@@ -28,7 +29,9 @@ from skep.worker.engine.process.adapters.engine import ProcessEngine
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.adapters.proc import read_startup_id
-from skep.worker.engine.protocol import Engine
+from skep.worker.engine.protocol import Engine, SaveLogs
+from skep.worker.logs.adapters.directory import LogDirectory
+from skep.worker.logs.lazy import LazyLogStore
 from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.copies import CopyStore
@@ -37,6 +40,9 @@ from skep.worker.storage.core.driver import DriverPlaces
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
     from skep.worker.images.adapters.node import NodeImages
+
+LOGS_DIRECTORY = "retained-logs"
+"""The store of retained logs, relative to the agent's directory."""
 
 
 class EngineSettings(Struct, frozen=True, kw_only=True):
@@ -61,6 +67,8 @@ class EngineSettings(Struct, frozen=True, kw_only=True):
     """Shared storage directory, or "" if there is none."""
     launcher: str = ""
     """Socket of the launcher that starts processes, or "" if the agent starts them itself."""
+    disk_percent: int = DEFAULT_DISK_PERCENT
+    """The threshold for disk pressure, which retained logs do not cross."""
 
 
 class Engines:
@@ -93,6 +101,7 @@ class Engines:
             dependencies,
             resolver,
             network,
+            log_store=_create_log_store(env, settings),
             check_volumes=check,
             check_job_volume=self._check_job_volume,
             check_mounts=None if self.docker is None else self.docker.check_task_volumes,
@@ -130,6 +139,12 @@ class Engines:
             raise Retryable("cannot query the registry: this node is still starting")
         return await self._images.pull_cache.check(request)
 
+    def save_logs_with(self, save_logs: SaveLogs) -> None:
+        """Set the function that the engines call before they delete logs."""
+        self.process.leftovers.save_logs = save_logs
+        if self.docker is not None:
+            self.docker.save_logs = save_logs
+
     def use_images(self, images: NodeImages) -> None:
         """Configure the Docker engine to get images from `images`."""
         self._images = images
@@ -147,6 +162,11 @@ class Engines:
         if self.docker is not None:
             await self.docker.close()
         await self.process.close()
+
+
+def _create_log_store(env: Env, settings: EngineSettings) -> LazyLogStore:
+    directory = Path(env.disk.directory, LOGS_DIRECTORY)
+    return LazyLogStore(env, LogDirectory(directory, settings.disk_percent))
 
 
 def _containers_directory(settings: EngineSettings) -> Path:

@@ -20,6 +20,8 @@ from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.runtime.pressure import DiskUsage, Pressure, pressure_of
 from skep.runtime.space import read_disk
+from skep.worker.agent.log_capture import LogCapture
+from skep.worker.agent.retained_logs import RetainedLogs
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.diskspace import (
     DiskAlarms,
@@ -81,7 +83,7 @@ class _Step:
 
     kind: str
     pressure: Pressure
-    holder: TaskLeftovers | ImageLeftovers
+    holder: TaskLeftovers | ImageLeftovers | RetainedLogs
     remove: Callable[[], AsyncGenerator[None]]
 
 
@@ -91,6 +93,7 @@ class Reclaimer:
     Attributes:
         usages: The latest measurement of each file system.
         reclaimed: The number of removals by kind: "task", "image" or "logs".
+        log_capture: Has the logs of removed tasks, once the agent exists.
     """
 
     def __init__(self, env: Env, leftovers: Leftovers, measure: Measure, disk_percent: int) -> None:
@@ -109,6 +112,7 @@ class Reclaimer:
         self.condition = DiskCondition()
         self.usages: tuple[DiskUsage, ...] = ()
         self.reclaimed = Counter(task=0, image=0, logs=0)
+        self.log_capture: LogCapture | None = None
 
     def start(self, on_change: Callable[[DiskCondition], None]) -> list[asyncio.Task[None]]:
         """Start monitoring and cleanup, which run until the returned tasks are canceled.
@@ -197,6 +201,8 @@ class Reclaimer:
     def _steps(self) -> Iterator[_Step]:
         """Yield the cleanup steps, least valuable data first."""
         engines = self._leftovers.engines
+        if self.log_capture is not None:
+            yield _Step("logs", Pressure.MILD, self.log_capture.logs, self.log_capture.logs.reclaim)
         for name in engines:
             yield self._task_step(name, Pressure.MILD)
         yield from self._image_steps(include_needed=False)
@@ -206,7 +212,7 @@ class Reclaimer:
         yield from self._image_steps(include_needed=False)
         yield from self._image_steps(include_needed=True)
         for engine in engines.values():
-            yield _Step("logs", Pressure.HIGH, engine, engine.remove_rotated_logs)
+            yield _Step("logs", Pressure.HIGH, engine, partial(self._remove_rotated_logs, engine))
         for name in engines:
             yield self._task_step(name, Pressure.CRITICAL)
 
@@ -265,6 +271,14 @@ class Reclaimer:
             (self._removed if is_removed else checked).add(task)
             if is_removed:
                 log.info("task=%s reclaimed=yes why=disk pressure", task.task_id)
+                yield
+
+    async def _remove_rotated_logs(self, engine: TaskLeftovers) -> AsyncGenerator[None]:
+        async with contextlib.aclosing(engine.remove_rotated_logs()) as removals:
+            async for task_id in removals:
+                if self.log_capture is not None:
+                    with contextlib.suppress(OSError):
+                        await self.log_capture.record_truncation(task_id)
                 yield
 
     def _log_failure(self, kind: str, error: Exception) -> None:

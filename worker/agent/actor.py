@@ -13,14 +13,16 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import ClusterId, NodeId, TaskId
 from skep.domain.messages.paths import PathStatus
-from skep.domain.messages.session import Assignment, NodeDirective
+from skep.domain.messages.session import Assignment, LeaderMessage, LogDirective, NodeDirective
 from skep.domain.rows.nodes import NodeDescription, NodeRole
 from skep.errors import Retryable
 from skep.runtime.actor import Actor, InboxFull, Mailbox
 from skep.runtime.env import Env, Timer
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.agent.lineage import Lineage
+from skep.worker.agent.log_capture import LogCapture
 from skep.worker.agent.outages import OutageMonitor, Ping
+from skep.worker.agent.retained_logs import RetainedLogs
 from skep.worker.agent.state_store import StateStore
 from skep.worker.copies.jobs import CheckJobVolume, CheckMounts
 from skep.worker.copies.shipper import ShippedFiles, Shipper
@@ -58,6 +60,7 @@ from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import CheckImage, Engine, ImageResolver, NodeFacts
+from skep.worker.logs.protocol import LogStore
 from skep.worker.requests.exec import (
     CheckVolumes,
     Install,
@@ -114,6 +117,8 @@ class AgentRuntime:
     """The engines and helpers that the agent uses to run tasks."""
 
     engines: Mapping[str, Engine]
+    log_store: LogStore = field(kw_only=True)
+    """Keeps the logs of removed tasks."""
     dependencies: Dependencies = field(default_factory=Dependencies)
     """Configs, secrets and registry credentials. The agent updates them; engines read them."""
     resolver: ImageResolver | None = None
@@ -186,6 +191,8 @@ class AgentParts:
     copies: CopyTracker
     outages: OutageMonitor
     shipper: Shipper
+    retained_logs: RetainedLogs
+    log_capture: LogCapture
 
 
 class AgentActor(Actor[AgentMessage]):
@@ -262,6 +269,7 @@ class AgentActor(Actor[AgentMessage]):
             case SessionOpened():
                 self._parts.lineage.confirm()
                 self._parts.copies.open_session()
+                self._parts.retained_logs.open_session()
                 self._step(message)
             case DuplicateRejected(was_node):
                 # An agent with a possibly copied state directory has not started any tasks. If it
@@ -273,6 +281,8 @@ class AgentActor(Actor[AgentMessage]):
                 # The restarted actor repeats any operations that were in progress.
                 if incarnation is self:
                     self._step(event)
+            case MessageReceived(_, LeaderMessage(log_directive=LogDirective() as directive)):
+                self._parts.retained_logs.apply_directive(directive)
             case MessageReceived():
                 self._step(message)
                 self._parts.shipper.check_running()
@@ -342,6 +352,7 @@ class AgentActor(Actor[AgentMessage]):
                 self._parts.outages,
                 self._parts.shipper,
                 runtime.dependencies,
+                self._parts.log_capture.save,
             )
         return self._calls[task_id]
 
@@ -349,6 +360,7 @@ class AgentActor(Actor[AgentMessage]):
         if calls := self._calls.pop(task_id, None):
             calls.close()
         self._runtime.dependencies.variables.remove(task_id)
+        self._parts.log_capture.forget(task_id)
         for key in [key for key in self._timers if isinstance(key, tuple) and key[0] == task_id]:
             self._timers.pop(key).cancel()
         log.info("task=%s forgotten", task_id)

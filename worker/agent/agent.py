@@ -26,7 +26,9 @@ from skep.worker.agent.actor import (
     AgentView,
 )
 from skep.worker.agent.lineage import Lineage
+from skep.worker.agent.log_capture import LogCapture
 from skep.worker.agent.outages import PERIOD_S, OutageMonitor
+from skep.worker.agent.retained_logs import RetainedLogs
 from skep.worker.copies.jobs import CheckedJobs
 from skep.worker.copies.shipper import Shipper
 from skep.worker.copies.strays import StrayTasks
@@ -44,6 +46,7 @@ from skep.worker.core.outages import StallDetector
 from skep.worker.core.session import (
     CopiesReported,
     DescriptionChanged,
+    LogOwnersQueried,
     OutagesChanged,
     SessionCore,
     VolumeReported,
@@ -103,6 +106,12 @@ class Agent:
         self.outages = OutageMonitor(env, runtime.pings, self._report_outages)
         self._shipper = Shipper(env, runtime.shipped_files, lambda: self.view.core)
         self._stalls = StallDetector()
+        self.retained_logs = RetainedLogs(
+            env, runtime.log_store, lambda query: self._session.send(LogOwnersQueried(query))
+        )
+        self.log_capture = LogCapture(
+            env, self.retained_logs, runtime.engines, runtime.pings, lambda: self.view.core
+        )
         parts = AgentParts(
             config,
             runtime,
@@ -113,6 +122,8 @@ class Agent:
             self.copies,
             self.outages,
             self._shipper,
+            self.retained_logs,
+            self.log_capture,
         )
         self._request = RegisterRequest(
             format=SESSION_FORMAT,
@@ -123,7 +134,14 @@ class Agent:
             description=config.description,
             instance_id=env.ids.new_id(),
         )
-        self.logs = LogPublisher(env, config.cluster_id, config.node_id, runtime.engines)
+        self.logs = LogPublisher(
+            env,
+            config.cluster_id,
+            config.node_id,
+            runtime.engines,
+            runtime.log_store,
+            self.log_capture.list_pending,
+        )
         execs = ExecRunner(
             env, config.cluster_id, config.node_id, runtime.engines, self._create_handlers()
         )
@@ -225,6 +243,7 @@ class Agent:
         """Start the actors. Must be called on the event loop."""
         self.supervisor.start()
         self.copies.start()
+        self.retained_logs.start()
         self.outages.start(self._check_progress)
 
     async def run_once_confirmed(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -272,3 +291,5 @@ class Agent:
         self._shipper.stop()
         self.outages.stop()
         await self.supervisor.stop()
+        self.log_capture.stop()
+        self.retained_logs.stop()

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import logging
 import traceback
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -97,6 +97,7 @@ class EngineCalls:
     outages: OutageMonitor | None = None
     shipper: Shipper | None = None
     dependencies: Dependencies = field(default_factory=Dependencies)
+    save_log: Callable[[TaskId], Awaitable[None]] | None = None
     _secrets: Secrets = field(default_factory=dict, repr=False)
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
@@ -212,8 +213,13 @@ class EngineCalls:
                 await engine.stop(task_id, policy_of(assignment))
                 await self.copies.after_exit(task_id)
             case Call.REMOVE:
-                await engine.remove(task_id, *effect.retained_volumes)
+                await self._remove(engine, effect)
         return None
+
+    async def _remove(self, engine: Engine, effect: StartCall) -> None:
+        if self.save_log is not None:
+            await self.save_log(effect.assignment.task.id)
+        await engine.remove(effect.assignment.task.id, *effect.retained_volumes)
 
     async def _write_shipments(self, assignment: Assignment) -> None:
         if self.shipper is not None:

@@ -22,6 +22,7 @@ from skep.domain.messages.session import (
     SESSION_FORMAT,
     Heartbeat,
     LeaderMessage,
+    LogOwnerQuery,
     MachineClaim,
     RegisterRequest,
     RegisterResponse,
@@ -175,6 +176,13 @@ class CopiesReported:
 
 
 @dataclass(frozen=True, slots=True)
+class LogOwnersQueried:
+    """A query about the owners of logs. Without a session, it is repeated in the next one."""
+
+    query: LogOwnerQuery
+
+
+@dataclass(frozen=True, slots=True)
 class OutagesChanged:
     """The node's outages have changed."""
 
@@ -193,6 +201,7 @@ SessionEvent = (
     | DescriptionChanged
     | VolumeReported
     | CopiesReported
+    | LogOwnersQueried
     | OutagesChanged
     | SessionCommand
 )
@@ -387,6 +396,8 @@ class SessionCore:
                 return self._send_in_session(WorkerMessage(volume=deleted))
             case CopiesReported(report):
                 return self._send_in_session(WorkerMessage(copies=report))
+            case LogOwnersQueried(query):
+                return self._send_in_session(WorkerMessage(log_owners=query))
             case OutagesChanged(outages):
                 self._request = replace(self._request, outages=outages.outages)
                 has_registered = self.phase in (Phase.REGISTERING, Phase.IN_SESSION)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, Pairs, ServiceId, replace
+from skep.domain.logs import LogOrigin
 from skep.domain.members import drain_timeout_ns
 from skep.domain.messages.session import ORPHANED, Assignment
 from skep.domain.options.confinement import find_unsafe_mount
@@ -65,7 +66,10 @@ def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
     run = with_stop_policy(spec.task.run, policy)
     spec = replace(spec, task=replace(spec.task, run=run))
     assignment = replace(
-        assignment, is_routed=latest.is_routed, endpoint_task_id=latest.endpoint_task_id
+        assignment,
+        is_routed=latest.is_routed,
+        endpoint_task_id=latest.endpoint_task_id,
+        stack_id=latest.stack_id or assignment.stack_id,
     )
     # The new hooks may have been written by a different user.
     return replace(
@@ -130,4 +134,14 @@ def assignment_of_orphan(orphan: ExistingTask) -> Assignment:
     )
     run = TaskSpec(run=RunSpec(), engine=orphan.engine)
     spec = ServiceSpec(name=task.service_name, task=run)
-    return Assignment(task=task, spec=spec, principal=UNKNOWN_PRINCIPAL)
+    return Assignment(
+        task=task, spec=spec, principal=UNKNOWN_PRINCIPAL, orphan_origin=origin_of_orphan(orphan)
+    )
+
+
+def origin_of_orphan(orphan: ExistingTask) -> LogOrigin | None:
+    """Return the origin of an orphan's log. Only its exit code shows whether it has failed."""
+    origin, exit_ = orphan.log_origin, orphan.exit
+    if origin is None or exit_ is None:
+        return origin
+    return replace(origin, has_failed=bool(exit_.exit_code), finished_at_ns=exit_.finished_at_ns)

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Map
 from typing import NamedTuple, Protocol
 
 from skep.domain.base import Pairs, Struct, TaskId, redacted_repr
+from skep.domain.logs import LogOrigin
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.session import (
@@ -148,6 +149,7 @@ class ExistingTask(Struct, frozen=True, kw_only=True):
     """The container's anonymous volumes, as (target, name) pairs."""
     owner_task_ids: tuple[TaskId, ...] = ()
     """The owners with which the task was prepared."""
+    log_origin: LogOrigin | None = None
 
     @property
     def state(self) -> ExistingState:
@@ -176,6 +178,8 @@ class LogQuery(Struct, frozen=True, kw_only=True):
     position: str = ""
     """Resume after an earlier reader's position. Overrides `tail` and `since_ns`."""
     follow: bool = False
+    counts_earlier_rotation: bool = False
+    """Whether `lost_bytes` includes what was rotated away before the first line, if it is known."""
 
 
 class LogChunk(Struct, frozen=True, kw_only=True):
@@ -304,6 +308,21 @@ class LogsReclaimed(Rejected):
         super().__init__("logs were removed to free disk space")
 
 
+class LogsNotStored(Rejected):
+    """A task's log driver stores no logs on the node."""
+
+
+SaveLogs = Callable[[Sequence[TaskId]], Awaitable[None]]
+"""Copies the logs of finished tasks in about a second. It does not raise.
+
+An engine awaits it before it deletes a log for any reason other than `Engine.remove`.
+"""
+
+
+async def discard_logs(_task_ids: Sequence[TaskId]) -> None:
+    """The `SaveLogs` of an engine that has no agent."""
+
+
 class TaskLeftovers(Protocol):
     """Reclaims disk space that an engine's tasks no longer need."""
 
@@ -330,8 +349,8 @@ class TaskLeftovers(Protocol):
             Retryable, Rejected, OSError: The removal failed.
         """
 
-    def remove_rotated_logs(self) -> AsyncGenerator[None]:
-        """Remove running tasks' rotated log files, yielding after each task that had any."""
+    def remove_rotated_logs(self) -> AsyncGenerator[TaskId]:
+        """Remove running tasks' rotated log files, and yield each task that had any."""
 
 
 class ImageLeftovers(Protocol):

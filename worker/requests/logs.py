@@ -7,12 +7,13 @@ session. At most one page per task and request is held in memory.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, TaskId
 from skep.domain.fairness import Pacer
+from skep.domain.logs import LogOrigin
 from skep.domain.messages.session import (
     LOGS_FORMAT,
     LogMessage,
@@ -26,17 +27,30 @@ from skep.errors import CallError, Fatal, Rejected, Retryable, StreamBroken
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.adapters.pacing import PacedStream
 from skep.worker.engine.protocol import Engine, LogChunk, LogQuery, LogReader
+from skep.worker.logs.protocol import LogStore
 from skep.worker.requests.running import RunningRequests, call_owning_engine, open_stream
 
 METHOD = "skep.v1.Workers/PublishLogs"
 
 
 class LogPublisher:
-    """Streams task logs to the leader."""
+    """Streams task logs to the leader.
 
-    def __init__(
-        self, env: Env, cluster_id: ClusterId, node_id: NodeId, engines: Mapping[str, Engine]
+    `list_pending` returns the tasks of some owners that the leader no longer lists, and that are
+    still in an engine. Their logs may not be in `store` yet.
+    """
+
+    def __init__(  # noqa: PLR0913 - only one caller
+        self,
+        env: Env,
+        cluster_id: ClusterId,
+        node_id: NodeId,
+        engines: Mapping[str, Engine],
+        store: LogStore,
+        list_pending: Callable[[Collection[str]], Sequence[LogOrigin]],
     ) -> None:
+        self._store = store
+        self._list_pending = list_pending
         self._env = env
         self._cluster_id = cluster_id
         self._node_id = node_id

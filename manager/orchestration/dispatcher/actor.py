@@ -36,10 +36,11 @@ from skep.domain.rows.authority import Authority
 from skep.domain.rows.copies import CopyReport
 from skep.domain.rows.images import CachedImage, Image
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object, Registry, Service, Task, Volume
+from skep.domain.rows.objects import Cluster, Object, Registry, Service, Task, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.rows.problems import Problem
+from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.manager.database.rpc.handshake import receive_handshake
 from skep.manager.database.store.core.command import Change
@@ -58,6 +59,7 @@ from skep.manager.orchestration.dispatcher.core.liveness import (
     SUSPICIOUS_S,
     return_within_s,
 )
+from skep.manager.orchestration.dispatcher.core.log_owners import affects_logs
 from skep.manager.orchestration.dispatcher.core.nodes import (
     ManagerRow,
     changes_members,
@@ -94,8 +96,8 @@ TICK_S = 0.5
 PAUSE_THRESHOLD_S = 0.5
 # The kinds of rows that affect sessions.
 _WATCHED_KINDS = (
-    *(Authority, CachedImage, Image, Node, Operation),
-    *(Registry, Service, StoragePool, Task, Volume),
+    *(Authority, CachedImage, Cluster, Image, Node, Operation),
+    *(Registry, Service, Stack, StoragePool, Task, Volume),
 )
 
 
@@ -265,6 +267,12 @@ class Dispatcher(Actor[Tick]):
             for brick in pool.bricks:
                 self._send_directive(brick.node_id)
 
+    def _send_log_directives(self, changes: list[Change]) -> None:
+        changed_ids = {change.row.id for change in changes if affects_logs(change)}
+        for session in self._sessions.values() if changed_ids else ():
+            if directive := session.log_owners.update(self._store.tables, changed_ids):
+                session.send(LeaderMessage(log_directive=directive))
+
     async def _record_managers(self) -> None:
         def write(tx: Transaction) -> tuple[ManagerRow, ...]:
             # Read the managers now, because one may have been removed since the transaction was
@@ -346,6 +354,9 @@ class Dispatcher(Actor[Tick]):
             copies_reported=partial(self._copies_reported, node_id, session_id),
             outages_reported=lambda report: self._store.update(
                 partial(record_outages, node_id=node_id, reported=report.outages), term=self._term
+            ),
+            query_log_owners=lambda owners, query: owners.query(
+                self._store.tables, query.owner_ids
             ),
             position=lambda: self._store.position,
             semaphore=self._send_semaphore,
@@ -456,6 +467,7 @@ class Dispatcher(Actor[Tick]):
         for changed_id in nodes_with_new_directive(changes, self._sessions):
             self._send_directive(changed_id)
         self._send_members(changes)
+        self._send_log_directives(changes)
         self.copies.changed(changes)
         for change in changes:
             match change.row:

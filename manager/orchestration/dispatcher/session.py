@@ -28,6 +28,8 @@ from skep.domain.messages.session import (
     ImageRequest,
     ImageResponse,
     LeaderMessage,
+    LogDirective,
+    LogOwnerQuery,
     StatusBatch,
     StatusesStored,
     VolumeDeleted,
@@ -39,6 +41,7 @@ from skep.domain.rows.outages import OutageReport
 from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, Retryable
 from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
+from skep.manager.orchestration.dispatcher.core.log_owners import LogOwners
 from skep.manager.orchestration.dispatcher.core.statuses import TEXT_LIMIT
 from skep.manager.orchestration.dispatcher.draining import DrainedTasks
 from skep.runtime.actor import Reply
@@ -72,6 +75,8 @@ class SessionHooks:
     """Takes the worker's report of the copies on its disk."""
     outages_reported: Callable[[OutageReport], Awaitable[None]] | None = None
     """Commits the node's outages."""
+    query_log_owners: Callable[[LogOwners, LogOwnerQuery], LogDirective] | None = None
+    """Responds to a query about the owners of retained logs."""
     position: Callable[[], StatePosition] = StatePosition
     """Returns the position of the state from which assignments are computed."""
     semaphore: asyncio.Semaphore = field(
@@ -97,6 +102,7 @@ class Session:
     active_at: float
     is_ahead: bool = False
     sent: SentAssignments = field(default_factory=SentAssignments)
+    log_owners: LogOwners = field(default_factory=LogOwners)
     is_draining: bool = False
     _messages: deque[LeaderMessage] = field(default_factory=deque)
     _wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -129,7 +135,7 @@ class Session:
 
     def send(self, message: LeaderMessage) -> None:
         """Queue a message, or close the session if the worker has stopped reading its queue."""
-        if self.is_ahead and message.directive is not None:
+        if self.is_ahead and (message.directive or message.log_directive):
             return
         if len(self._messages) >= MESSAGES_LIMIT:
             self.end(
@@ -242,6 +248,9 @@ class Session:
                 await self.hooks.outages_reported(message.outages)
             elif message.volume is not None:
                 await self.hooks.volume_deleted(message.volume)
+            elif message.log_owners is not None and self.hooks.query_log_owners is not None:
+                directive = self.hooks.query_log_owners(self.log_owners, message.log_owners)
+                self.send(LeaderMessage(log_directive=directive))
             elif message.image is not None and message.image.request_id in self._image_requests:
                 self._image_requests[message.image.request_id].set(_validated(message.image))
             elif message.paths is not None and message.paths.request_id in self._path_requests:

@@ -13,11 +13,13 @@ from skep.domain.base import (
     NodeId,
     Pairs,
     SessionId,
+    StackId,
     Struct,
     TaskId,
     VolumeId,
     redacted_repr,
 )
+from skep.domain.logs import LogOrigin, LogRetention
 from skep.domain.messages.execution import ExecStreamRequest
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
@@ -45,6 +47,8 @@ LOGS_FORMAT = 2
 # Maximum number of start IDs to retain. If an agent restarts more times than this without reaching
 # a leader, its machine is identified by its fingerprint instead.
 START_IDS_LIMIT = 32
+# Maximum number of IDs in one `LogOwnerQuery`.
+LOG_OWNERS_LIMIT = 1000
 
 
 class MachineClaim(Struct, frozen=True, kw_only=True):
@@ -176,6 +180,13 @@ class VolumeDeleted(Struct, frozen=True, kw_only=True):
     """That of the `RemovedVolume`."""
 
 
+class LogOwnerQuery(Struct, frozen=True, kw_only=True):
+    """Queries whether stacks and services exist, and subscribes the session to their removal."""
+
+    owner_ids: tuple[str, ...]
+    """See `LogOrigin.owner_id`."""
+
+
 class WorkerMessage(Struct, frozen=True, kw_only=True):
     """A frame from the worker. Exactly one field is set."""
 
@@ -188,6 +199,7 @@ class WorkerMessage(Struct, frozen=True, kw_only=True):
     metrics: MetricsResponse | None = None
     copies: CopyReport | None = None
     outages: OutageReport | None = None
+    log_owners: LogOwnerQuery | None = None
 
 
 class RegisterResponse(Struct, frozen=True, kw_only=True):
@@ -250,6 +262,10 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """For a dependent, the task through whose addresses clients reach it, if there is one."""
     shipments: tuple[Shipment, ...] = ()
     """The project files that the task's mounts have, and that their volumes should have too."""
+    stack_id: StackId | None = None
+    """The stack that owns the task's log after the task is removed."""
+    orphan_origin: LogOrigin | None = None
+    """For an orphaned task, the origin that its engine has recorded. Managers never set it."""
 
 
 class FileKind(enum.Enum):
@@ -399,6 +415,15 @@ class NodeDirective(Struct, frozen=True, kw_only=True):
     """Images of external registries that the node should store."""
 
 
+class LogDirective(Struct, frozen=True, kw_only=True):
+    """The response to a `LogOwnerQuery`. Another is sent when an owner or the limits change."""
+
+    retention: LogRetention
+    existing: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
+    """The owners that are removed or being removed. The node deletes their logs."""
+
+
 class LeaderMessage(Struct, frozen=True, kw_only=True):
     """A frame from the leader. Exactly one field is set."""
 
@@ -415,6 +440,7 @@ class LeaderMessage(Struct, frozen=True, kw_only=True):
     directive: NodeDirective | None = None
     paths: PathRequest | None = None
     metrics: MetricsRequest | None = None
+    log_directive: LogDirective | None = None
 
 
 class LogsHeader(Struct, frozen=True, kw_only=True):

@@ -31,6 +31,7 @@ from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine import supervision
 from skep.worker.engine.adapters.port_watcher import RELOAD_S, SWEEP_PERIOD_S
+from skep.worker.engine.core.log_origin import origin_of
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import (
@@ -41,6 +42,7 @@ from skep.worker.engine.protocol import (
     HookRun,
     LogQuery,
     LogReader,
+    LogsNotStored,
     NodeFacts,
     PortState,
     PortWatch,
@@ -53,6 +55,7 @@ from skep.worker.engine.protocol import (
 from skep.worker.storage.core.copies import ForeignMount
 from tests.sim.cluster.containers import SimContainer, SimProcesses
 from tests.sim.cluster.daemon import UNLISTED, Daemon, DaemonState
+from tests.sim.cluster.logs import SimLogs
 from tests.sim.cluster.operator_services import LATE_S, Bad, failure_mode
 from tests.sim.cluster.volumes import Directory, MachineVolumes
 from tests.sim.environment.network import EPOCH_NS
@@ -140,6 +143,8 @@ class EngineHost:
     execute: Callable[[Assignment], Awaitable[Execution]] | None = None
     ends_runs: bool = True
     """Whether the tasks of jobs and one-off runs exit by themselves."""
+    logs: SimLogs | None = None
+    """If None, the tasks use a log driver that stores nothing."""
     _tasks: dict[TaskId, _Process] = field(default_factory=dict)
     _busy: dict[TaskId, float] = field(default_factory=dict)
     _calls: dict[Callable[[], None], bool] = field(default_factory=dict)
@@ -192,6 +197,7 @@ class EngineHost:
                 name=task.assignment.task.name,
                 volumes=self.volumes.list_anonymous(id_),
                 owner_task_ids=task.assignment.task.owner_task_ids,
+                log_origin=origin_of(task.assignment),
             )
             for id_, task in self._tasks.items()
             if task.assignment.spec.task.engine == engine and task.is_recorded
@@ -720,7 +726,12 @@ class FakeEngine:
         return existing
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
-        raise Rejected("tasks of this engine write nothing")
+        if self._host.logs is None:
+            raise LogsNotStored("tasks of this engine write nothing")
+        await self._reach_container(task_id, Rejected)
+        if (task := self._host.find(task_id)) is None:
+            raise Rejected(f"task {task_id} is not prepared")
+        return self._host.logs.open(task_id, task.started, query)
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> Execution:
         await self._reach_container(task_id, Rejected)

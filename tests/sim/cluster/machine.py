@@ -51,6 +51,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from skep.worker.engine.protocol import CheckImage, ImageResolver
+from skep.worker.logs.lazy import LazyLogStore
 from skep.worker.requests.exec import Install, ReadQueue, StartBackupJob, WorkOnVolume
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
@@ -64,6 +65,7 @@ from tests.sim.cluster.plane import FakeNameServer, FakePlane, Kernel, PlaneBeha
 from tests.sim.cluster.project_files import SimProjectFiles, SimShippedFiles
 from tests.sim.cluster.requests import Requests
 from tests.sim.cluster.volumes import MachineVolumes
+from tests.sim.environment.log_files import SimLogFiles
 from tests.sim.environment.world import SimNode, World
 
 CLUSTER = ClusterId("simulated")
@@ -253,6 +255,7 @@ class Worker:
                 dependencies,
                 self.resolver,
                 network,
+                log_store=LazyLogStore(env, SimLogFiles(env.disk)),
                 on_directive=on_directive,
                 probe_paths=self.probe_paths,
                 check_image=self.check_image,

@@ -73,9 +73,9 @@ class SmallDisk:
         self.worker.agent.disk.behavior.is_full = self.used_bytes == DISK_BYTES
         return True
 
-    async def remove_rotated_logs(self) -> AsyncGenerator[None]:
-        for _ in ():
-            yield
+    async def remove_rotated_logs(self) -> AsyncGenerator[TaskId]:
+        for task_id in ():
+            yield task_id
 
     def equip(self, env: Env, agent: Agent, description: NodeDescription) -> None:
         def describe(condition: DiskCondition) -> None:

@@ -62,6 +62,8 @@ from skep.worker.engine.protocol import (
     Started,
     ignore_report,
 )
+from skep.worker.logs.lazy import LazyLogStore
+from tests.sim.environment.log_files import SimLogFiles
 
 CLUSTER = ClusterId("cluster")
 HEARTBEAT_S = 2.0
@@ -536,6 +538,7 @@ def agent(
     equipment = AgentRuntime(
         {"process": FakeEngine(machine, env)},
         dependencies or Dependencies(),
+        log_store=LazyLogStore(env, SimLogFiles(env.disk)),
         ensure_watchdogs=guard,
     )
     return Agent(env, config, equipment, escalate, on_step=check)

@@ -170,6 +170,7 @@ class Dependencies:
             task=task,
             spec=spec,
             stack=name,
+            stack_id=None if service is None else service.stack_id,
             is_preview=is_preview,
             principal=principal,
             staggers_kills=not spec.mode.is_job,

@@ -68,9 +68,9 @@ class Disk:
     ) -> bool:
         return _size_of(task_id) * MIB >= min_bytes and self._remove(task_id)
 
-    async def remove_rotated_logs(self) -> AsyncGenerator[None]:
+    async def remove_rotated_logs(self) -> AsyncGenerator[TaskId]:
         if self._remove("logs"):
-            yield
+            yield TaskId("running")
 
     async def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
         if self._remove("fetchable" if include_needed else "unneeded"):

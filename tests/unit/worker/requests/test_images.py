@@ -16,9 +16,11 @@ from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.protocol import ResolvedImage
+from skep.worker.logs.lazy import LazyLogStore
 from skep.worker.requests.exec import ExecRunner
 from skep.worker.requests.leader_requests import LeaderRequests
 from skep.worker.requests.logs import LogPublisher
+from tests.sim.environment.log_files import SimLogFiles
 from tests.support.simulated import in_simulation
 
 LOGIN = RegistryCredentials(server="docker.io", username="keeper", password="honey")
@@ -48,7 +50,14 @@ def image_request(image: str, login: RegistryCredentials | None = LOGIN) -> Imag
 def test_each_request_gets_digest_or_error() -> None:
     async def body(env: Env) -> None:
         def requests(resolver: Resolver | None) -> LeaderRequests:
-            logs = LogPublisher(env, ClusterId("c"), NodeId("w1"), {})
+            logs = LogPublisher(
+                env,
+                ClusterId("c"),
+                NodeId("w1"),
+                {},
+                LazyLogStore(env, SimLogFiles(env.disk)),
+                lambda _: (),
+            )
             execs = ExecRunner(env, ClusterId("c"), NodeId("w1"), {})
             return LeaderRequests(env, logs, execs, resolver, lambda _: None)
 

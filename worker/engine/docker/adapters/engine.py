@@ -85,7 +85,9 @@ from skep.worker.engine.protocol import (
     Prepared,
     Report,
     RunningTask,
+    SaveLogs,
     Started,
+    discard_logs,
     ignore_report,
 )
 
@@ -124,6 +126,7 @@ class DockerEngine:
         self.leftovers = ContainerLeftovers(
             api, self._tasks, self._files, self._work, self._remove_containers
         )
+        self.save_logs: SaveLogs = discard_logs
         self.cleaner: Cleaner | None = None
         if config.cleanup is not None:
             label = ContainerOwnership(
@@ -275,9 +278,12 @@ class DockerEngine:
         """
         try:
             node_label = f"{NODE_LABEL}={self._config.owner.node_id}"
-            for container in await self._api.containers(node_label, volume=[name]):
-                if container["State"] != "running":
-                    await self._remove_container(container)
+            containers = await self._api.containers(node_label, volume=[name])
+            exited = [container for container in containers if container["State"] != "running"]
+            # Otherwise, the deadlines of the copies would add up.
+            await self.save_logs([_get_task_id(container) for container in exited])
+            for container in exited:
+                await self._remove_container(container)
             await self._api.delete(ApiPath("volumes", name))
         except ApiError as error:
             if error.status == CONFLICT:
@@ -668,7 +674,8 @@ class DockerEngine:
                     await self._work.in_thread(cgroups.kill_conmon, container["Id"])
 
     async def _remove_container(self, listed: dict[str, Any]) -> None:
-        task_id = TaskId(listed["Labels"].get(TASK_LABEL, ""))
+        task_id = _get_task_id(listed)
+        await self.save_logs((task_id,))
         dependents = self.groups.list_dependents(task_id)
         if dependents and (await self._api.get_capabilities()).tracks_dependents:
             for dependent in dependents:
@@ -677,6 +684,10 @@ class DockerEngine:
                 await self._remove_containers(dependent.record.task_id)
         task = self._tasks.find(task_id)
         await remove_container(self._api, listed, None if task is None else task.record)
+
+
+def _get_task_id(listed: dict[str, Any]) -> TaskId:
+    return TaskId(listed["Labels"].get(TASK_LABEL, ""))
 
 
 def _to_existing_task(record: ContainerRecord) -> ExistingTask:
@@ -688,5 +699,6 @@ def _to_existing_task(record: ContainerRecord) -> ExistingTask:
         exit=record.exit,
         volumes=record.volumes,
         owner_task_ids=record.owner_task_ids,
+        log_origin=record.log_origin,
         problem=STARTED_IN_ISOLATION if record.is_isolated and record.started else "",
     )

@@ -77,14 +77,14 @@ class ContainerLeftovers:
                 await self.work.in_thread(self.files.write, task.record)
         return True
 
-    async def remove_rotated_logs(self) -> AsyncGenerator[None]:
+    async def remove_rotated_logs(self) -> AsyncGenerator[TaskId]:
         for task in self.tasks:
             container_id = task.record.container_id
             if not (task.is_running and container_id):
                 continue
             if await self.work.in_thread(_remove_rotated_logs, self._directory(container_id)):
                 log.info("task=%s rotated_logs=removed why=disk pressure", task.record.task_id)
-                yield
+                yield task.record.task_id
 
     async def _find_volumes(self, names: tuple[str, ...]) -> dict[str, str]:
         """Return the mount points of the named volumes that still exist, by name."""

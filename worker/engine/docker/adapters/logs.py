@@ -24,7 +24,7 @@ from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.frames import FrameDecoder, TerminalDecoder
 from skep.worker.engine.docker.core.loglines import LineAssembler, LogPosition
 from skep.worker.engine.docker.core.paths import ApiPath
-from skep.worker.engine.protocol import LogChunk, LogQuery
+from skep.worker.engine.protocol import LogChunk, LogQuery, LogsNotStored
 
 # Same as in the process engine: a page must not block the event loop for over a millisecond.
 PAGE_BYTES = 32 * 1024
@@ -291,7 +291,7 @@ class ContainerLog:
             if error.status == _UNREADABLE or any(
                 phrase in error.message for phrase in _UNREADABLE_MESSAGES
             ):
-                raise Rejected(
+                raise LogsNotStored(
                     f"log driver {self._driver!r} does not store logs on the node; read them at "
                     "the driver's destination"
                 ) from error

@@ -26,6 +26,7 @@ from skep.domain.storage import writable_storage_of
 from skep.errors import Rejected
 from skep.worker.engine.core.causes import TaskRejected, build_cause
 from skep.worker.engine.core.listeners import TASK_DNS
+from skep.worker.engine.core.log_origin import origin_of
 from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.devices import DeviceSettings, apply_devices
@@ -112,6 +113,7 @@ def build_record(inputs: ContainerInputs) -> ContainerRecord:
         format=RECORD_FORMAT,
         task_id=task.id,
         name=container_name(inputs.assignment),
+        log_origin=origin_of(inputs.assignment),
         stop_signal=signal,
         image_stop_signal=image_stop_signal,
         stop_grace_ns=inputs.run.stop_grace_ns,

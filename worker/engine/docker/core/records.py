@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from skep.domain.base import Pairs, Struct, TaskId, replace
+from skep.domain.logs import LogOrigin
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.rows.devices import DeviceGrant
 from skep.domain.spec.service import HealthCheck, RunSpec
@@ -99,6 +100,7 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     """The hostname of the container, or of its network owner. Empty if it is the node's."""
     is_isolated: bool = False
     """Whether the container stands in for a dependent's, and must not start; see `namespaces`."""
+    log_origin: LogOrigin | None = None
 
     @property
     def service_name(self) -> str:

@@ -18,11 +18,12 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.log_rotator import LogRotator
 from skep.worker.engine.process.adapters.logs import STREAMS
 from skep.worker.engine.process.adapters.task import TrackedTask
+from skep.worker.engine.protocol import SaveLogs, discard_logs
 
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True)
+@dataclass
 class ProcessLeftovers:
     """`TaskLeftovers` for process tasks."""
 
@@ -30,6 +31,7 @@ class ProcessLeftovers:
     tasks: Mapping[TaskId, TrackedTask]
     logs: LogRotator
     work: BackgroundWork
+    save_logs: SaveLogs = discard_logs
 
     async def reclaim(
         self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
@@ -42,14 +44,15 @@ class ProcessLeftovers:
                 raise Retryable(f"task {task_id} is still running")
             if min_bytes and await self.work.in_thread(directory_bytes, task.directory) < min_bytes:
                 return False
+            await self.save_logs((task_id,))
             await self.logs.forget(task_id)
             return await self.work.in_thread(_remove_logs, task.directory)
 
-    async def remove_rotated_logs(self) -> AsyncGenerator[None]:
+    async def remove_rotated_logs(self) -> AsyncGenerator[TaskId]:
         for task_id in tuple(self.tasks):
             if await self.logs.remove_rotated(task_id):
                 log.info("task=%s rotated_logs=removed why=disk pressure", task_id)
-                yield
+                yield task_id
 
 
 def has_logs(directory: Path) -> bool:

@@ -156,6 +156,7 @@ class StreamReader:
     until: int | None = None
     """Offset at which to stop reading, if any."""
     lost_bytes: int = 0
+    counts_earlier_rotation: bool = False
 
     def seek(self, offset: int) -> None:
         """Continue reading at the given offset."""
@@ -188,7 +189,7 @@ class StreamReader:
         if self.until is not None and max(segment.begin, offset) >= self.until:
             return None
         if segment.begin > offset:
-            if self.offset:
+            if self.offset or self.counts_earlier_rotation:
                 # Bytes that the task truncated itself do not count as lost.
                 self.lost_bytes += max(0, min(segment.begin, self.files.tracker.moved) - offset)
             self._buffer_lines(self.splitter.flush())
@@ -272,6 +273,7 @@ class TaskReader:
         )
         for stream in self._streams:
             stream.files.listeners.append(stream.timeline.add)
+            stream.counts_earlier_rotation = self._query.counts_earlier_rotation
             if not self._query.follow:
                 end = stream.files.tracker.end
                 # A running task may be writing its last line.

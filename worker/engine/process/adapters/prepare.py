@@ -21,6 +21,7 @@ from skep.domain.spec.service import DEFAULT_STOP_SIGNAL, EndpointMode
 from skep.domain.spec.storage import Mount
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.secret_store import PersistentSecretStore
+from skep.worker.engine.core.log_origin import origin_of
 from skep.worker.engine.core.oom import choose_oom_score_adj
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.process.adapters import files, host, users
@@ -126,6 +127,7 @@ class Preparer:
         return TaskRecord(
             format=RECORD_FORMAT,
             task_id=task_id,
+            log_origin=origin_of(assignment),
             argv=run.command + run.args,
             env=self._environment(assignment, user, run.env, attached),
             working_dir=run.working_dir or "/",

@@ -74,6 +74,7 @@ class TrackedTask:
             started=self.started,
             exit=self.exit,
             problem=self.problem,
+            log_origin=self.record.log_origin,
         )
 
     @property

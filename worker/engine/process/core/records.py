@@ -18,6 +18,7 @@ stdout.times  log timestamps (see timeline.py)
 from __future__ import annotations
 
 from skep.domain.base import Pairs, Struct, TaskId, replace
+from skep.domain.logs import LogOrigin
 from skep.domain.options.templates import TemplateValues
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.spec.service import LogPolicy, Resources
@@ -89,6 +90,7 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
 
     format: int
     task_id: TaskId
+    log_origin: LogOrigin | None = None
     argv: tuple[str, ...]
     env: Pairs
     working_dir: str

@@ -37,8 +37,10 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env
 from skep.runtime.env import Service as Served
+from skep.worker.logs.lazy import LazyLogStore
 from skep.worker.requests.logs import LogPublisher
 from skep.worker.requests.running import REQUESTS_LIMIT
+from tests.sim.environment.log_files import SimLogFiles
 from tests.sim.environment.world import World, simulate
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.fake_raft import FakeRaft
@@ -118,7 +120,8 @@ class Harness:
 
     def open_session(self, node_id: NodeId, env: Env) -> None:
         engines = {"process": FakeEngine(self.machines[node_id], env)}
-        publisher = LogPublisher(env, CLUSTER, node_id, engines)
+        store = LazyLogStore(env, SimLogFiles(env.disk))
+        publisher = LogPublisher(env, CLUSTER, node_id, engines, store, lambda _: ())
         self.publishers[node_id] = publisher
         self.sessions.open[node_id] = (SessionId(env.ids.new_id()), publisher)
 

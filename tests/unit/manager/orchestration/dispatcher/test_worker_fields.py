@@ -83,8 +83,9 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "LeaveRequest": {SCALAR: "force", NESTED: "machine"},
     "GetOwnNodeRequest": {},
     "WorkerMessage": {
-        NESTED: "register heartbeat statuses image volume paths metrics copies outages"
+        NESTED: "register heartbeat statuses image volume paths metrics copies outages log_owners"
     },
+    "LogOwnerQuery": {MATCHED: "owner_ids"},
     "OutageReport": {NESTED: "outages"},
     "NodeOutage": {MATCHED: "component stale_task_ids", SCALAR: "stage", BOUNDED: "reason"},
     "CopyReport": {MATCHED: "engine", NESTED: "copies"},
