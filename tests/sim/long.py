@@ -52,6 +52,7 @@ SCENARIOS = {
     "handovers": "tests.sim.scenarios.handovers:handovers",
     "address-storm": "tests.sim.scenarios.addresses:address_storm",
     "damaged-records": "tests.sim.scenarios.damaged_records:damaged_records",
+    "retained-logs": "tests.sim.scenarios.retained_logs:retained_logs",
     "disk-pressure": "tests.sim.scenarios.disk_pressure:disk_pressure",
     "files": "tests.sim.scenarios.files:files",
     "teardown": "tests.sim.scenarios.teardown:teardown",

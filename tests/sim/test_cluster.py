@@ -241,6 +241,7 @@ STEPS = (
     "cut-off",
     "damaged-records",
     "disk-pressure",
+    "retained-logs",
     "drained-jobs",
     "duplicate-accepted",
     "duplicates",
