@@ -6,6 +6,8 @@ from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.image_checks import CHECKS_OFF, ImageState, ImageStatus
 from skep.explain.auto_updates import describe_auto_update
 
+SEVERITIES = {"up to date": "good", "outdated": "busy", "unknown": "bad"}
+"""The severity class of each label."""
 _LABELS = {
     ImageState.UNKNOWN: "unknown",
     ImageState.UP_TO_DATE: "up to date",
@@ -50,3 +52,11 @@ def describe_details(status: ImageStatus, update: AutoUpdateStatus | None = None
     pending = describe_auto_update(update) if is_moved or status.reason else ""
     parts = updates, status.reason, _NOT_CHECKED.get(status.state), pending
     return "; ".join(filter(None, parts))
+
+
+def describe_storage_risk(service: str) -> str:
+    """Return the warning for giving a newer image to a service with writable storage."""
+    return (
+        f"warning: {service} has storage, and a new image can change its data in ways that a "
+        "rollback does not undo; back it up first"
+    )

@@ -112,8 +112,8 @@ class Plan:
     """Whether the change is irreversible."""
     details: object = None
     """Additional data for the view that displays this change."""
-    redefines: str | None = None
-    """The name or ID of the stack whose definition changes, which pauses its deploys from Git."""
+    redefines: str | tuple[str, ...] | None = None
+    """The names or IDs of the stacks that are redefined, which pauses their deploys from Git."""
     overrides: Override | None = None
     """Set if the next deploy of a stack file may undo the change. Adds the warning."""
     confirmation: str = ""

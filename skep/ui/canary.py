@@ -1,16 +1,59 @@
-"""Plans the promotion and the abort of a canary or blue-green release."""
+"""Compares a canary or blue-green release with the stable revision, and promotes or aborts it."""
 
 from __future__ import annotations
 
-from skep.client import Cluster
+from functools import partial
+
+from skep.client import ClientError, Cluster
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.history import STEP_S, GetHistoryResponse, HistoryScope
 from skep.domain.rows.objects import Service
+from skep.explain.canary import describe_release
 from skep.ui.calls import (
     BadRequest,
     Change,
     Params,
     Plan,
+    Read,
     require_str,
 )
+from skep.ui.core import comparison
+from skep.ui.offers import Offer
+
+# A longer release is read at a coarser step, and only its last hour.
+_SHORT_RANGE_S, _LONG_RANGE_S, _LONG_STEP_S = 600, 3600, 30
+
+
+async def compare(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Return the numbers of both revisions and the verdict so far, or {} between releases."""
+    service = (await cluster.services.get(require_str(params, "ref"))).service
+    canary, name = service.canary, service.name
+    if canary is None or service.update is None or not canary.phase.keeps_stable:
+        return {}
+    is_short = cluster.clock.wall() - service.update.started_at_ns < _SHORT_RANGE_S * SECOND_NS
+    since_s, step_s = (_SHORT_RANGE_S, STEP_S) if is_short else (_LONG_RANGE_S, _LONG_STEP_S)
+    query, problem = partial(cluster.history.get, HistoryScope.REVISIONS, name, step_s=step_s), ""
+    try:
+        history = await query(since_s=since_s)
+        span_s = len(comparison.find_window(service, history)) * history.step_s
+        averages = await query(since_s=span_s, average=True) if span_s else history
+    except ClientError as error:  # Users must still be able to abort.
+        history = averages = GetHistoryResponse(first_at_s=0, step_s=step_s)
+        span_s, problem = 0, f"No data: {error}"
+    new, stable = (
+        comparison.build_side(service, revision, history, averages)
+        for revision in (canary.revision, canary.stable_revision)
+    )
+    offers = [Offer("Promote", "promote", {"ref": name}, service=name)] * canary.phase.is_undecided
+    return {
+        "title": "Blue-green release" if service.spec.canary.is_blue_green else "Canary release",
+        "progress": describe_release(service),
+        "verdict": comparison.describe_verdict(service, canary),
+        "gap": problem or comparison.describe_gap(service, new, stable, history),
+        "sides": (new, stable),
+        "span": span_s,
+        "offers": [*offers, Offer("Abort", "abort", {"ref": name}, service=name)],
+    }
 
 
 async def promote(cluster: Cluster, params: Params) -> Plan:
@@ -54,3 +97,4 @@ CHANGES = (
     Change("promote", "Control/PromoteService", promote),
     Change("abort", "Control/AbortService", abort),
 )
+READS = (Read("canary", "Control/GetService", compare),)

@@ -26,7 +26,7 @@ import msgspec
 
 from skep.client import ClientError, Cluster
 from skep.domain.base import replace
-from skep.domain.rows.git import GitState
+from skep.domain.rows.git import GitState, GitView
 from skep.domain.rows.users import UserRole
 from skep.explain.following import list_messages
 from skep.ui.actions import SESSION_ACTIONS, Action
@@ -38,9 +38,12 @@ _AREAS = (
     "backups",
     "canary",
     "files",
+    "git",
+    "images",
     "nodes",
     "operations",
     "reads",
+    "rotation",
     "services",
     "stacks",
     "volume_changes",
@@ -106,10 +109,15 @@ def _digest(plan: Plan) -> str:
     return hashlib.sha256(encoded).hexdigest()
 
 
+async def _read_sources(cluster: Cluster, plan: Plan) -> list[GitView]:
+    stacks = plan.redefines if isinstance(plan.redefines, tuple) else (plan.redefines,)
+    return [view for stack in stacks if stack for view in await cluster.git.status(stack)]
+
+
 async def _report_pause(cluster: Cluster, plan: Plan) -> list[str]:
     """Return a warning if the deploys from Git of a stack that has just changed are paused."""
     try:
-        views = await cluster.git.status(plan.redefines) if plan.redefines else ()
+        views = await _read_sources(cluster, plan)
     except ClientError:  # The change has been applied, and must not appear to have failed.
         return []
     paused = (view for view in views if view.state is GitState.PAUSED)
@@ -118,11 +126,9 @@ async def _report_pause(cluster: Cluster, plan: Plan) -> list[str]:
 
 async def _warn_of_pause(cluster: Cluster, plan: Plan) -> list[str]:
     """Return a warning if a change will pause the deploys of a stack from Git."""
-    if not plan.redefines:
-        return []
     return [
         f"warning: this will pause deploys from Git for stack {view.stack}, so that the next "
         f"commit does not undo it; to resume them later: skep stack follow {view.stack}"
-        for view in await cluster.git.status(plan.redefines)
+        for view in await _read_sources(cluster, plan)
         if view.state is not GitState.PAUSED
     ]

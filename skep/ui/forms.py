@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from skep.domain.base import Struct
+from skep.domain.rows.users import UserRole
 
 Kind = Literal["text", "password", "multiline", "number", "checkbox", "select"]
 Option = str | tuple[str, str]
@@ -33,6 +34,8 @@ class Field(Struct, frozen=True, kw_only=True):
     options: tuple[Option, ...] = ()
     shown_if: tuple[str, tuple[object, ...]] | None = None
     """Another field's name, and the values of it for which this field is shown and sent."""
+    role: UserRole = UserRole.VIEWER
+    """The lowest role that sees the field. The manager must reject its use by lower roles."""
 
 
 def list_options(members: Iterable[enum.Enum]) -> tuple[Option, ...]:

@@ -86,7 +86,9 @@ async def encode_for(
         return not permissions.denial_reason and offer.revision in (None, *permissions.revisions)
 
     shown = {
-        offer: _render(offer, changes[offer.change]) for offer in offers if await is_allowed(offer)
+        offer: _render(offer, changes[offer.change], role)
+        for offer in offers
+        if await is_allowed(offer)
     }
     return msgspec.json.encode(result, enc_hook=shown.get)
 
@@ -98,7 +100,7 @@ async def _read_permissions(cluster: Cluster, service: str, stack: str) -> Permi
         return Permissions(denial_reason=str(error))
 
 
-def _render(offer: Offer, change: Change) -> dict[str, object]:
+def _render(offer: Offer, change: Change, role: UserRole) -> dict[str, object]:
     fields = [
         replace(
             field,
@@ -106,7 +108,7 @@ def _render(offer: Offer, change: Change) -> dict[str, object]:
             options=tuple(offer.options.get(field.name, field.options)),
         )
         for field in change.fields
-        if field.name not in offer.params
+        if field.name not in offer.params and role.includes(field.role)
     ]
     optional = {"title": offer.title, "fields": fields, "href": offer.href}
     return {

@@ -7,10 +7,9 @@ from collections.abc import Sequence
 import msgspec
 
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS, Struct
+from skep.domain.base import Struct
 from skep.domain.members import find_leader
 from skep.domain.messages.history import HistoryScope
-from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.users import Permissions
 from skep.explain import diagnosis, releases
@@ -21,7 +20,7 @@ from skep.explain.jobs import diagnose
 from skep.explain.series import has_other_protocols
 from skep.explain.services import Finding
 from skep.explain.stack_diagnosis import StackDiagnosis
-from skep.ui import backfill, operations, output, stacks
+from skep.ui import backfill, operations, output, rotation, stacks
 from skep.ui.accounts import compute
 from skep.ui.calls import BadRequest, Params, Read, optional_int, require_str
 from skep.ui.core import viewmodels
@@ -262,7 +261,8 @@ async def file(cluster: Cluster, params: Params) -> dict[str, object]:
     """Return a config or secret and the services that use it. Secret data is never included."""
     if params.get("is_secret"):
         secret = await cluster.secrets.get(require_str(params, "ref"))
-        return {"services": secret.services, "labels": dict(secret.labels)}
+        rotate = rotation.list_offers(secret)
+        return {"services": secret.services, "labels": dict(secret.labels), "rotate": rotate}
     view = await cluster.configs.get(require_str(params, "ref"))
     data, spec = view.config.spec.data, view.config.spec
     return {
@@ -271,25 +271,6 @@ async def file(cluster: Cluster, params: Params) -> dict[str, object]:
         "content": data[:MAX_CONTENT_BYTES].decode(errors="replace"),
         "size": len(data),
     }
-
-
-async def images(cluster: Cluster, params: Params) -> list[dict[str, object]]:
-    """Return the images in the built-in registry and the nodes that store them."""
-    names = {str(node.id): node.name for node in await cluster.nodes.list()}
-    users = image_users(view.service.spec for view in await cluster.services.list())
-    return [
-        {
-            "name": f"{image.name}:{image.tag}" if image.tag else image.name,
-            "digest": image.digest,
-            "size": image.size_bytes,
-            "pushed": image.pushed_at_ns // SECOND_NS,
-            "nodes": sorted(
-                names.get(replica.node_id, "") for replica in image.copies if replica.is_complete
-            ),
-            "services": users.get(image.id, ()),
-        }
-        for image in await cluster.images.list()
-    ]
 
 
 async def history(cluster: Cluster, params: Params) -> dict[str, object]:
@@ -321,7 +302,6 @@ async def history(cluster: Cluster, params: Params) -> dict[str, object]:
 
 READS = (
     Read("history", "Control/GetHistory", history),
-    Read("images", "Control/ListImages", images),
     Read("lines", "Control/ReadLogs", output.read_context),
     Read("past", "Control/Watch", backfill.read_steps),
     Read("service", "Control/GetService", service),

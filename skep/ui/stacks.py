@@ -265,7 +265,8 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
         yield "no service will change"
 
 
-def _removes_services(plan: PlanStackResponse) -> bool:
+def removes_services(plan: PlanStackResponse) -> bool:
+    """Return whether a deploy removes a service."""
     return any(service.change is PlannedChange.REMOVE for service in plan.services)
 
 
@@ -283,6 +284,16 @@ def _describe_storage(
     specs: Sequence[ServiceSpec], nodes: Sequence[Node], volumes: Sequence[Volume]
 ) -> list[str]:
     return [*placement_notes(specs, specs, volumes, nodes), *anonymous_volume_notes(specs, ())]
+
+
+async def describe_plan(cluster: Cluster, plan: PlanStackResponse) -> list[str]:
+    """Return the effects of a deploy on services, data and routes."""
+    routes = await route_warnings(cluster, (item.new for item in plan.services if item.new))
+    return [
+        *_describe_effects(plan),
+        *await _read_storage_notes(cluster, plan),
+        *(line.removeprefix("skep: warning: ") for line in routes),
+    ]
 
 
 async def _check_permission(cluster: Cluster, stack: str) -> None:
@@ -314,16 +325,11 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
     plan = await send(cluster.stacks.plan)
     services = await compute(_describe_services, plan)
     prune = " --prune" if should_prune else ""
-    routes = await route_warnings(cluster, stack.spec.services)
     return Plan(
-        effects=(
-            *_describe_effects(plan),
-            *await _read_storage_notes(cluster, plan),
-            *(line.removeprefix("skep: warning: ") for line in routes),
-        ),
+        effects=tuple(await describe_plan(cluster, plan)),
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
         redefines=stack.spec.name,
-        is_dangerous=_removes_services(plan),
+        is_dangerous=removes_services(plan),
         details={"stack": stack.spec.name, "services": services, "warnings": warnings},
         apply=lambda: send(cluster.stacks.deploy),
     )
@@ -367,7 +373,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         ),
         command=rollback_command(stack.name, target or 0),
         redefines=stack.name,
-        is_dangerous=_removes_services(plan) or bool(downgrades),
+        is_dangerous=removes_services(plan) or bool(downgrades),
         # The user has confirmed the effects above, including the warning.
         apply=lambda: cluster.stacks.rollback(
             stack.id, target, force=bool(downgrades), undo_from=undo_from

@@ -15,7 +15,7 @@ from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.image_checks import CHECKS_OFF, ImageState, ImageStatus
 from skep.domain.spec.service import RunSpec
 from skep.explain.auto_updates import describe_auto_update
-from skep.explain.image_checks import describe_details, get_label
+from skep.explain.image_checks import SEVERITIES, describe_details, get_label
 from skep.explain.text import ago, join_names, pluralize, to_seconds
 from skep.listing.fields import Field, Fields
 
@@ -27,7 +27,6 @@ class _Row(NamedTuple):
     update: AutoUpdateStatus | None
 
 
-_SEVERITIES = {"up to date": "good", "outdated": "busy", "unknown": "bad"}
 _FIELDS: Fields[_Row] = (
     Field("service", "SERVICE", lambda row: row.name),
     Field("image", "IMAGE", lambda row: row.run.image),
@@ -36,7 +35,7 @@ _FIELDS: Fields[_Row] = (
         "",
         "STATUS",
         lambda row: get_label(row.status),
-        severity=lambda row: _SEVERITIES.get(get_label(row.status), ""),
+        severity=lambda row: SEVERITIES.get(get_label(row.status), ""),
     ),
     Field(
         "checked",

@@ -1,9 +1,14 @@
 // The stacks that follow a Git repository: their marks on the overview, and the section on a stack's page.
 
+import { query } from "./api.js";
 import { age, byName, el, fill, pluralize, setText } from "./dom.js";
+import { buttons } from "./forms.js";
+import { poll } from "./page.js";
 
 // With more stacks than this, the overview only counts those that are up to date.
 const MARK_LIMIT = 6;
+// A change of the state reloads the offers at once.
+const OFFERS_INTERVAL_MS = 60_000;
 const RANKS = { bad: 0, busy: 1, good: 2 };
 
 const state = (git) => el("span", { data: { look: git.look }, title: git.messages?.join("\n") }, el("span", { class: "words" }, git.words));
@@ -38,18 +43,27 @@ export function gitOverview(live) {
   return { element, update };
 }
 
+/** Creates the button that makes a new stack follow a repository. */
+export function followButton() {
+  const element = el("div");
+  query("following").then(({ offers }) => fill(element, buttons(offers)), (error) => fill(element, error.message));
+  return element;
+}
+
 /** Creates the section of a stack's page. The caller must call `close`. */
 export function gitDetails(live, name) {
   const element = el("section", { class: "git", "aria-label": "Deploys from Git" });
   const polled = el("span");
+  const controls = el("div");
+  const offers = poll(controls, "following", { ref: name }, (data) => buttons(data.offers), OFFERS_INTERVAL_MS);
   function showAge() {
     const time = live.named("git", name)?.polled;
     setText(polled, time ? `${age(time)} ago` : "none");
   }
   function update() {
     const git = live.named("git", name);
-    element.hidden = !git;
-    if (!git) return fill(element);
+    offers.refresh();
+    if (!git) return fill(element, controls);
     const facts = [
       ["State", state(git)],
       ["Follows", git.source],
@@ -60,12 +74,16 @@ export function gitDetails(live, name) {
     showAge();
     fill(
       element,
-      el("h2", {}, "Deploys from Git"),
+      el("div", { class: "heading" }, el("h2", {}, "Deploys from Git"), controls),
       el("dl", { class: "facts" }, facts.map(([title, value]) => el("div", {}, el("dt", {}, title), el("dd", {}, value)))),
       (git.messages ?? []).map((text) => el("p", { class: git.look === "bad" ? "problem" : null }, text)),
     );
   }
   const timer = setInterval(showAge, 1000);
   update();
-  return { element, update, close: () => clearInterval(timer) };
+  function close() {
+    clearInterval(timer);
+    offers.close();
+  }
+  return { element, update, close };
 }

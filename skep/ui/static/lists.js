@@ -1,10 +1,10 @@
 // List pages, and the simple detail pages for networks, configs and secrets.
 
 import { REFRESH_DELAY_MS, query, createLoader } from "./api.js";
-import { action, change, edit } from "./forms.js";
+import { action, buttons, change, edit } from "./forms.js";
 import { sortTasks } from "./cells.js";
 import { age, byName, el, fill, setText, size } from "./dom.js";
-import { gitMark } from "./git.js";
+import { followButton, gitMark } from "./git.js";
 import { summarizeTasks, nodeStatus } from "./nodes.js";
 import { dataTable, linkTo, linksTo } from "./page.js";
 
@@ -74,7 +74,7 @@ const createButton = (may, title, params) => {
 };
 /** The create buttons shown above each list. */
 const CREATE_BUTTONS = {
-  stacks: (may) => (may.includes("deploy") ? el("a", { href: "/deploy" }, "Deploy a stack file") : null),
+  stacks: (may) => [may.includes("deploy") ? el("a", { href: "/deploy" }, "Deploy a stack file") : null, followButton()],
   files: (may) => [createButton(may, "Create a config", {}), createButton(may, "Create a secret", { is_secret: true })],
 };
 
@@ -111,15 +111,6 @@ function fetchedList(title, what, heads, row) {
   };
 }
 
-export const images = fetchedList("Images in the built-in registry", "images", ["Image", "Digest", "Size", "Pushed", "Nodes", "Used by"], (image) => [
-  image.name,
-  image.digest.slice(0, 19),
-  size(image.size),
-  `${age(image.pushed)} ago`,
-  image.nodes.join(", ") || "none",
-  linksTo("service", image.services),
-]);
-
 /** Returns a detail view that fetches its object and refetches it after changes. */
 function detailPage(kind, title, read) {
   return (main, live, ref) => {
@@ -153,6 +144,7 @@ export const file = detailPage("file", "Configs and secrets", async (live, ref) 
   const details = await query("file", isSecret ? { ref, is_secret: 1 } : { ref });
   return [
     el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
+    buttons(details.rotate),
     details.services.length ? null : el("div", { class: "buttons" }, action(live.me.may, "Remove", "remove-file", () => change("Remove", "remove-file", { ref, is_secret: isSecret }))),
     isSecret
       ? el("p", { class: "summary" }, "Only tasks that use this secret can read it.")

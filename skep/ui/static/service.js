@@ -3,6 +3,7 @@
 import { finding } from "./advice.js";
 import { query, createLoader } from "./api.js";
 import { action, change, edit, showLines } from "./forms.js";
+import { canaryView } from "./canary.js";
 import { STATE_LABELS } from "./cells.js";
 import { age, pluralize, el, fill, setText, size, table } from "./dom.js";
 import { charts } from "./charts.js";
@@ -30,10 +31,12 @@ export function service(main, live, ref) {
   const attributes = el("dl", { class: "facts" });
   const settings = el("pre", { class: "file", tabindex: 0, "aria-label": "Settings" });
   const parts = el("nav", { "aria-label": "On this page", class: "parts" });
-  const usage = charts([["services", ref], ["hosts", ref], ["protocols", ref], ["revisions", ref], ["ports", ref]]);
+  const usage = charts([["services", ref], ["hosts", ref], ["protocols", ref], ["ports", ref]]);
+  const canary = canaryView(live, ref);
   fill(
     main,
     el("section", { class: "headline" }, title, status, actions, problem, parts),
+    canary.element,
     findings,
     el("section", { "aria-label": "Details" }, attributes),
     autoscaling,
@@ -91,10 +94,12 @@ export function service(main, live, ref) {
     const id = live.named("service", ref)?.id;
     const isRelevant = (update) => update.id === id || (update.kind === "task" && (update.now ?? update.before).service === id);
     if (changes.some(isRelevant)) loader.refresh();
+    if (changes.some((update) => update.id === id)) canary.update();
   };
   update.close = () => {
     loader.close();
     usage.close();
+    canary.close();
     logs?.close();
   };
   return update;

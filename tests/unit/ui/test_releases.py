@@ -1,0 +1,173 @@
+"""Tests for comparing canaries, updating images, following repositories and rotating secrets."""
+
+from __future__ import annotations
+
+import asyncio
+from math import nan
+from typing import Any
+
+import pytest
+
+from skep import client
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.history import GetHistoryResponse, Series
+from skep.domain.rows.git import GitSource
+from skep.domain.rows.objects import Secret
+from skep.domain.rows.users import UserRole
+from skep.ui.calls import BadRequest
+from skep.ui.changes import plan_or_apply
+from skep.ui.core import comparison
+from tests.support.inprocess.cluster import ADDRESSES
+from tests.support.inprocess.shell import Shell
+from tests.support.ui import list_offers, plan_and_apply, read_page
+from tests.unit.manager.controllers.git.following import Following, compose
+
+STACK = """
+services:
+  web:
+    image: app:1
+    secrets: [key]
+    pre_start: [{command: migrate}]
+  api:
+    image: app:1
+    environment: {KEY: '{{secret "key"}}'}
+  other: {image: app:1}
+secrets: {key: %s}
+"""
+CANARY = """
+services:
+  web:
+    image: app:%d
+    x-http: {host: shop.example.org, port: 80}
+    deploy: {update_config: {x-canary: {share: 10%%}}}
+"""
+
+
+def do(name: str, /, **params: object) -> dict[str, Any]:
+    return asyncio.run(plan_and_apply(client.connect(ADDRESSES), name, **params))
+
+
+def read(name: str, role: UserRole = UserRole.ADMIN, /, **params: object) -> Any:
+    return asyncio.run(read_page(client.connect(ADDRESSES), name, role, **params))
+
+
+def deploy(shell: Shell, text: str, name: str = "shop") -> None:
+    assert shell.skep(f"stack deploy -c {shell.file(text)} {name}") == 0, shell.err
+
+
+def read_secrets(shell: Shell, service: str) -> dict[str, bytes]:
+    data = {str(row.id): row.spec.data for row in shell.cluster.all(Secret)}
+    uses = shell.cluster.service(service).spec.task.run.secrets
+    return {use.target or use.name: data[use.id] for use in uses}
+
+
+def test_rotation_is_one_release_that_a_rollback_undoes(shell: Shell) -> None:
+    shell.file("old", "key")
+    deploy(shell, STACK % "{file: key}")
+    other = shell.cluster.service("shop_other").revision
+    for ref, value in (("shop_key", "hunter2"), ("shop_key-2", "hunter3")):
+        plan = do("rotate-secret", ref=ref, data=value)
+        assert value not in str(plan)
+        assert "will undo this" in plan["effects"][0]
+        assert shell.skep("service wait -p shop") == 0, shell.err
+        for name in ("shop_web", "shop_api", "shop_web-pre-start-1"):
+            assert read_secrets(shell, name) == {"key": value.encode()}
+    assert shell.cluster.service("shop_other").revision == other
+    with pytest.raises(BadRequest, match="already has this value"):
+        do("rotate-secret", ref="shop_key-3", data="hunter3")
+    assert shell.skep("rollback -p shop") == 0, shell.err
+    assert read_secrets(shell, "shop_web") == read_secrets(shell, "shop_api") == {"key": b"hunter2"}
+
+
+def test_rotation_of_an_external_secret_reaches_all_users(shell: Shell) -> None:
+    assert shell.skep(f"secret create key {shell.file('old', 'key')}") == 0
+    deploy(shell, STACK % "{external: true}")
+    assert shell.skep("service create --name alone --engine docker --secret key app:1") == 0, (
+        shell.err
+    )
+    assert list_offers(read("file", UserRole.VIEWER, ref="key", is_secret=1)) == []
+    assert "refer to key-v2" in do("rotate-secret", ref="key", data="new")["effects"][0]
+    for name in ("alone", "shop_api"):
+        assert read_secrets(shell, name) == {"key": b"new"}
+    # The stack is still being updated, so the service outside of it must not change either.
+    with pytest.raises(client.FailedPrecondition, match="is being updated"):
+        do("rotate-secret", ref="key-v2", data="newer")
+    assert sorted(row.name for row in shell.cluster.all(Secret)) == ["key", "key-v2"]
+    assert shell.skep("service rollback alone") == 0, shell.err
+    assert read_secrets(shell, "alone") == {"key": b"old"}
+
+
+def test_follow_confirms_the_commit_that_was_shown(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = Following(shell, monkeypatch)
+    shop.git.push({"compose.yaml": compose()})
+    url = "https://git.example.com/shop"
+    params = {"name": "shop", "url": url, "access": "token", "password": "hunter2"}
+    plan = asyncio.run(plan_or_apply(client.connect(ADDRESSES), "follow", params))
+    shop.git.push({"compose.yaml": compose("v2")})
+    confirmed = {**params, "is_confirmed": True, "digest": plan["digest"]}
+    asyncio.run(plan_or_apply(client.connect(ADDRESSES), "follow", confirmed))
+    assert not shell.cluster.all(GitSource)
+    plan = do("follow", **params)
+    assert "hunter2" not in str(plan)
+    assert plan["result"]["text"]
+    shop.wait_for("following")
+    assert shell.skep("service update -d --env-add A=1 shop_web") == 0
+    assert list_offers(read("following", ref="shop"))[0]["label"] == "Resume"
+    assert not do("resume-following", name="shop")["result"]["text"]
+    shop.wait_for("following")
+    do("unfollow", name="shop")
+    assert not shell.cluster.all(GitSource)
+
+
+def test_only_admins_are_offered_privileged_commits(shell: Shell) -> None:
+    for role in (UserRole.ADMIN, UserRole.DEPLOYER):
+        (offer,) = list_offers(read("following", role))
+        names = [field["name"] for field in offer["fields"]]
+        assert ("privileged" in names) == (role is UserRole.ADMIN)
+
+
+def test_too_little_data_is_not_a_rate(shell: Shell) -> None:
+    deploy(shell, CANARY % 1)
+    assert read("canary", ref="shop_web") == {}
+    deploy(shell, CANARY % 2)
+    page = read("canary", ref="shop_web")
+    assert [offer["label"] for offer in list_offers(page)] == ["Promote", "Abort"]
+    assert [side["error_ratio"] for side in page["sides"]] == [None, None]
+    service = shell.cluster.service("shop_web")
+    assert service.update is not None
+    points = {
+        # The first point is from the stable revision's own release.
+        (1, "requests"): (900, 20, 20, 20),
+        (1, "errors"): (900, 0, 0, 0.4),
+        (2, "requests"): (nan, nan, 1, 1),
+        (2, "errors"): (nan, nan, 0, 0),
+    }
+    history = GetHistoryResponse(
+        first_at_s=service.update.started_at_ns // SECOND_NS - 5,
+        step_s=5,
+        series=tuple(
+            Series(name=f"shop_web revision {revision}", measure=measure, points=values)
+            for (revision, measure), values in points.items()
+        ),
+    )
+    new, stable = (comparison.build_side(service, number, history, history) for number in (2, 1))
+    assert (new.share, new.requests, new.error_ratio) == (10, 10, None)
+    assert (stable.share, stable.requests, stable.error_ratio) == (90, 200, 0.01)
+    assert "Too little data" in comparison.describe_gap(service, new, stable, history)
+    assert not comparison.describe_gap(service, replace(new, requests=300), stable, history)
+
+
+def test_image_update_warns_of_storage(shell: Shell) -> None:
+    deploy(shell, "services: {db: {image: 'db:1', volumes: ['data:/d']}}\nvolumes: {data: {}}")
+    before = shell.cluster.service("shop_db").spec.task.run.image_digest
+    with pytest.raises(BadRequest, match="no longer an update"):
+        do("update-image", ref="shop_db", image="db:1")
+    shell.cluster.agents.image_builds += 1
+    do("check-images")
+    (offer,) = list_offers(read("images")["services"])
+    plan = do("update-image", **offer["params"])
+    assert plan["is_dangerous"]
+    assert "has storage" in plan["effects"][0]
+    assert shell.cluster.service("shop_db").spec.task.run.image_digest != before
