@@ -5,10 +5,19 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from typing import TypeVar, TypeVarTuple
+from typing import NamedTuple, TypeVar, TypeVarTuple
+
+from skep.domain.identity import IssuedIdentity
 
 Arguments = TypeVarTuple("Arguments")
 T = TypeVar("T")
+
+
+class LoginUrl(NamedTuple):
+    """A single-use link to the web UI. A path is relative to this server."""
+
+    url: str
+    lifetime_s: int
 
 
 class Account:
@@ -45,6 +54,13 @@ class Account:
     async def compute(self, function: Callable[..., T], *arguments: object) -> T:
         """Run a pure function that is usually fast but can be slow for a large spec."""
         return function(*arguments)
+
+    async def create_login_link(self, issued: IssuedIdentity, key: bytes) -> LoginUrl | None:
+        """Request a link as the holder of credentials that this request has just been issued.
+
+        Returns None if the server cannot act as another user. Raises ClientError or OSError.
+        """
+        return None
 
 
 current_account: ContextVar[Account] = ContextVar("current_account")

@@ -14,6 +14,7 @@ Params = Mapping[str, object]
 """Request parameters, including the server-supplied `at` (see `skep.ui.users.Authenticator`).
 
 A read also receives the user's `role`, so that it can omit the calls that would be denied.
+The user's name is `caller`.
 """
 
 NO_BODY_BYTES = 1024
@@ -74,6 +75,8 @@ class Result(Struct, frozen=True, kw_only=True):
     """What the dialog shows once a change is applied. `Plan.apply` may return it."""
 
     notes: tuple[str, ...] = ()
+    link: str = ""
+    """A URL to pass on to another user. A path is relative to this server."""
     text: str = ""
     """Text to copy, such as a key. It is shown only this once."""
     filename: str = ""

@@ -1,11 +1,10 @@
-"""The operation, backup and notification pages. Managers limit their data to the user's stacks."""
+"""The Operations page. Managers limit its data to the user's stacks."""
 
 from __future__ import annotations
 
 from skep.client import Cluster
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.users import UserRole
-from skep.explain.notifications import PAUSED, describe_channel, describe_delivery
 from skep.explain.operations import describe_status, display_id
 from skep.explain.rebalance import describe_plan, describe_skipped
 from skep.explain.releases import format_author
@@ -96,37 +95,6 @@ def _require_kind(params: Params) -> OperationKind:
         if kind.value == require_str(params, "kind"):
             return kind
     raise BadRequest("invalid kind: the web UI cannot start this operation")
-
-
-async def notifications(cluster: Cluster, params: Params) -> dict[str, object]:
-    """Return the channels, the open incidents and the recent notifications."""
-    status = await cluster.notifications.status()
-    return {
-        "warnings": [PAUSED] if status.is_paused else [],
-        "channels": [
-            {
-                "name": channel.id,
-                "kind": channel.kind,
-                "delivered": to_seconds(channel.delivered_at_ns),
-                "pending": status.count_pending(channel.id),
-                "status": describe_channel(status, channel),
-            }
-            for channel in status.channels
-        ],
-        "incidents": [
-            {"title": row.title, "created": to_seconds(row.created_at_ns)}
-            for row in status.incidents
-        ],
-        "notifications": [
-            {
-                "title": row.title,
-                "body": row.body,
-                "created": to_seconds(row.created_at_ns),
-                "status": ("bad" if row.pending or row.abandoned else "", describe_delivery(row)),
-            }
-            for row in status.notifications
-        ],
-    }
 
 
 _MODE = Field(name="mode", label="Automatic rebalancing", kind="select", options=("on", "off"))

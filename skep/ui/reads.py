@@ -310,5 +310,4 @@ READS = (
     Read("network", "Control/DiagnoseNetwork", network),
     Read("file", "Control/GetConfig", file),
     Read("operations", "Control/ListOperations", operations.operations),
-    Read("notifications", "Control/GetNotifications", operations.notifications),
 )

@@ -7,11 +7,13 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import TypeVar
 
-from skep.domain.identity import Caller
+from skep.domain.base import replace
+from skep.domain.identity import Caller, IssuedIdentity
 from skep.errors import BudgetExceeded
-from skep.manager.api.webui.client import calling_as
+from skep.identity.certificates import read_caller
+from skep.manager.api.webui.client import calling_as, connect
 from skep.manager.api.webui.context import WebUiContext
-from skep.ui.accounts import Account
+from skep.ui.accounts import Account, LoginUrl
 
 T = TypeVar("T")
 
@@ -24,6 +26,7 @@ class ManagerAccount(Account):
     """An `Account` that applies the manager's authorization and resource limits."""
 
     def __init__(self, context: WebUiContext, caller: Caller) -> None:
+        self._env = context.env
         self._service = context.service
         self._sandbox = context.env.sandbox
         self._caller = caller
@@ -68,3 +71,9 @@ class ManagerAccount(Account):
             return self._sandbox.run_limited(INLINE_LIMIT_S, partial(function, *arguments))
         except BudgetExceeded:
             return await self.parse(function, *arguments)
+
+    async def create_login_link(self, issued: IssuedIdentity, key: bytes) -> LoginUrl:
+        """Request a link to this manager as the holder of a certificate that was just issued."""
+        caller = replace(read_caller(issued.certificate), address=self._caller.address)
+        link = await connect(self._env, self._service, caller).users.create_login_link()
+        return LoginUrl(f"/#login={link.token}", link.lifetime_s)

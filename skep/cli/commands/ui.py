@@ -13,6 +13,7 @@ import signal
 import socket
 import ssl
 import sys
+import tempfile
 import threading
 import webbrowser
 from collections.abc import Awaitable
@@ -27,11 +28,12 @@ from skep.cli.parser.events import UIOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.domain.address import WEB_UI_PORT, is_loopback, parse_address, web_ui_url
+from skep.domain.identity import IssuedIdentity
 from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.users import FIRST_ADMIN, UserRole
 from skep.explain.text import pluralize
-from skep.identity.adapters.credentials import read_identity_metadata
-from skep.ui.accounts import Account
+from skep.identity.adapters.credentials import read_identity_metadata, write_identity
+from skep.ui.accounts import Account, LoginUrl
 from skep.ui.users import User
 
 # A fixed address keeps bookmarks working across restarts.
@@ -50,10 +52,31 @@ class _Links(NamedTuple):
 
 
 class _ClusterInfo(NamedTuple):
-    """The cluster's title in the web UI, and the CLI flags that select the cluster."""
+    """The cluster's title in the web UI, the CLI flags that select it, and its managers."""
 
     title: str
     cluster_flags: str
+    addresses: tuple[str, ...]
+
+
+class _LocalAccount(Account):
+    """An account without limits. `addresses` are the managers that this process connects to."""
+
+    def __init__(self, addresses: tuple[str, ...]) -> None:
+        self._addresses = addresses
+
+    async def create_login_link(self, issued: IssuedIdentity, key: bytes) -> LoginUrl:
+        """Return a link to a manager's web UI, because this server admits only one user."""
+        from skep.client.adapters.grpc import client_env
+
+        # The transport reads its credentials from a directory.
+        with tempfile.TemporaryDirectory(dir=os.environ.get("XDG_RUNTIME_DIR")) as directory:
+            write_identity(Path(directory), issued, key)
+            env, deadline_s = client_env(directory), session.CALL_DEADLINE_S
+            async with client.connect(self._addresses, env=env, deadline_s=deadline_s) as cluster:
+                link = await cluster.users.create_login_link()
+                host = parse_address((*(await cluster.info()).managers, *self._addresses)[0])[0]
+        return LoginUrl(f"{web_ui_url(host)}/#login={link.token}", link.lifetime_s)
 
 
 class _LocalAuthenticator:
@@ -62,9 +85,10 @@ class _LocalAuthenticator:
     command = "skep ui"
 
     def __init__(
-        self, links: _Links, port: int, user: User, cluster: Cluster, at: str = ""
+        self, links: _Links, port: int, user: User, cluster: Cluster, info: _ClusterInfo
     ) -> None:
-        self.at = at
+        self.at = info.cluster_flags
+        self._account = _LocalAccount(info.addresses)
         self._links = links
         self._port = port
         self._user = user
@@ -90,7 +114,7 @@ class _LocalAuthenticator:
         return self._cluster
 
     def account_for(self, user: User) -> Account:
-        return Account()
+        return self._account
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
         await work
@@ -111,7 +135,7 @@ def ui(options: UIOptions) -> None:
     sock, links = _listen(options.port), _Links(secrets.token_hex(16), secrets.token_hex(16))
     # The URL fragment stays in the browser and is not sent with requests.
     address = f"http://{HOST}:{sock.getsockname()[1]}/#login="
-    info = _ClusterInfo(title, contextfile.cluster_flags(options))
+    info = _ClusterInfo(title, contextfile.cluster_flags(options), addresses)
     # Ctrl-C is the normal way to stop the server.
     with contextlib.suppress(KeyboardInterrupt):
         print(address + links.printed, flush=True)
@@ -121,7 +145,7 @@ def ui(options: UIOptions) -> None:
             threading.Thread(
                 target=webbrowser.open, args=(address + links.browser,), daemon=True
             ).start()
-        asyncio.run(_serve(addresses, identity, info, sock, links))
+        asyncio.run(_serve(identity, info, sock, links))
 
 
 def _tokens_match(actual: str, expected: str) -> bool:
@@ -166,13 +190,7 @@ def _user(identity: str) -> User:
     return User(name=subject.name, role=UserRole(subject.role.value))
 
 
-async def _serve(
-    addresses: tuple[str, ...],
-    identity: str,
-    info: _ClusterInfo,
-    sock: socket.socket,
-    links: _Links,
-) -> None:
+async def _serve(identity: str, info: _ClusterInfo, sock: socket.socket, links: _Links) -> None:
     # Import lazily, because the module records the ID of the importing process and commands may run
     # in a forked child.
     from skep.client.adapters.grpc import client_env
@@ -182,15 +200,14 @@ async def _serve(
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    async with client.connect(addresses, env=env, deadline_s=session.CALL_DEADLINE_S) as cluster:
+    deadline_s = session.CALL_DEADLINE_S
+    async with client.connect(info.addresses, env=env, deadline_s=deadline_s) as cluster:
         follower = Follower(cluster, env, info.title)
         # Read the cluster state while the server module loads.
         follower.leave(follower.join())
         module = await asyncio.to_thread(importlib.import_module, "skep.ui.adapters.server")
         port = sock.getsockname()[1]
-        authenticator = _LocalAuthenticator(
-            links, port, _user(identity), cluster, info.cluster_flags
-        )
+        authenticator = _LocalAuthenticator(links, port, _user(identity), cluster, info)
         server = module.Server(env, lambda _: contextlib.nullcontext(follower), authenticator)
         await server.start(sock, frozenset(f"http://{host}:{port}" for host in (HOST, "localhost")))
         await stop.wait()

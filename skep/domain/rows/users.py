@@ -14,6 +14,11 @@ from skep.domain.rows.objects import Object
 # The initial user of a new cluster. Until its first rotation, any certificate with this name is
 # accepted, because the certificate predates the database.
 FIRST_ADMIN = "admin"
+ROOT_USER = "@root"
+"""The deployer to which root on a manager's machine delegates. It is not a valid user name.
+
+It has a row only while an admin has changed its limits, and never a certificate.
+"""
 STACKS_PATTERN = re.compile(r"[A-Za-z0-9_.*?\[\]!-]{1,128}")
 """Matches a glob pattern for stack names, such as "shop-*"."""
 IMAGES_PATTERN = re.compile(r"[a-z0-9_.*?\[\]!/-]{1,255}")

@@ -321,7 +321,8 @@ class Server:
 
     async def _handle_read(self, request: web.Request) -> web.StreamResponse:
         """Handle a read request."""
-        user, params = request[USER], {**request.query, "at": self._authenticator.at}
+        user = request[USER]
+        params = {**request.query, "at": self._authenticator.at, "caller": user.name}
         cluster, name = self._authenticator.cluster_for(user), request.match_info["what"]
         changes = await _import_changes()
         async with current_account.get().build_response():

@@ -1,5 +1,6 @@
 // Application shell: login, the navigation bar, and routing.
 
+import { hosts, notifications, users } from "./admin.js";
 import { backups } from "./backups.js";
 import { deploy } from "./deploy.js";
 import { el, fill, focusHeading, restoreFocus, focusKey, setText } from "./dom.js";
@@ -11,7 +12,7 @@ import { images } from "./images.js";
 import { file, list, network } from "./lists.js";
 import { service } from "./service.js";
 import { node } from "./node.js";
-import { notifications, operations } from "./operations.js";
+import { operations } from "./operations.js";
 import { search } from "./search.js";
 import { stack } from "./stack.js";
 import { terminal } from "./terminal.js";
@@ -34,7 +35,9 @@ const VIEWS = {
   images,
   operations,
   backups,
+  hosts,
   notifications,
+  users,
   terminal,
   deploy,
   wall,

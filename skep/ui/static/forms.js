@@ -150,11 +150,13 @@ function finish({ goto }) {
 /** Shows a `Result` (see skep/ui/calls.py). */
 function showResult(title, result) {
   const { notes, text, filename, acknowledgment, on_acknowledged: record } = result;
+  const link = result.link && new URL(result.link, location.href).href;
   let isTaken = false;
   const take = () => (isTaken = true);
   const saved = acknowledgment ? renderField({ name: "saved", label: acknowledgment, kind: "checkbox", is_required: true }) : null;
   const content = [
     el("div", { class: "effects" }, notes.map(planLine)),
+    link ? el("div", { class: "command" }, el("code", {}, link), copyButton(link)) : null,
     text ? [el("pre", { class: "file result", tabindex: 0 }, text), el("div", { class: "buttons" }, copyButton(text, take), filename ? downloadButton(text, filename, take) : null)] : null,
     saved?.element,
   ];

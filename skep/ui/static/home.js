@@ -7,6 +7,7 @@ import { query, createLoader } from "./api.js";
 import { action, change, edit } from "./forms.js";
 import { gitOverview, isNews } from "./git.js";
 import { nodeView } from "./map.js";
+import { setupChecklist } from "./setup.js";
 import { timeline } from "./timeline.js";
 
 // Services with more tasks than this show only a count.
@@ -22,9 +23,11 @@ export function home(main, live) {
   const services = serviceTable(live, nodes.focus);
   const events = timeline(live);
   const git = gitOverview(live);
+  const setup = setupChecklist(live);
   fill(
     main,
     el("section", { class: "headline" }, headline, summary),
+    setup.element,
     git.element,
     el(
       "div",
@@ -53,6 +56,7 @@ export function home(main, live) {
   update(null);
   update.close = () => {
     main.classList.remove("past");
+    setup.close();
     services.close();
     events.close();
   };

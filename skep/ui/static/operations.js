@@ -1,7 +1,7 @@
-// The pages for operations, backups and notifications.
+// The page for operations.
 
 import { el } from "./dom.js";
-import { change, showLines } from "./forms.js";
+import { change } from "./forms.js";
 import { ago, linkTo, polledPage, section, status } from "./page.js";
 
 const OPERATIONS_POLL_INTERVAL_MS = 1000;
@@ -32,24 +32,3 @@ export const operations = polledPage(
   ],
   { intervalMs: OPERATIONS_POLL_INTERVAL_MS },
 );
-
-export const notifications = polledPage("Notifications", "notifications", (data) => [
-  section(
-    "Channels",
-    ["Channel", "Kind", "Last delivery", "Pending", "Status"],
-    data.channels.map((row) => [row.name, row.kind, ago(row.delivered), String(row.pending), status(row.status)]),
-    "Failures are not reported until you add a channel with 'skep notify add URL'.",
-  ),
-  section("Open incidents", ["Incident", "Reported"], data.incidents.map((row) => [status(["bad", row.title]), ago(row.created)]), "There are no open incidents."),
-  section(
-    "Recent notifications",
-    ["Notification", "Created", "Delivery", ""],
-    data.notifications.map((row) => [
-      row.title,
-      ago(row.created),
-      status(row.status),
-      el("button", { class: "small", on: { click: () => showLines(row.title, row.body.split("\n")) } }, "Show message"),
-    ]),
-    "No notifications have been sent.",
-  ),
-]);

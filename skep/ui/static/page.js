@@ -78,7 +78,7 @@ export function polledPage(title, endpoint, render, { intervalMs, params = () =>
   };
 }
 
-/** Renders a warning, which is a string, or {text, offers} if it has a remedy. */
+/** Renders a warning, which is a string, or {text, offers, service} if it has a remedy or a service to inspect. */
 export function warning(item) {
-  return el("div", { class: "finding message" }, el("p", {}, item.text ?? item), buttons(item.offers));
+  return el("div", { class: "finding message" }, el("p", {}, item.text ?? item, item.service ? ["; see ", linkTo("service", item.service)] : null), buttons(item.offers));
 }

@@ -9,10 +9,11 @@ from typing import Any, cast
 
 import pytest
 
-from skep.cli.commands.ui import HOST, _Links, _LocalAuthenticator
+from skep.cli.commands.ui import HOST, _ClusterInfo, _Links, _LocalAuthenticator
 from skep.domain.rows.users import UserRole
 from skep.ui.users import User
 
+INFO = _ClusterInfo("lab", "", ())
 LINKS = _Links("printed", "browser")
 ANNA = User(name="anna", role=UserRole.ADMIN)
 NOBODY = 65534
@@ -25,7 +26,9 @@ def log_in(authenticator: _LocalAuthenticator, token: str, server: socket.socket
 
 def test_browser_link_works_once_and_printed_link_is_reusable() -> None:
     with socket.create_server((HOST, 0)) as server:
-        authenticator = _LocalAuthenticator(LINKS, server.getsockname()[1], ANNA, cast(Any, None))
+        authenticator = _LocalAuthenticator(
+            LINKS, server.getsockname()[1], ANNA, cast(Any, None), INFO
+        )
         key = log_in(authenticator, "browser", server)
         assert key is not None
         assert authenticator.user_of(key, HOST) == ANNA
@@ -44,7 +47,9 @@ def test_browser_link_works_once_and_printed_link_is_reusable() -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 def test_other_local_users_cannot_use_the_browser_link() -> None:
     with socket.create_server((HOST, 0)) as server:
-        authenticator = _LocalAuthenticator(LINKS, server.getsockname()[1], ANNA, cast(Any, None))
+        authenticator = _LocalAuthenticator(
+            LINKS, server.getsockname()[1], ANNA, cast(Any, None), INFO
+        )
         os.seteuid(NOBODY)
         try:
             client = socket.create_connection(server.getsockname())

@@ -10,6 +10,7 @@ from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.rows.authority import Authority, Certificate, identity_id
 from skep.domain.rows.users import (
     IMAGES_PATTERN,
+    ROOT_USER,
     STACKS_PATTERN,
     CreateUserRequest,
     RenewUserRequest,
@@ -23,7 +24,6 @@ from skep.errors import CallError, Code, Rejected
 from skep.identity import authority
 from skep.identity.certificates import key_digest, read_caller
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
-from skep.manager.database.store.core.authors import ROOT_USER
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity.core.joining import record_certificate

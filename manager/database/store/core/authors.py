@@ -12,7 +12,7 @@ import re
 from skep.domain.base import ClusterId, replace
 from skep.domain.identity import Caller, Delegation, Identity, Role
 from skep.domain.principal import CLUSTER_PRINCIPAL, UNKNOWN_PRINCIPAL, Principal
-from skep.domain.rows.users import AuditEntry, User, UserRole
+from skep.domain.rows.users import ROOT_USER, AuditEntry, User, UserRole
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -24,12 +24,6 @@ SCHEDULE = "schedule"
 
 UNKNOWN_USER = UNKNOWN_PRINCIPAL.user
 """Placeholder name for a missing author. It is not a valid user name."""
-
-ROOT_USER = "@root"
-"""The deployer to which root on a manager's machine delegates. It is not a valid user name.
-
-It has a row only while an admin has changed its limits, and never a certificate.
-"""
 
 _DELEGATED = re.compile(r"(.+) \((\w+) (of|limited to) (\S+)\)")
 

@@ -25,14 +25,14 @@ from skep.domain.options.option import with_value
 from skep.domain.project import below, contains, display, lineage, volume_name
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.users import User, UserRole
+from skep.domain.rows.users import ROOT_USER, User, UserRole
 from skep.domain.secret_variables import mounted_secrets
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, MountKind, ProjectMount
 from skep.domain.storage import normalize_path, storage_of
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import ROOT_USER, is_limited
+from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.permissions import is_admin_service

@@ -235,3 +235,23 @@ def test_manager_does_not_import_optional_features_at_startup() -> None:
         "skep.manager.controllers.sleep",
     )
     assert subprocess.check_output(command, cwd=ROOT) == b"[]\n"
+
+
+def test_a_new_user_logs_in_with_the_link_and_sees_only_their_actions(tmp_path: Path) -> None:
+    async def script(browser: Browser) -> None:
+        await browser.log_in(await browser.link(browser.stage.admin))
+        assert "add-host" in (await browser.get("/ask/hosts"))[1]
+        user = {"name": "anna", "role": "deployer", "stacks": "shop", "is_confirmed": True}
+        link = json.loads((await browser.post("/do/create-user", user))[1])["link"]
+        assert await browser.log_in(link.removeprefix("/#login=")) == 200
+        assert json.loads((await browser.get("/me"))[1])["user"] == "anna"
+        status, page = await browser.get("/ask/hosts")
+        assert (status, '"change"' in page) == (200, False)
+        for name in ("users", "setup", "notifications"):
+            assert (await browser.get(f"/ask/{name}"))[0] == 403
+        for name in ("create-user", "join-command", "enable-ingress", "add-channel"):
+            assert (await browser.post(f"/do/{name}", user))[0] == 403
+        route = {"ref": "web", "host": "shop.org", "is_confirmed": True}
+        assert (await browser.post("/do/add-host", route))[0] == 403
+
+    visit(tmp_path, script)
