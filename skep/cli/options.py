@@ -77,10 +77,12 @@ class FilterOptions(Options):
 class LogOptions(ClusterOptions):
     """Options for selecting and formatting logs."""
 
-    until: str | None = None
     no_color: bool = False
     follow: bool
     since: str | None
+    until: str | None
+    grep: str | None
+    revision: int | None
     tail: str
     all: bool
     timestamps: bool

@@ -332,8 +332,11 @@ class Cluster:
         follow: bool = False,
         include_replaced: bool = False,
         stacks: Sequence[str] = (),
+        pattern: str = "",
+        until_ns: int | None = None,
+        revision: int | None = None,
     ) -> AsyncGenerator[LogEvent, None]:
-        """Stream the logs of services, tasks or stacks, including tasks that have exited.
+        """Stream the logs of services, tasks or stacks, including those of removed tasks.
 
         If the stream breaks, it resumes on another manager without losing or repeating lines.
 
@@ -346,6 +349,9 @@ class Cluster:
                 later, until the caller stops iterating.
             include_replaced: With `tail`, also include tasks that have exited and been replaced.
             stacks: Names or IDs of stacks. Selects all of their services.
+            pattern: Return only lines that match this regular expression, in RE2 syntax.
+            until_ns: Return only lines from before this Unix time, in nanoseconds.
+            revision: Return only the logs of this revision of the one selected service or stack.
 
         Yields:
             Batches of log lines. Without `follow`, they are ordered by the time of their first
@@ -353,7 +359,7 @@ class Cluster:
 
         Raises:
             NotFound: A service, task or stack does not exist.
-            InvalidArgument: Nothing or too much is selected, or `tail` is out of range.
+            InvalidArgument: Nothing or too much is selected, or a filter is invalid.
             Unavailable: No manager could read the logs before the client's deadline, or there are
                 too many readers.
 
@@ -370,6 +376,9 @@ class Cluster:
             follow=follow,
             include_replaced=include_replaced,
             stacks=tuple(stacks),
+            pattern=pattern,
+            until_ns=until_ns,
+            revision=revision,
         )
         return streams.logs(self._caller, request)
 

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -22,12 +22,13 @@ from skep.cli.parser.everyday import ProjectLogsOptions
 from skep.cli.parser.options import seconds
 from skep.cli.parser.service import ServiceLogsOptions
 from skep.cli.terminal.output import note
-from skep.cli.views.loglines import LogFormatter, LogMerger, MissingLogs
+from skep.cli.views.loglines import LogFormatter
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.base import ID_SHOWN, SECOND_NS
 from skep.domain.messages.logs import LogEvent, LogLine, LogStream
 from skep.domain.rows.objects import Task
 from skep.domain.rows.stacks import Stack
+from skep.explain.logs import LogMerger, MissingLogs
 
 
 @dataclass
@@ -37,6 +38,8 @@ class Sources:
     services: list[str] = field(default_factory=list)
     stacks: list[str] = field(default_factory=list)
     tasks: list[Task] = field(default_factory=list)
+    removed_tasks: list[str] = field(default_factory=list)
+    """IDs or ID prefixes of tasks that only the nodes may still know."""
 
     async def all_tasks(self, cluster: Cluster) -> list[Task]:
         """Return the tasks of all sources, including terminated tasks."""
@@ -67,7 +70,7 @@ def of_project(options: ProjectLogsOptions) -> None:
     async def find(cluster: Cluster) -> Sources:
         if not scope.words:
             enabled, skipped = await scope.split_by_profile(cluster)
-            if not skipped:
+            if not skipped or options.revision is not None:
                 # This also follows services that are deployed later.
                 return Sources(stacks=[(await cluster.stacks.get(scope.require_project().name)).id])
             if not enabled:
@@ -90,16 +93,11 @@ def of_project(options: ProjectLogsOptions) -> None:
 
 
 def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -> None:
-    tail, since_ns = parse_tail(options.tail), parse_since(options.since, time.time_ns())
+    tail, (since_ns, until_ns) = parse_tail(options.tail), _parse_range(options)
     formatter = LogFormatter(
         raw=options.raw, timestamps=options.timestamps, no_trunc=options.no_trunc
     )
-    until_ns = parse_since(options.until, time.time_ns(), "--until")
-    if until_ns is not None and options.follow:
-        raise Failure("--until cannot be used with --follow", Exit.USAGE)
-    printer = Printer(
-        formatter, follow=options.follow, until_ns=until_ns, color=not options.no_color
-    )
+    printer = Printer(formatter, follow=options.follow, color=not options.no_color)
     has_missing_logs = False
 
     async def script(cluster: Cluster) -> None:
@@ -109,20 +107,25 @@ def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -
             await _set_prefixes(cluster, formatter, sources, options)
         events = cluster.logs(
             sources.services,
-            [task.id for task in sources.tasks],
+            [*(task.id for task in sources.tasks), *sources.removed_tasks],
             stacks=sources.stacks,
             tail=tail,
             since_ns=since_ns,
+            until_ns=until_ns,
+            pattern=options.grep or "",
+            revision=options.revision,
             follow=options.follow,
             include_replaced=options.all,
         )
         async with aclosing(events):
             async for event in events:
-                if options.no_resolve and not options.raw:
-                    await _set_late_prefix(cluster, formatter, event)
+                if not options.raw:
+                    await _set_current_revision(cluster, formatter, event)
+                    if options.no_resolve:
+                        await _set_late_prefix(cluster, formatter, event)
                 printer.add(event)
         printer.finish()
-        has_missing_logs = await _has_missing_logs(cluster, sources, printer.missing.task_ids)
+        has_missing_logs = await _has_missing_logs(cluster, sources, printer.missing)
 
     try:
         session.run(options, script)
@@ -133,6 +136,18 @@ def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -
         return
     if has_missing_logs:
         raise Failure("some logs could not be retrieved; see the warnings above")
+
+
+def _parse_range(options: LogOptions) -> tuple[int | None, int | None]:
+    """Parse --since and --until. Raises Failure."""
+    now_ns = time.time_ns()
+    since_ns = parse_since(options.since, now_ns)
+    until_ns = parse_since(options.until, now_ns, "--until")
+    if until_ns is not None and options.follow:
+        raise Failure("--until cannot be used with --follow", Exit.USAGE)
+    if until_ns is not None and since_ns is not None and until_ns <= since_ns:
+        raise Failure("--until must be later than --since", Exit.USAGE)
+    return since_ns, until_ns
 
 
 async def _resolve_sources(cluster: Cluster, refs: Iterable[str]) -> Sources:
@@ -149,7 +164,7 @@ async def _resolve_sources(cluster: Cluster, refs: Iterable[str]) -> Sources:
             elif isinstance(error, client.InvalidArgument):
                 raise
             else:
-                sources.tasks.append(await _task(cluster, ref))
+                await _add_task_or_removed(cluster, sources, ref)
             continue
         # An exact stack name takes precedence over a service name suffix, such as "shop" in
         # "old_shop".
@@ -160,31 +175,37 @@ async def _resolve_sources(cluster: Cluster, refs: Iterable[str]) -> Sources:
     return sources
 
 
-async def _task(cluster: Cluster, ref: str) -> Task:
+async def _add_task_or_removed(cluster: Cluster, sources: Sources, ref: str) -> None:
+    """Add a task, or else a removed task or service, which may still have retained logs."""
     try:
-        return await cluster.tasks.get(ref)
+        sources.tasks.append(await cluster.tasks.get(ref))
     except client.NotFound:
-        raise Failure(f"service, stack or task '{ref[:80]}' not found") from None
+        suffix = ref.rpartition(".")[2]
+        if suffix.isalnum() and len(suffix) >= ID_SHOWN:
+            sources.removed_tasks.append(suffix)
+        elif "_" in suffix:
+            sources.services.append(ref)
+        else:
+            raise Failure(f"service, stack or task '{ref[:80]}' not found") from None
 
 
 def _warn(problem: str) -> None:
     note(f"skep: warning: {' '.join(problem.split())}")
 
 
-async def _has_missing_logs(
-    cluster: Cluster, sources: Sources, missing: Collection[TaskId | None]
-) -> bool:
+async def _has_missing_logs(cluster: Cluster, sources: Sources, missing: MissingLogs) -> bool:
     """Return whether missing logs should fail the command.
 
-    Missing logs are an error for tasks that were named explicitly or should be running, but not for
-    old tasks.
+    An unfinished search is an error, as are missing logs of tasks that were named explicitly or
+    should be running. Those of old tasks are not, because they all expire eventually.
     """
-    if not missing:
-        return False
-    if None in missing or any(task.id in missing for task in sources.tasks):
+    named = (*(task.id for task in sources.tasks), *sources.removed_tasks)
+    if missing.is_cut_short or any(task_id.startswith(named) for task_id in missing.task_ids):
         return True
+    if not missing.task_ids:
+        return False
     tasks = await sources.all_tasks(cluster)
-    return any(task.is_wanted and task.id in missing for task in tasks)
+    return any(task.is_wanted and task.id in missing.task_ids for task in tasks)
 
 
 async def _set_prefixes(
@@ -198,6 +219,18 @@ async def _set_prefixes(
             formatter.set_prefix(task.id, f"{task.service_id}.{task.slot}", node_id or "")
         elif node_id is not None:
             formatter.set_prefix(task.id, task.name, names.get(node_id, node_id))
+
+
+async def _set_current_revision(cluster: Cluster, formatter: LogFormatter, event: LogEvent) -> None:
+    """Look up the revision that a service's tasks should run, when it first has lines."""
+    name = event.service_name
+    if not event.lines or not name or name in formatter.current_revisions:
+        return
+    formatter.current_revisions[name] = 0
+    with contextlib.suppress(client.NotFound, client.InvalidArgument):
+        service = (await cluster.services.get(name)).service
+        if service.name == name:
+            formatter.current_revisions[name] = service.task_revision
 
 
 async def _set_late_prefix(cluster: Cluster, formatter: LogFormatter, event: LogEvent) -> None:
@@ -218,15 +251,7 @@ class Printer:
     With `follow`, lines are printed as they arrive. Otherwise they are sorted by timestamp.
     """
 
-    def __init__(
-        self,
-        formatter: LogFormatter,
-        *,
-        follow: bool,
-        until_ns: int | None = None,
-        color: bool = True,
-    ) -> None:
-        self._until_ns = until_ns
+    def __init__(self, formatter: LogFormatter, *, follow: bool, color: bool = True) -> None:
         self._formatter = formatter
         self._follow = follow
         self._merge = LogMerger()
@@ -256,8 +281,6 @@ class Printer:
 
     def _show(self, lines: Iterable[tuple[LogEvent, LogLine]]) -> None:
         for event, line in lines:
-            if self._until_ns is not None and line.time_ns > self._until_ns:
-                continue
             out = sys.stdout if line.stream is LogStream.STDOUT else sys.stderr
             if out is not self._last:
                 self._flush()

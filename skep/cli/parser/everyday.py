@@ -75,7 +75,6 @@ def logs(command: Parser) -> None:
     command.options_type = ProjectLogsOptions
     _services(command, "service or task of the project (default: all services)")
     log_flags(command, raw_flag="--no-log-prefix")
-    command.value("--until", "10s|TIME", "show logs before a relative duration or a timestamp")
     command.value("--index", "N", "only show this replica of the service", type=count)
     command.switch("--no-color", "do not color the task names")
     project_flags(command, file_flags="--file")

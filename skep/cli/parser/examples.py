@@ -52,6 +52,7 @@ _EXAMPLES = {
     "skep scale": (("skep scale web=5 api=2", "scale two services at once"),),
     "skep logs": (
         ("skep logs -f --tail 20 web", "follow the logs of a service"),
+        ("skep logs --since 2d --grep 'timeout|refused' web", "search, including earlier releases"),
         ("skep logs --since 10m -p shop", "show the last ten minutes of another project's logs"),
     ),
     "skep exec": (

@@ -174,6 +174,10 @@ def log_flags(logs: Parser, raw_flag: str = "--raw") -> None:
     logs.value(
         "--since", "10s|TIME", "show logs since a relative duration or an RFC 3339 timestamp"
     )
+    logs.value("--until", "10s|TIME", "show logs before a relative duration or a timestamp")
+    logs.value("--grep", "PATTERN", "only show lines that match this RE2 regular expression")
+    text = "only show the logs of this revision of one stack or service"
+    logs.value("--revision", "REVISION", text, type=count)
     text = "number of lines to show from the end of each current task's log"
     logs.value("-n --tail", "N|all", text, default="all")
     logs.switch("-a --all", "with --tail, also include terminated tasks that have been replaced")

@@ -1,96 +1,16 @@
-"""Merges and formats the log lines of multiple tasks."""
+"""Formats the log lines of multiple tasks."""
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
-from skep.domain.base import ID_SHOWN, SECOND_NS, TaskId
+from skep.domain.base import ID_SHOWN, SECOND_NS
 from skep.domain.messages.logs import LogEvent, LogLine
 
 GAP = b"    | "
 # Excludes red, which suggests errors, and black and white, which may match the background.
 _COLORS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
-
-
-@dataclass
-class LogMerger:
-    """Merges log lines in timestamp order.
-
-    Events arrive in the order of their first lines. All lines older than an event's first line are
-    therefore final, and at most one event per node is buffered.
-    """
-
-    _waiting: list[tuple[int, int, LogEvent, LogLine]] = field(default_factory=list)
-    _serial: int = 0
-
-    def add(self, event: LogEvent) -> Iterator[tuple[LogEvent, LogLine]]:
-        """Add an event, and yield the lines that are now final."""
-        if event.lines:
-            yield from self._until(event.lines[0].time_ns)
-        for line in event.lines:
-            self._serial += 1
-            heapq.heappush(self._waiting, (line.time_ns, self._serial, event, line))
-
-    def rest(self) -> Iterator[tuple[LogEvent, LogLine]]:
-        """Yield the remaining lines."""
-        yield from self._until(None)
-
-    def _until(self, time_ns: int | None) -> Iterator[tuple[LogEvent, LogLine]]:
-        while self._waiting and (time_ns is None or self._waiting[0][0] <= time_ns):
-            _, _, event, line = heapq.heappop(self._waiting)
-            yield event, line
-
-
-@dataclass
-class MissingLogs:
-    """Tracks tasks with unavailable logs, grouped by reason.
-
-    A shared reason, such as a node being down, is reported only once.
-    """
-
-    task_ids: set[TaskId | None] = field(default_factory=set)
-    _by_reason: dict[str, list[LogEvent]] = field(default_factory=dict)
-
-    def add(self, event: LogEvent) -> None:
-        """Record an event that reports a problem."""
-        self.task_ids.add(event.task_id)
-        self._by_reason.setdefault(_shared_reason(event) or event.problem, []).append(event)
-
-    def report(self, event: LogEvent) -> str | None:
-        """Return the warning for an event while following logs.
-
-        Returns None if the problem was already reported and the node has sent no logs since.
-        """
-        reason = _shared_reason(event)
-        if event.lines:
-            self._by_reason = {
-                key: events
-                for key, events in self._by_reason.items()
-                if events[0].node_name != event.node_name
-            }
-        if not event.problem:
-            return None
-        is_new = reason is None or reason not in self._by_reason
-        self.add(event)
-        if not is_new:
-            return None
-        return f"{reason}: logs of its tasks are unavailable" if reason else event.problem
-
-    def lines(self) -> list[str]:
-        """Return one warning per reason."""
-        return [
-            f"{reason}: logs of {len(events)} tasks are unavailable"
-            if len(events) > 1 and _shared_reason(events[0])
-            else events[0].problem
-            for reason, events in self._by_reason.items()
-        ]
-
-
-def _shared_reason(event: LogEvent) -> str | None:
-    return event.reason or None
 
 
 @dataclass
@@ -101,6 +21,8 @@ class LogFormatter:
     timestamps: bool = False
     no_trunc: bool = False
     prefixes: dict[str, str] = field(default_factory=dict)
+    current_revisions: dict[str, int] = field(default_factory=dict)
+    """By service name. The lines of any other revision are labeled with its number."""
     _width: int = 0
 
     def set_prefix(self, task_id: str, name: str, node: str) -> None:
@@ -119,6 +41,9 @@ class LogFormatter:
             if task_id not in self.prefixes:
                 self.set_prefix(task_id, event.task_name, event.node_name)
             title = self.prefixes[task_id]
+            if event.revision not in (0, self.current_revisions.get(event.service_name)):
+                title += f" (rev {event.revision})"
+                self._width = max(self._width, len(title))
             prefix = f"{title:{self._width}}"
             if use_color:
                 color = _COLORS[sum(title.encode()) % len(_COLORS)]

@@ -12,12 +12,13 @@ from hypothesis import strategies as st
 
 from skep.cli.commands.logs import parse_since, parse_tail
 from skep.cli.errors import Failure
-from skep.cli.views.loglines import LogFormatter, LogMerger, escape_unprintable, rfc3339
+from skep.cli.views.loglines import LogFormatter, escape_unprintable, rfc3339
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, TaskId, replace
-from skep.domain.messages.logs import LogEvent, LogLine, LogStream
+from skep.domain.messages.logs import LogEvent, LogLine, LogNotice, LogNoticeKind, LogStream
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
+from skep.explain.logs import LogMerger
 from tests.support.inprocess.shell import STACK, Shell
 
 NOW_NS = 1_700_000_000 * SECOND_NS
@@ -150,7 +151,7 @@ def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: FakeLogRead
     assert (shell.out, shell.err) == ("good\n", "bad \x1b\n")
     assert reader.query == {
         "services": 1, "tasks": 0, "tail": None, "since_ns": None, "follow": False,
-        "include_replaced": False,
+        "include_replaced": False, "until_ns": None, "pattern": "", "revision": None,
     }  # fmt: skip
 
 
@@ -175,7 +176,7 @@ def test_logs_accepts_a_task_and_forwards_options(shell: Shell, reader: FakeLogR
     assert shell.skep(line) == 0
     assert reader.query == {
         "services": 1, "tasks": 1, "tail": 3, "since_ns": NOW_NS, "follow": True,
-        "include_replaced": False,
+        "include_replaced": False, "until_ns": None, "pattern": "", "revision": None,
     }  # fmt: skip
 
 
@@ -285,6 +286,8 @@ def test_follow_warns_once_per_node_outage(shell: Shell, reader: FakeLogReader) 
         ),
         ("service logs --tail x shop_web", "invalid --tail 'x': must be a number of lines"),
         ("service logs --since x shop_web", "invalid --since 'x': must be a duration"),
+        ("service logs -f --until 1h shop_web", "--until cannot be used with --follow"),
+        ("service logs --since 1h --until 2h shop_web", "--until must be later than --since"),
         ("service logs", "SERVICE|TASK"),
     ],
 )
@@ -303,3 +306,63 @@ def test_interrupting_follow_exits_silently(shell: Shell, reader: FakeLogReader)
     # Without --follow, an interrupt leaves the output incomplete.
     reader.events = [event("t", (1, "a")), KeyboardInterrupt()]
     assert shell.skep("service logs --raw shop_web") == 130
+
+
+@pytest.mark.parametrize("command", ["service logs shop_web", "logs -p shop"])
+def test_filters_are_left_to_the_nodes(shell: Shell, reader: FakeLogReader, command: str) -> None:
+    reader.events = [event("t", (NOW_NS + 1, "late"))]
+    assert shell.skep(f"{command} --grep a.b --revision 3 --until 2023-11-14T22:13:20Z") == 0
+    query = reader.query
+    assert (query["pattern"], query["revision"], query["until_ns"]) == ("a.b", 3, NOW_NS)
+    assert "late" in shell.out
+
+
+def test_other_revisions_are_labeled(shell: Shell, reader: FakeLogReader) -> None:
+    reader.events = [
+        event("a", (1, "removed"), service_name="shop_gone", revision=1),
+        event("b", (2, "other"), service_name="shop_web", revision=7),
+        event("c", (3, "current"), service_name="shop_web", revision=1),
+    ]
+    assert shell.skep("logs -p shop") == 0
+    assert [" ".join(line.split()) for line in shell.out.splitlines()] == [
+        "web.1.a@w1 (rev 1) | removed",
+        "web.1.b@w1 (rev 7) | other",
+        "web.1.c@w1 | current",
+    ]
+
+
+def loss(kind: LogNoticeKind, service: str, node: str, at_s: int) -> LogEvent:
+    time_ns = NOW_NS + at_s * SECOND_NS
+    notice = LogNotice(kind=kind, since_ns=time_ns, until_ns=time_ns + SECOND_NS)
+    problem = f"{node}: {service}: {kind.value}"
+    return LogEvent(node_name=node, service_name=service, notice=notice, problem=problem)
+
+
+def test_losses_are_merged_and_are_not_errors(shell: Shell, reader: FakeLogReader) -> None:
+    reader.events = [
+        loss(LogNoticeKind.EXPIRED, "shop_web", "w1", 10),
+        event("t", (1, "a")),
+        loss(LogNoticeKind.EXPIRED, "shop_web", "w2", 0),
+        loss(LogNoticeKind.EXPIRED, "shop_clock", "w2", 5),
+        *[loss(LogNoticeKind.CORRUPT, "shop_web", "w1", 0)] * 2,
+    ]
+    assert shell.skep("logs -p shop") == 0
+    assert shell.err.splitlines() == [
+        "skep: warning: some logs of shop_clock, shop_web from 2023-11-14 22:13:20 UTC to "
+        "2023-11-14 22:13:31 UTC have expired",
+        "skep: warning: w1: shop_web: corrupt",
+    ]
+    assert shell.skep("logs -f -p shop") == 0
+    assert len(shell.err.splitlines()) == 3
+
+
+def test_search_that_is_cut_short_fails(shell: Shell, reader: FakeLogReader) -> None:
+    reader.events = [loss(LogNoticeKind.CUT_SHORT, "", "w1", 0)]
+    assert shell.skep("logs -p shop --grep x") == 1
+
+
+def test_removed_tasks_and_services_are_passed_on(shell: Shell, reader: FakeLogReader) -> None:
+    assert shell.skep("service logs shop_gone shop_web.1.abcdefghijkl") == 0
+    assert (reader.refs, reader.query["tasks"]) == (["shop_gone"], 1)
+    reader.events = [event("abcdefghijklmnop", problem="corrupt")]
+    assert shell.skep("service logs abcdefghijkl") == 1

@@ -1,0 +1,131 @@
+"""Orders log lines and summarizes missing logs, for both `skep logs` and the web UI."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from skep.domain.base import TaskId, replace
+from skep.domain.messages.logs import LogEvent, LogLine, LogNoticeKind
+from skep.explain.text import format_utc, join_names, pluralize
+
+# What happened to logs that are lost for good. Each node reports these for each service.
+_LOSSES = {
+    LogNoticeKind.EXPIRED: "have expired",
+    LogNoticeKind.SIZE_LIMIT: "were deleted to stay within the size limit",
+    LogNoticeKind.DISK_PRESSURE: "were deleted under disk pressure",
+    LogNoticeKind.ROTATED: "were lost to log rotation",
+    LogNoticeKind.NOT_COPIED: "could not be retained",
+    LogNoticeKind.CORRUPT: "are corrupt",
+}
+
+
+@dataclass
+class LogMerger:
+    """Merges log lines in timestamp order.
+
+    Events arrive in the order of their first lines. All lines older than an event's first line are
+    therefore final, and at most one event per node is buffered.
+    """
+
+    _waiting: list[tuple[int, int, LogEvent, LogLine]] = field(default_factory=list)
+    _serial: int = 0
+
+    def add(self, event: LogEvent) -> Iterator[tuple[LogEvent, LogLine]]:
+        """Add an event, and yield the lines that are now final."""
+        if event.lines:
+            yield from self._until(event.lines[0].time_ns)
+        for line in event.lines:
+            self._serial += 1
+            heapq.heappush(self._waiting, (line.time_ns, self._serial, event, line))
+
+    def rest(self) -> Iterator[tuple[LogEvent, LogLine]]:
+        """Yield the remaining lines."""
+        yield from self._until(None)
+
+    def _until(self, time_ns: int | None) -> Iterator[tuple[LogEvent, LogLine]]:
+        while self._waiting and (time_ns is None or self._waiting[0][0] <= time_ns):
+            _, _, event, line = heapq.heappop(self._waiting)
+            yield event, line
+
+
+@dataclass
+class MissingLogs:
+    """Merges notices about missing logs into one warning per cause.
+
+    A notice that is repeated, for example by a resumed stream, counts once.
+    """
+
+    task_ids: set[TaskId] = field(default_factory=set)
+    """The tasks that a notice has named."""
+    is_cut_short: bool = False
+    """Whether the search stopped before it had read all logs."""
+    _by_cause: dict[str | LogNoticeKind, list[LogEvent]] = field(default_factory=dict)
+
+    def add(self, event: LogEvent) -> None:
+        """Record an event that reports a problem."""
+        if event.task_id is not None:
+            self.task_ids.add(event.task_id)
+        if event.notice is not None and event.notice.kind is LogNoticeKind.CUT_SHORT:
+            self.is_cut_short = True
+        events = self._by_cause.setdefault(_cause(event), [])
+        events.append(replace(event, lines=()))
+
+    def report(self, event: LogEvent) -> str | None:
+        """Record any event while following logs, and return its warning if it is new.
+
+        An outage is over, and can be reported again, once its node sends logs.
+        """
+        if event.lines:
+            self._by_cause = {
+                cause: events
+                for cause, events in self._by_cause.items()
+                if cause in _LOSSES or events[0].node_name != event.node_name
+            }
+        if not event.problem:
+            return None
+        cause = _cause(event)
+        earlier = list(self._by_cause.get(cause, ()))
+        self.add(event)
+        if isinstance(cause, LogNoticeKind):
+            is_new = all(other.service_name != event.service_name for other in earlier)
+            return event.problem if is_new else None
+        if earlier:
+            return None
+        is_shared = event.reason and event.task_id is not None
+        return f"{event.reason}: logs of its tasks are unavailable" if is_shared else event.problem
+
+    def lines(self) -> list[str]:
+        """Return one warning per cause."""
+        return [_summarize(cause, events) for cause, events in self._by_cause.items()]
+
+
+def _cause(event: LogEvent) -> str | LogNoticeKind:
+    if event.task_id is None and event.notice is not None and event.notice.kind in _LOSSES:
+        return event.notice.kind
+    return event.reason or event.problem
+
+
+def _summarize(cause: str | LogNoticeKind, events: Sequence[LogEvent]) -> str:
+    if len({(event.task_id, event.problem) for event in events}) == 1:
+        return events[0].problem
+    if isinstance(cause, LogNoticeKind):
+        return _summarize_losses(cause, events)
+    if not events[0].reason:
+        return events[0].problem
+    task_ids = {event.task_id for event in events}
+    subject = "its tasks" if None in task_ids else pluralize(len(task_ids), "task")
+    return f"{cause}: logs of {subject} are unavailable"
+
+
+def _summarize_losses(kind: LogNoticeKind, events: Sequence[LogEvent]) -> str:
+    names = sorted({event.service_name for event in events} - {""})
+    subject = join_names(names) or "removed tasks"
+    notices = [event.notice for event in events if event.notice is not None]
+    starts = [notice.since_ns for notice in notices if notice.since_ns]
+    ends = [notice.until_ns for notice in notices if notice.until_ns]
+    period = ""
+    if len(starts) == len(ends) == len(events):
+        period = f" from {format_utc(min(starts))} to {format_utc(max(ends))}"
+    return f"some logs of {subject}{period} {_LOSSES[kind]}"
