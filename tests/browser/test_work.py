@@ -131,7 +131,7 @@ def test_logs_can_be_filtered_by_task_and_time(page: Browser, shared: LocalClust
     page.sees(f"{first} on", f"{second} on", within=".lines")
     page.run(choose, "Task", second)
     eventually(lambda: f"{first} on" not in page.text(".lines"), 10)
-    page.run(choose, "Since", "3600")
+    page.run(choose, "Time range", "3600")
     page.sees(f"{second} on", within=".lines")
     assert f"{first} on" not in page.text(".lines")
     page.run(choose, "Task", "")

@@ -28,7 +28,7 @@ from skep.ui.adapters.connections import ConnectionLimiter
 from skep.ui.calls import FILES_BYTES, BadRequest
 from skep.ui.core import access
 from skep.ui.follower import Follower
-from skep.ui.output import Lines, follow
+from skep.ui.output import Lines, read_logs
 from skep.ui.users import Authenticator, User, allowed_actions
 
 STATIC_DIR = Path(__file__).parents[1] / "static"
@@ -278,7 +278,7 @@ class Server:
 
     async def _output(self, request: web.Request) -> web.StreamResponse:
         """Stream task logs."""
-        lines = follow(self._authenticator.cluster_for(request[USER]), dict(request.query))
+        lines = read_logs(self._authenticator.cluster_for(request[USER]), dict(request.query))
         return await self._run_websocket(
             request, lambda sock: self._send_while_open(sock, _send_logs(sock, lines))
         )

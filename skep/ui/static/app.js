@@ -107,7 +107,7 @@ function show() {
 export function open(path) {
   // Save the focus so that it can be restored on back navigation.
   history.replaceState({ focus: focusKey() }, "");
-  if (path !== location.pathname) history.pushState(null, "", path);
+  if (path !== location.pathname + location.search + location.hash) history.pushState(null, "", path);
   show();
   focusHeading(main);
   scrollTo(0, 0);

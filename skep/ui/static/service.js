@@ -9,6 +9,7 @@ import { age, pluralize, el, fill, setText, size, table } from "./dom.js";
 import { charts } from "./charts.js";
 import { portLinks } from "./home.js";
 import { linkTo } from "./page.js";
+import { revisionLogsLink } from "./logfilters.js";
 import { logView } from "./logs.js";
 
 const RETRY_MS = 3000;
@@ -69,7 +70,7 @@ export function service(main, live, ref) {
     older.hidden = !collapsed.length;
     setText(older.firstChild, pluralize(collapsed.length, "earlier task"));
     fill(older.lastChild, table(TASK_HEADS, el("tbody", {}, collapsed.map((task) => taskRow(details.may, task)))));
-    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision)));
+    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision, details.may.includes("output"))));
     const shownParts = { tasks: "Tasks", output: details.may.includes("output") && "Logs", revisions: "Revisions", settings: "Settings" };
     fill(parts, Object.entries(shownParts).map(([id, text]) => text && el("a", { href: `#${id}` }, text)));
     if (!logs && details.may.includes("output")) {
@@ -194,7 +195,7 @@ function taskRow(may, task) {
   );
 }
 
-function revisionRow(ref, revision) {
+function revisionRow(ref, revision, canReadLogs) {
   const rollBack = () => change(`Roll back to revision ${revision.number}`, "rollback", { ref, revision: revision.number });
   const compare = async () => {
     const { old, new: number, lines } = await query("diff", { ref, new: revision.number });
@@ -208,7 +209,7 @@ function revisionRow(ref, revision) {
     el("td", {}, revision.image),
     el("td", {}, revision.outcome ?? ""),
     el("td", {}, revision.what),
-    el("td", {}, revision.can_compare ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
+    el("td", {}, canReadLogs ? [revisionLogsLink(revision.number), " "] : null, revision.can_compare ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
   );
 }
 

@@ -7,6 +7,7 @@ import { age, byName, el, fill, setText, table } from "./dom.js";
 import { dataTable, linkTo } from "./page.js";
 import { charts } from "./charts.js";
 import { gitDetails } from "./git.js";
+import { revisionLogsLink } from "./logfilters.js";
 import { logView } from "./logs.js";
 
 const RETRY_MS = 3000;
@@ -66,7 +67,7 @@ export function stack(main, live, ref) {
     // The section on Git has the same information, and is live.
     const own = details.story.findings.filter((item) => item.subject !== "git");
     fill(findings, own.map((item) => finding(live, item, may, ref)), details.story.services.map((item) => serviceFindings(live, item, may)));
-    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision)));
+    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision, details.can_read_logs)));
     setText(fileTitle, `Stack file (revision ${details.revision})`);
     setText(file, details.file);
     if (!logs && details.can_read_logs) {
@@ -109,7 +110,7 @@ function serviceFindings(live, diagnosis, may) {
   return [el("h3", {}, linkTo("service", diagnosis.service)), diagnosis.findings.map((item) => finding(live, item, may, diagnosis.service))];
 }
 
-function revisionRow(ref, revision) {
+function revisionRow(ref, revision, canReadLogs) {
   const rollBack = () => change(`Roll back to revision ${revision.number}`, "rollback-stack", { ref, revision: revision.number });
   return el(
     "tr",
@@ -119,6 +120,6 @@ function revisionRow(ref, revision) {
     el("td", {}, revision.commit ?? ""),
     el("td", {}, revision.outcome ?? "", revision.failure ? `: ${revision.failure}` : null),
     el("td", {}, revision.message ? el("div", {}, revision.message) : null, revision.what),
-    el("td", {}, revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
+    el("td", {}, canReadLogs ? [revisionLogsLink(revision.number), " "] : null, revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
   );
 }
