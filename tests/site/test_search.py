@@ -31,7 +31,7 @@ QUESTIONS = {
     "limit memory and cpu": "stack-files",
     "give a coworker read-only access": "users",
     "backup and restore the whole cluster": "managers",
-    "service keeps restarting, how to see the logs": "operations#view",
+    "service keeps restarting, how to see the logs": "service-logs",
     "what happens when a server dies in the middle of the night": "operations",
     "prometheus grafana monitoring and alerts": "grafana",
     # Operators' questions, which must find a particular section.
