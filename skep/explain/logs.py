@@ -8,17 +8,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.logs import LogEvent, LogLine, LogNoticeKind
-from skep.explain.text import format_utc, join_names, pluralize
-
-# What happened to logs that are lost for good. Each node reports these for each service.
-_LOSSES = {
-    LogNoticeKind.EXPIRED: "have expired",
-    LogNoticeKind.SIZE_LIMIT: "were deleted to stay within the size limit",
-    LogNoticeKind.DISK_PRESSURE: "were deleted under disk pressure",
-    LogNoticeKind.ROTATED: "were lost to log rotation",
-    LogNoticeKind.NOT_COPIED: "could not be retained",
-    LogNoticeKind.CORRUPT: "are corrupt",
-}
+from skep.explain.text import pluralize
 
 
 @dataclass
@@ -61,7 +51,7 @@ class MissingLogs:
     """The tasks that a notice has named."""
     is_cut_short: bool = False
     """Whether the search stopped before it had read all logs."""
-    _by_cause: dict[str | LogNoticeKind, list[LogEvent]] = field(default_factory=dict)
+    _by_cause: dict[str, list[LogEvent]] = field(default_factory=dict)
 
     def add(self, event: LogEvent) -> None:
         """Record an event that reports a problem."""
@@ -69,7 +59,7 @@ class MissingLogs:
             self.task_ids.add(event.task_id)
         if event.notice is not None and event.notice.kind is LogNoticeKind.CUT_SHORT:
             self.is_cut_short = True
-        events = self._by_cause.setdefault(_cause(event), [])
+        events = self._by_cause.setdefault(event.reason or event.problem, [])
         events.append(replace(event, lines=()))
 
     def report(self, event: LogEvent) -> str | None:
@@ -81,17 +71,13 @@ class MissingLogs:
             self._by_cause = {
                 cause: events
                 for cause, events in self._by_cause.items()
-                if cause in _LOSSES or events[0].node_name != event.node_name
+                if events[0].node_name != event.node_name
             }
         if not event.problem:
             return None
-        cause = _cause(event)
-        earlier = list(self._by_cause.get(cause, ()))
+        is_new = (event.reason or event.problem) not in self._by_cause
         self.add(event)
-        if isinstance(cause, LogNoticeKind):
-            is_new = all(other.service_name != event.service_name for other in earlier)
-            return event.problem if is_new else None
-        if earlier:
+        if not is_new:
             return None
         is_shared = event.reason and event.task_id is not None
         return f"{event.reason}: logs of its tasks are unavailable" if is_shared else event.problem
@@ -101,31 +87,10 @@ class MissingLogs:
         return [_summarize(cause, events) for cause, events in self._by_cause.items()]
 
 
-def _cause(event: LogEvent) -> str | LogNoticeKind:
-    if event.task_id is None and event.notice is not None and event.notice.kind in _LOSSES:
-        return event.notice.kind
-    return event.reason or event.problem
-
-
-def _summarize(cause: str | LogNoticeKind, events: Sequence[LogEvent]) -> str:
-    if len({(event.task_id, event.problem) for event in events}) == 1:
-        return events[0].problem
-    if isinstance(cause, LogNoticeKind):
-        return _summarize_losses(cause, events)
-    if not events[0].reason:
-        return events[0].problem
+def _summarize(cause: str, events: Sequence[LogEvent]) -> str:
     task_ids = {event.task_id for event in events}
+    if len(task_ids) == 1 or not events[0].reason:
+        return events[0].problem
+    # A notice without a task concerns all removed tasks of a node.
     subject = "its tasks" if None in task_ids else pluralize(len(task_ids), "task")
     return f"{cause}: logs of {subject} are unavailable"
-
-
-def _summarize_losses(kind: LogNoticeKind, events: Sequence[LogEvent]) -> str:
-    names = sorted({event.service_name for event in events} - {""})
-    subject = join_names(names) or "removed tasks"
-    notices = [event.notice for event in events if event.notice is not None]
-    starts = [notice.since_ns for notice in notices if notice.since_ns]
-    ends = [notice.until_ns for notice in notices if notice.until_ns]
-    period = ""
-    if len(starts) == len(ends) == len(events):
-        period = f" from {format_utc(min(starts))} to {format_utc(max(ends))}"
-    return f"some logs of {subject}{period} {_LOSSES[kind]}"

@@ -77,7 +77,8 @@ async def read_logs(cluster: Cluster, params: Params) -> AsyncGenerator[Lines, N
         BadRequest: A parameter is invalid.
         ClientError: The logs cannot be read.
     """
-    query = _log_selector(params) | {"revision": optional_int(params, "revision")}
+    query = _log_selector(params)
+    query["revision"] = optional_int(params, "revision")
     if params.get("grep"):
         query["pattern"] = f"(?i){require_str(params, 'grep')}"
     if params.get("follow"):

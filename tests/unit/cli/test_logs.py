@@ -331,33 +331,30 @@ def test_other_revisions_are_labeled(shell: Shell, reader: FakeLogReader) -> Non
     ]
 
 
-def loss(kind: LogNoticeKind, service: str, node: str, at_s: int) -> LogEvent:
-    time_ns = NOW_NS + at_s * SECOND_NS
-    notice = LogNotice(kind=kind, since_ns=time_ns, until_ns=time_ns + SECOND_NS)
-    problem = f"{node}: {service}: {kind.value}"
-    return LogEvent(node_name=node, service_name=service, notice=notice, problem=problem)
+def notice(kind: LogNoticeKind, **fields: Any) -> LogEvent:
+    return LogEvent(notice=LogNotice(kind=kind), problem=kind.value, **fields)
 
 
-def test_losses_are_merged_and_are_not_errors(shell: Shell, reader: FakeLogReader) -> None:
+@pytest.mark.parametrize("flags", ["", "-f"])
+def test_missing_logs_of_removed_tasks_are_reported_once_and_are_not_errors(
+    shell: Shell, reader: FakeLogReader, flags: str
+) -> None:
     reader.events = [
-        loss(LogNoticeKind.EXPIRED, "shop_web", "w1", 10),
+        notice(LogNoticeKind.EXPIRED),
         event("t", (1, "a")),
-        loss(LogNoticeKind.EXPIRED, "shop_web", "w2", 0),
-        loss(LogNoticeKind.EXPIRED, "shop_clock", "w2", 5),
-        *[loss(LogNoticeKind.CORRUPT, "shop_web", "w1", 0)] * 2,
+        notice(LogNoticeKind.EXPIRED),
+        event("old", node="w2", problem="old is unavailable", reason="node w2 is down"),
+        notice(LogNoticeKind.NODE_DOWN, node_name="w2", reason="node w2 is down"),
     ]
-    assert shell.skep("logs -p shop") == 0
+    assert shell.skep(f"logs -p shop {flags}") == 0
     assert shell.err.splitlines() == [
-        "skep: warning: some logs of shop_clock, shop_web from 2023-11-14 22:13:20 UTC to "
-        "2023-11-14 22:13:31 UTC have expired",
-        "skep: warning: w1: shop_web: corrupt",
+        "skep: warning: expired",
+        "skep: warning: node w2 is down: logs of its tasks are unavailable",
     ]
-    assert shell.skep("logs -f -p shop") == 0
-    assert len(shell.err.splitlines()) == 3
 
 
 def test_search_that_is_cut_short_fails(shell: Shell, reader: FakeLogReader) -> None:
-    reader.events = [loss(LogNoticeKind.CUT_SHORT, "", "w1", 0)]
+    reader.events = [notice(LogNoticeKind.CUT_SHORT)]
     assert shell.skep("logs -p shop --grep x") == 1
 
 
