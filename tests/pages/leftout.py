@@ -44,7 +44,7 @@ LEFT_OUT = {
     ("storage.md", "systemctl *"): DATA_ROOT,
     ("storage.md", "rsync *"): DATA_ROOT,
     ("storage.md", "skep volume recover shop_data *"): DATA_ROOT,
-    ("service-logs.md", "name: shop*"): "requires rsyslog: tests/recipes/test_log_store.py deploys it",
+    ("service-logs.md", "name: shop*"): "requires rsyslog: tests/recipes/test_log_store.py has it",
     ("ingress.md", "file 2"): "an override file, which is valid only with the file that it changes",
     ("autoscaling.md", "*"): "requires load: tests/traffic/test_autoscaling.py provides it",
     ("moving-volumes.md", "*"): MOVES,
