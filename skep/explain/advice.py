@@ -12,7 +12,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """A structured command suggestion, which the web UI renders as a button or a link."""
 
     name: str
-    """The name of a change in `skep.ui.changes`, or of a link: "logs" or "usage"."""
+    """The name of a change in `skep.ui.remedies.LABELS`, or of a link: "logs" or "usage"."""
     ref: str = ""
     """The service, task, stack or node to act on."""
     arguments: tuple[tuple[str, str], ...] = ()
@@ -81,7 +81,8 @@ def rollback_command(service: str) -> Advice:
     return command(f"skep service rollback {service}", "rollback", service)
 
 
-def restart_command(ref: str, *, detach: bool = False) -> Advice:
+def restart_command(ref: str, *, detach: bool = False, is_task: bool = False) -> Advice:
     """Return the command that restarts a service or tasks."""
     names = " ".join(f"service/{name}" for name in ref.split())
-    return command(f"skep restart {'-d ' if detach else ''}{names}", "restart-service", ref)
+    action = "" if " " in ref else "restart" if is_task else "restart-service"
+    return command(f"skep restart {'-d ' if detach else ''}{names}", action, ref)

@@ -41,7 +41,11 @@ def jobs_text(node: Node, tasks: Iterable[Task]) -> str:
 def stop_jobs_advice(node: Node) -> Advice:
     """Return advice on stopping a drained node's jobs immediately."""
     return "to stop them now: " + command(
-        f"skep node update {node.name} --availability drain --job-deadline 0"
+        f"skep node update {node.name} --availability drain --job-deadline 0",
+        "availability",
+        node.name,
+        availability="drain",
+        job_deadline="0",
     )
 
 

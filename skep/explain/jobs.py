@@ -49,6 +49,30 @@ def next_text(service: Service) -> str:
     return f"next run {format_time(job.next_at_ns)}" if job.next_at_ns else "no run is scheduled"
 
 
+def describe_last_run(view: ServiceView) -> str:
+    """Return the number and state of a job's latest run."""
+    run = view.service.latest_run
+    if run is None:
+        return "-"
+    counts = f" ({view.completed}/{run.desired})" if run.desired != 1 else ""
+    return f"{run.number} {run.status}{counts}"
+
+
+def describe_triggers(view: ServiceView) -> str:
+    """Describe what starts a job."""
+    schedule = view.service.spec.schedule
+    if schedule is None:
+        return "on deploy"
+    if not schedule.cron:
+        return "manual" if schedule.manual else "never"
+    return f"{schedule.cron} {schedule.zone}"
+
+
+def still_stopped_text(name: str) -> str:
+    """Explain why a job does not run although its schedule was resumed."""
+    return f"{name} is also stopped; to start it: skep start service/{name}"
+
+
 def state_text(run: Run) -> str:
     """Describe the state of a run, including the reason."""
     counts = f", {run.completed} of {run.desired} completed" if run.desired != 1 else ""
@@ -119,7 +143,7 @@ def _blocking_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
             f"has been running for {format_duration(inputs.now_ns - run.started_at_ns)}; the next "
             "run starts when it finishes, because runs of this job must not overlap"
         )
-        advice = "to abort it: " + restart_command(ids, detach=True) if ids else ""
+        advice = "to abort it: " + restart_command(ids, detach=True, is_task=True) if ids else ""
         findings.append(Observation(subject=f"run {run.number}", message=message, advice=advice))
         findings += _slot_findings(inputs, run)
     if started:
@@ -152,11 +176,11 @@ def _slot_findings(inputs: DiagnosisInput, run: Run) -> list[Observation]:
 def _missed_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
     """Return findings for missed or skipped schedule times since the latest run."""
     latest = job.runs[-1].number if job.runs else 0
-    advice = "to run it now: " + command(f"skep run service/{inputs.name}", "start", inputs.name)
+    advice = "to run it now: " + command(f"skep run service/{inputs.name}", "run-job", inputs.name)
     if job.active:
         # A concurrent run would be rejected.
         advice = f"to abort run {latest} and start a new run: " + command(
-            f"skep service update --force {inputs.name}"
+            f"skep service update --force {inputs.name}", "restart-service", inputs.name
         )
     if (schedule := inputs.service.spec.schedule) is not None and schedule.manual is False:
         advice = Advice()

@@ -126,7 +126,13 @@ def port_conflict_advice(node: Node, cause: Cause) -> Advice:
     ports = ",".join(map(str, sorted({*service_ports(node), *_ports(cause)})))
     return (
         "if that process no longer needs the port, assign it to services: "
-        + command(f"skep node update {node.name} --label-add {SERVICE_PORTS}={ports}")
+        + command(
+            f"skep node update {node.name} --label-add {SERVICE_PORTS}={ports}",
+            "label",
+            node.name,
+            key=SERVICE_PORTS,
+            value=ports,
+        )
         + "; or "
     )
 

@@ -442,7 +442,7 @@ def _paused(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice |
     )
     return what, join(
         (
-            "to resume: " + command(f"skep service update {inputs.name}"),
+            "to resume: " + command(f"skep service update {inputs.name}", "resume", inputs.name),
             "to roll back: " + rollback_command(inputs.name),
             "or " + remedies.fix_spec_advice(inputs.name, update.cause),
         )

@@ -144,7 +144,9 @@ def _find_hot_replica(tasks: GetHistoryResponse, nodes: Mapping[str, Node]) -> O
         f"{format_value('cpu', typical)} for the other replicas"
     )
     return Observation(
-        subject=name, message=message, advice="to replace it: " + restart_command(name)
+        subject=name,
+        message=message,
+        advice="to replace it: " + restart_command(name, is_task=True),
     )
 
 

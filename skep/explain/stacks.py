@@ -13,7 +13,7 @@ from skep.domain.messages.control import (
     StackWarningCode,
 )
 from skep.domain.revisions import is_service_number
-from skep.domain.rows.objects import Revision
+from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
@@ -268,3 +268,13 @@ def partial_note(revision: StackRevision) -> str:
 def with_reason(text: str, reason: Text) -> str:
     """Return "text: reason", or only the text if there is no reason."""
     return f"{text}: {reason}" if reason else text
+
+
+def not_in_stack_error(service: Service) -> str:
+    """Explain why a service without a stack cannot be stopped or started."""
+    if service.one_off is not None:
+        return f"{service.name} is a one-off run, not a service"
+    return (
+        f"{service.name} is not in a stack; scale it instead: "
+        f"skep service scale {service.name}=REPLICAS"
+    )

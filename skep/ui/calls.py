@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from skep.client import Cluster
 from skep.domain.base import Struct
 from skep.domain.rows.users import UserRole
+from skep.domain.spec.service import ServiceSpec
 from skep.ui.forms import Field
 
 Params = Mapping[str, object]
@@ -99,6 +100,10 @@ class Override:
     """The name or ID of the stack, or None if the object is in no stack."""
     service: str = ""
     """The name of the changed service. No deploy undoes the change if the stack lacks it."""
+    edit: Callable[[ServiceSpec], ServiceSpec] | None = None
+    """Makes the change to the service's spec in the stack. If a deploy would keep the result, as it
+    does if the file already has this value or sets no replica count, there is no warning.
+    """
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,8 @@ import msgspec
 
 from skep.client import ClientError, Cluster
 from skep.domain.base import replace
+from skep.domain.options.option import with_value
+from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.git import GitState, GitView
 from skep.domain.rows.users import UserRole
 from skep.explain.following import list_messages
@@ -37,10 +39,12 @@ _AREAS = (
     "backup_setup",
     "backups",
     "canary",
+    "details",
     "files",
     "git",
     "hosts",
     "images",
+    "lifecycle",
     "nodes",
     "notifications",
     "operations",
@@ -92,7 +96,10 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> dict[str
     shown = params.get("digest", None if plan.is_dangerous else digest)
     if not params.get("is_confirmed") or shown != digest:
         return {
-            "effects": (*await _warn_of_pause(cluster, plan), *plan.effects),
+            "effects": (
+                *(await _warn_of_pause(cluster, plan) or await _warn_of_undo(cluster, plan)),
+                *plan.effects,
+            ),
             "command": plan.command and plan.command + str(params.get("at", "")),
             "is_dangerous": plan.is_dangerous,
             "details": plan.details,
@@ -136,4 +143,25 @@ async def _warn_of_pause(cluster: Cluster, plan: Plan) -> list[str]:
         f"commit does not undo it; to resume them later: skep stack follow {view.stack}"
         for view in await _read_sources(cluster, plan)
         if view.state is not GitState.PAUSED
+    ]
+
+
+async def _warn_of_undo(cluster: Cluster, plan: Plan) -> list[str]:
+    """Return a warning if the next deploy of a stack's file will undo a change."""
+    override = plan.overrides
+    if override is None or not override.stack:
+        return []
+    stack = await cluster.stacks.get(override.stack)
+    listed = next((spec for spec in stack.spec.services if spec.name == override.service), None)
+    if override.service and listed is None:
+        return []
+    if listed is not None and override.edit is not None:
+        edited = override.edit(listed)
+        deployed = with_preserved_fields(listed, edited, stack.spec.preserve_replicas)
+        # The counter of forced updates is not part of the file.
+        if deployed == with_value(edited, "task.force_update", deployed.task.force_update):
+            return []
+    return [
+        f"warning: the next deploy of stack {stack.name} will undo this change, unless you also "
+        "make it in the stack file"
     ]

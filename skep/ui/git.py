@@ -40,10 +40,8 @@ _LISTS = {"files": "--compose-file", "env_files": "--env-file", "profiles": "--p
 
 
 async def read_offers(cluster: Cluster, params: Params) -> dict[str, object]:
-    """Return the offers for the stack `ref`, which need not exist, or for a new stack."""
-    name = str(params.get("ref") or "")
-    if not name:
-        return {"offers": [Offer("Follow a repository", "follow")]}
+    """Return the offers for the stack `ref`, which need not exist."""
+    name = require_str(params, "ref")
     target, views = {"name": name}, await cluster.git.status(name)
     if not views:
         stacks = [row for row in await cluster.stacks.list() if row.name == name]

@@ -18,10 +18,12 @@ from skep.ui.calls import (
     Change,
     Params,
     Plan,
+    Read,
     optional_int,
     require_str,
 )
 from skep.ui.forms import Field
+from skep.ui.offers import Offer
 
 
 async def availability(cluster: Cluster, params: Params) -> Plan:
@@ -134,6 +136,35 @@ def _is_local(node: Node) -> bool:
     address = node.description.address
     return bool(address) and ipaddress.ip_address(address).is_loopback
 
+
+async def offer_changes(cluster: Cluster, params: Params) -> list[Offer]:
+    """Offer the changes that apply to a node now."""
+    node = await cluster.nodes.get(require_str(params, "ref"))
+    offers: list[Offer] = []
+
+    def offer(text: str, change: str, **values: object) -> None:
+        offers.append(Offer(text, change, {"ref": node.name, **values}))
+
+    if node.runs_tasks and node.availability is Availability.ACTIVE:
+        offer("Drain", "availability", availability="drain")
+        offer("Pause", "availability", availability="pause")
+    elif node.runs_tasks:
+        offer("Activate", "availability", availability="active")
+    tasks = await cluster.tasks.list(node=node.id) if node.jobs_end_at_ns else ()
+    if any(task.is_active_job_task for task in tasks):
+        offer("Stop jobs", "availability", availability="drain", job_deadline=0)
+    offer("Label", "label")
+    if not _is_local(node):
+        is_manager = node.role is NodeRole.MANAGER
+        offer(
+            "Demote" if is_manager else "Promote",
+            "role",
+            role="worker" if is_manager else "manager",
+        )
+    return offers
+
+
+READS = (Read("node-offers", "Control/GetNode", offer_changes),)
 
 _LABEL_FIELDS = (
     Field(name="ref", label="Node", kind="select"),

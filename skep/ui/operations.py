@@ -17,6 +17,7 @@ from skep.ui.calls import (
     require_str,
 )
 from skep.ui.forms import Field
+from skep.ui.offers import Offer
 
 MAX_FINISHED_OPERATIONS = 50
 
@@ -43,6 +44,8 @@ async def operations(cluster: Cluster, params: Params) -> dict[str, object]:
 
 def _build_operation(operation: Operation) -> dict[str, object]:
     text = ": ".join(filter(None, (operation.phase.value, describe_status(operation))))
+    params, title = {"ref": display_id(operation)}, f"Cancel the {operation.title}"
+    offer = Offer("Cancel", "cancel-operation", params, title=title, stack=operation.stack)
     return {
         "id": display_id(operation),
         "title": operation.title,
@@ -50,7 +53,7 @@ def _build_operation(operation: Operation) -> dict[str, object]:
         "author": format_author(operation.author),
         "started": to_seconds(operation.created_at_ns),
         "status": (_SEVERITIES.get(operation.phase, "busy"), text),
-        "can_cancel": not (operation.is_finished or operation.kind.is_derived),
+        "offers": [] if operation.is_finished or operation.kind.is_derived else [offer],
     }
 
 

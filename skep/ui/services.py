@@ -1,31 +1,36 @@
-"""Web UI actions for services, jobs and tasks."""
+"""Web UI actions for services and tasks."""
 
 from __future__ import annotations
 
 import shlex
+from collections.abc import Collection, Iterator
 
 from skep.client import Cluster
 from skep.client.conflicts import storage_notes
 from skep.client.convergence import is_paused
 from skep.domain.base import pairs, replace
 from skep.domain.members import budget_of
+from skep.domain.messages.control import ServiceView
 from skep.domain.releases import needs_steps
 from skep.domain.spec.modes import scaling_error
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import ServiceMode, ServiceSpec
 from skep.explain import diff as differ
 from skep.explain.autoscale import MANUAL_SCALE_NOTE
 from skep.explain.text import pluralize
+from skep.ui import lifecycle
 from skep.ui.accounts import compute
 from skep.ui.calls import (
     TEXT_BYTES,
     BadRequest,
     Change,
+    Override,
     Params,
     Plan,
     optional_int,
     require_str,
 )
 from skep.ui.forms import Field
+from skep.ui.offers import Offer
 
 
 async def scale(cluster: Cluster, params: Params) -> Plan:
@@ -43,6 +48,9 @@ async def scale(cluster: Cluster, params: Params) -> Plan:
     return Plan(
         effects=(effect, *notes),
         command=f"skep service scale {name}={replicas}",
+        overrides=Override(
+            view.service.stack_id, name, lambda spec: replace(spec, replicas=replicas)
+        ),
         apply=lambda: cluster.services.scale(view.service.id, replicas),
     )
 
@@ -67,6 +75,10 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     restored = [
         replace(r.spec, replicas=service.spec.replicas) for r in revisions if r.number == target
     ]
+
+    def restore(listed: ServiceSpec) -> ServiceSpec:
+        return replace(restored[0], replicas=listed.replicas) if restored else listed
+
     option = f" --to {revision}" if revision else ""
     return Plan(
         effects=(
@@ -76,6 +88,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         ),
         command=f"skep service rollback {service.name}{option}",
         redefines=service.stack_id,
+        overrides=Override(service.stack_id, service.name, restore),
         apply=lambda: cluster.services.rollback(
             service.id, revision=revision, version=service.version
         ),
@@ -107,18 +120,16 @@ async def restart_all(cluster: Cluster, params: Params) -> Plan:
 async def remove(cluster: Cluster, params: Params) -> Plan:
     """Plan the removal of a service."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
-    effects = [f"{service.name} and its revisions will be removed, and its tasks will be stopped"]
     is_listed = False
     if service.stack_id:
         stack = await cluster.stacks.get(service.stack_id)
         is_listed = any(spec.name == service.name for spec in stack.spec.services)
-        effects.append(
-            f"the next deploy of stack {stack.name} will recreate it if it is still in the "
-            "stack file"
-        )
     return Plan(
-        effects=tuple(effects),
+        effects=(
+            f"{service.name} and its revisions will be removed, and its tasks will be stopped",
+        ),
         command=f"skep service rm {service.name}",
+        overrides=Override(service.stack_id, service.name),
         redefines=service.stack_id if is_listed else None,
         is_dangerous=True,
         apply=lambda: cluster.services.remove(service.id),
@@ -142,7 +153,7 @@ async def edit(cluster: Cluster, params: Params) -> Plan:
         raise BadRequest("no changes to apply")
     old_env = dict(run.env)
     args = ["--image", image] if image != run.image else []
-    for key in env.keys() - old_env.keys() | {k for k in env if env[k] != old_env.get(k)}:
+    for key in (key for key in env if env[key] != old_env.get(key)):
         args += ["--env-add", f"{key}={env[key]}"]
     for key in old_env.keys() - env.keys():
         args += ["--env-rm", key]
@@ -157,12 +168,14 @@ async def edit(cluster: Cluster, params: Params) -> Plan:
             effects=(*differ.lines(differences), steps, replaced),
             command=command,
             redefines=stack_id,
+            overrides=Override(stack_id, service.name, change),
             apply=lambda: cluster.stacks.release(stack_id, new),
         )
     return Plan(
         effects=(*differ.lines(differences), replaced),
         command=command,
         redefines=stack_id,
+        overrides=Override(stack_id, service.name, change),
         apply=lambda: cluster.services.change(service.id, change),
     )
 
@@ -180,15 +193,9 @@ def _parse_env(lines: str) -> dict[str, str]:
 
 
 async def resume(cluster: Cluster, params: Params) -> Plan:
-    """Plan the resumption of a paused update or job schedule."""
+    """Plan the resumption of a paused update."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     name = service.name
-    if service.job is not None:
-        return Plan(
-            effects=(f"the schedule of {name} will resume at the next scheduled time",),
-            command=f"skep job resume service/{name}",
-            apply=lambda: cluster.jobs.resume(service.id),
-        )
     if not is_paused(service):
         raise BadRequest(f"the update of {name} is not paused")
     return Plan(
@@ -198,26 +205,28 @@ async def resume(cluster: Cluster, params: Params) -> Plan:
     )
 
 
-async def pause(cluster: Cluster, params: Params) -> Plan:
-    """Plan the suspension of a job's schedule."""
-    service = (await cluster.services.get(require_str(params, "ref"))).service
-    return Plan(
-        effects=(
-            f"the schedule of {service.name} will be paused; a run in progress will continue",
-        ),
-        command=f"skep job pause service/{service.name}",
-        apply=lambda: cluster.jobs.pause(service.id),
-    )
+def offer_changes(view: ServiceView, revisions: Collection[int]) -> Iterator[Offer]:
+    """Offer the changes that apply to a service now, given the numbers of its stored revisions."""
+    service, run = view.service, view.service.spec.task.run
 
+    def offer(label: str, change: str, revision: int | None = None, **values: object) -> Offer:
+        title, params = f"{label}: {service.name}", {"ref": service.name}
+        return Offer(
+            label, change, params, title=title, values=values, service=service.id, revision=revision
+        )
 
-async def start(cluster: Cluster, params: Params) -> Plan:
-    """Plan an immediate job run."""
-    service = (await cluster.services.get(require_str(params, "ref"))).service
-    return Plan(
-        effects=(f"{service.name} will run now, regardless of its schedule",),
-        command=f"skep run -d --no-deps service/{service.name}",
-        apply=lambda: cluster.jobs.start(service.id),
-    )
+    if service.spec.mode is ServiceMode.REPLICATED:
+        yield offer("Scale", "scale", replicas=service.spec.replicas)
+    env = "\n".join(f"{key}={value}" for key, value in run.env)
+    yield offer("Edit", "edit", service.revision, image=run.image, env=env)
+    if is_paused(service):
+        yield offer("Resume update", "resume")
+    if service.job is None and service.previous_revision in revisions:
+        yield offer("Roll back", "rollback", service.previous_revision)
+    if service.job is None:
+        yield offer("Restart", "restart-service")
+    yield from lifecycle.offer_for_service(view)
+    yield offer("Remove", "remove")
 
 
 _REPLICAS = Field(name="replicas", label="Replicas", kind="number", is_required=True)
@@ -229,8 +238,6 @@ CHANGES = (
     Change("edit", "Control/UpdateService", edit, (_IMAGE, _ENV), limit_bytes=TEXT_BYTES),
     Change("rollback", "Control/RollbackService", rollback),
     Change("resume", "Control/UpdateService", resume),
-    Change("pause", "Control/PauseJob", pause),
-    Change("start", "Control/RunJob", start),
     Change("restart", "Control/RestartTask", restart),
     Change("restart-service", "Control/UpdateService", restart_all),
     Change("remove", "Control/RemoveService", remove),

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable
 from typing import Protocol
 
 from skep.client import Cluster
 from skep.domain.base import Struct
 from skep.domain.identity import Caller
-from skep.domain.rows.objects import Service
-from skep.domain.rows.users import Permissions, UserRole
+from skep.domain.rows.users import UserRole
 from skep.ui.accounts import Account
 
 
@@ -71,55 +70,6 @@ class Authenticator(Protocol):
         """Run long-lived work, such as a stream, until it finishes or the user loses access."""
 
 
-# The UI shows buttons only for actions that the user is allowed to perform.
-#
-# For nodes, the role alone decides. For services and stacks, the manager reports the user's
-# permissions using the same rules that it enforces.
-
-MINIMUM_ROLES: Mapping[str, UserRole] = {
-    "deploy": UserRole.DEPLOYER,
-    "rollback-stack": UserRole.DEPLOYER,
-    "remove-stack": UserRole.DEPLOYER,
-    "create-file": UserRole.DEPLOYER,
-    "cancel-operation": UserRole.DEPLOYER,
-    "remove-file": UserRole.DEPLOYER,
-    "availability": UserRole.ADMIN,
-    "label": UserRole.ADMIN,
-    "start-operation": UserRole.ADMIN,
-    "schedule-operation": UserRole.ADMIN,
-    "role": UserRole.ADMIN,
-}
-"""The minimum role for each action that does not target a service. See `skep.ui.changes`."""
-
-SERVICE_ACTIONS = (
-    "scale",
-    "resume",
-    "pause",
-    "start",
-    "restart",
-    "restart-service",
-    "remove",
-    "promote",
-    "abort",
-)
-"""Actions that do not submit a new spec. Any user who can modify the service may perform them."""
-
-
-def allowed_service_actions(service: Service, permissions: Permissions) -> tuple[str, ...]:
-    """Return the actions a user can perform on a service, plus "output" if logs are readable."""
-    actions = ["output"] if permissions.can_read_logs else []
-    if not permissions.denial_reason:
-        actions += SERVICE_ACTIONS
-    if service.revision in permissions.revisions:
-        actions.append("edit")
-    if service.previous_revision in permissions.revisions:
-        actions.append("rollback")
-    return tuple(actions)
-
-
-def allowed_actions(role: UserRole) -> tuple[str, ...]:
-    """Return the actions that a role permits."""
-    order = list(UserRole)
-    return tuple(
-        name for name, minimum in MINIMUM_ROLES.items() if order.index(role) >= order.index(minimum)
-    )
+def list_hidden_pages(role: UserRole) -> tuple[str, ...]:
+    """Return the pages whose data a role may not read, which the navigation omits."""
+    return () if role is UserRole.ADMIN else ("/notifications", "/users")

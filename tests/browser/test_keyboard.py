@@ -74,11 +74,11 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
 
     user.find("demo_timecheck")
     page.sees("Edit")
-    user.go_to("Restart")
+    user.go_to("Restart: demo_timecheck")
     user.press(ENTER)
     page.sees("skep restart service/demo_timecheck", within="dialog")
     user.press(ESCAPE)
-    assert user.focused() == "Restart"
+    assert user.focused() == "Restart: demo_timecheck"
     before = {task["id"] for task in shared.running("demo_timecheck")}
     user.press(ENTER)
     page.sees("skep restart service/demo_timecheck", within="dialog")
@@ -87,7 +87,7 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
 
     def is_restarted() -> bool:
         # Focus must stay on the button while the page updates.
-        assert user.focused() == "Restart"
+        assert user.focused() == "Restart: demo_timecheck"
         now = {task["id"] for task in shared.running("demo_timecheck")}
         return len(now) == 2 and not now & before
 

@@ -74,7 +74,7 @@ def test_a_move_is_listed_and_canceled(window: Browser, tmp_path: Path) -> None:
                 window.screenshot(tmp_path / "operations.png")
                 window.click("Cancel")
                 window.sees("skep operation cancel", within="dialog")
-                window.click("Cancel operation")
+                window.click(f"Cancel the move of {db.volume} to {db.target}", "dialog button")
                 window.sees("No operations are in progress", "canceled by")
                 assert window.errors() == []
                 window.open("about:blank")

@@ -26,10 +26,11 @@ def test_overview_shows_example_stack(page: Browser) -> None:
 
 def test_scale_shows_plan_and_applies_it(page: Browser, shared: LocalCluster) -> None:
     page.click("demo_timecheck")
-    page.type("Replicas", "4")
     page.click("Scale")
+    page.type("Replicas", "4")
+    page.click("Review changes")
     page.sees("2 tasks will be started", "skep service scale demo_timecheck=4", within="dialog")
-    page.click("Scale to 4 replicas")
+    page.click("Scale", "dialog button")
     page.sees("4 of 4 running")
     page.sees("demo_timecheck.4", within="main")
     shared.sdk.services.scale("demo_timecheck", 2)
@@ -190,10 +191,11 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         window.sees("shop_web", "1/1", "Edit", within="main")
         window.click("shop_web")
         window.sees("1 of 1 running", "it runs", "Terminal", within="main")
-        assert buttons(window) == {"Scale", "Edit", "Restart", "Remove"}
-        window.type("Replicas", "2")
+        assert buttons(window) == {"Scale", "Edit", "Restart", "Stop", "Remove"}
         window.click("Scale")
-        window.click("Scale to 2 replicas")
+        window.type("Replicas", "2")
+        window.click("Review changes")
+        window.click("Scale", "dialog button")
         window.sees("2 of 2 running")
         window.click("Terminal")
         window.sees("$", within=".xterm-rows")

@@ -12,6 +12,7 @@ from skep.client import Cluster
 from skep.domain.messages.control import ServiceView
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.explain import state
+from skep.explain.jobs import describe_last_run, describe_triggers, still_stopped_text
 from skep.explain.text import format_time, to_seconds
 from skep.listing import filters
 from skep.listing.fields import Field, Fields
@@ -23,23 +24,6 @@ def _job(view: ServiceView) -> JobStatus:
 
 def _last(view: ServiceView) -> Run | None:
     return view.service.latest_run
-
-
-def _last_run(view: ServiceView) -> str:
-    run = _last(view)
-    if run is None:
-        return "-"
-    counts = f" ({view.completed}/{run.desired})" if run.desired != 1 else ""
-    return f"{run.number} {run.status}{counts}"
-
-
-def _triggers(view: ServiceView) -> str:
-    schedule = view.service.spec.schedule
-    if schedule is None:
-        return "on deploy"
-    if not schedule.cron:
-        return "manual" if schedule.manual else "never"
-    return f"{schedule.cron} {schedule.zone}"
 
 
 def _next_run(view: ServiceView) -> str:
@@ -55,8 +39,8 @@ _JOBS: Fields[ServiceView] = (
     Field("name", "NAME", lambda view: view.service.name),
     Field("schedule", "", lambda view: getattr(view.service.spec.schedule, "cron", "")),
     Field("timezone", "", lambda view: getattr(view.service.spec.schedule, "zone", "")),
-    Field("", "SCHEDULE", _triggers),
-    Field("", "LAST RUN", _last_run),
+    Field("", "SCHEDULE", describe_triggers),
+    Field("", "LAST RUN", describe_last_run),
     Field("", "NEXT RUN", _next_run),
     Field("paused", "", lambda view: _job(view).is_paused),
     Field("run", "", lambda view: getattr(_last(view), "number", None)),
@@ -102,6 +86,6 @@ def resume(options: ProjectCommandOptions) -> None:
             job = await cluster.jobs.resume(target.service.id)
             print(job.name)
             if job.is_stopped:
-                warn(f"{job.name} is also stopped; to start it: skep start service/{job.name}")
+                warn(still_stopped_text(job.name))
 
     session.run(options, script)

@@ -11,6 +11,7 @@ from skep.cli.terminal.output import note, warn
 from skep.cli.views.convergence import is_scaled_to_zero
 from skep.client import Cluster
 from skep.domain.messages.control import OverrideScope, StackServicesResponse
+from skep.explain.stacks import not_in_stack_error
 
 
 def stop(options: LifecycleOptions) -> None:
@@ -70,10 +71,7 @@ async def _select(cluster: Cluster, scope: Scope) -> tuple[str, list[str], list[
 
 def _find_stack(targets: list[Target]) -> str:
     for service in (target.service for target in targets if target.service.stack_id is None):
-        remedy = f"scale it instead: skep service scale {service.name}=REPLICAS"
-        if service.one_off is not None:
-            raise Failure(f"{service.name} is a one-off run, not a service", Exit.USAGE)
-        raise Failure(f"{service.name} is not in a stack; {remedy}", Exit.USAGE)
+        raise Failure(not_in_stack_error(service), Exit.USAGE)
     first, *others = {target.service.stack_id or "" for target in targets}
     if others:
         raise Failure("the services must be in the same project", Exit.USAGE)

@@ -29,7 +29,7 @@ from skep.ui.calls import FILES_BYTES, BadRequest
 from skep.ui.core import access
 from skep.ui.follower import Follower
 from skep.ui.output import Lines, read_logs
-from skep.ui.users import Authenticator, User, allowed_actions
+from skep.ui.users import Authenticator, User, list_hidden_pages
 
 STATIC_DIR = Path(__file__).parents[1] / "static"
 CONTENT_TYPES = {
@@ -249,11 +249,10 @@ class Server:
     # -------------------------------------------------------------------------------------- API
 
     def _describe_user(self, user: User) -> dict[str, object]:
-        actions = allowed_actions(user.role)
         return {
             "user": user.name,
             "role": user.role.value,
-            "may": actions,
+            "hidden_pages": list_hidden_pages(user.role),
             "at": self._authenticator.at,
         }
 

@@ -52,7 +52,7 @@ export function createLoader(read, show, fail) {
  */
 export async function apply(endpoint, params, plan, confirmation = "") {
   const response = await send(endpoint, { ...params, is_confirmed: true, digest: plan.digest, confirmation });
-  if (response.is_applied) dispatchEvent(new Event("applied"));
+  if (response.is_applied && !response.goto) dispatchEvent(new Event("applied"));
   return response;
 }
 

@@ -60,7 +60,6 @@ const PAGES = {
   "/notifications": "Notifications",
   "/users": "Users",
 };
-const ADMIN_PAGES = ["/notifications", "/users"];
 const MENU = Object.fromEntries(Object.entries(PAGES).filter(([path]) => Object.hasOwn(VIEWS, path.slice(1))));
 
 const live = new Live();
@@ -161,7 +160,7 @@ function showBar() {
   );
   return () => {
     setText(name, live.named("cluster", "cluster")?.name ?? "");
-    for (const link of links) link.hidden = ADMIN_PAGES.includes(link.pathname) && live.me.role !== "admin";
+    for (const link of links) link.hidden = live.me.hidden_pages.includes(link.pathname);
     setText(identity, [...new Set([live.me.user, live.me.role])].join(", "));
   };
 }

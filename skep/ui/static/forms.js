@@ -207,8 +207,3 @@ function downloadButton(text, filename, onDownloaded) {
   };
   return el("button", { type: "button", class: "small", on: { click } }, "Download");
 }
-
-// Pages that do not get offers from the server yet use these three.
-export const change = (label, name, params) => openOffer({ label, change: name, params });
-export const edit = (label, name, params, fields) => openOffer({ label, change: name, params, fields: fields.map((field) => ({ ...field, kind: field.options ? "select" : field.rows ? "multiline" : "text" })) });
-export const action = (may, text, name, click) => (may.includes(name) ? plainButton(text, click) : null);

@@ -43,13 +43,6 @@ export function gitOverview(live) {
   return { element, update };
 }
 
-/** Creates the button that makes a new stack follow a repository. */
-export function followButton() {
-  const element = el("div");
-  query("following").then(({ offers }) => fill(element, buttons(offers)), (error) => fill(element, error.message));
-  return element;
-}
-
 /** Creates the section of a stack's page. The caller must call `close`. */
 export function gitDetails(live, name) {
   const element = el("section", { class: "git", "aria-label": "Deploys from Git" });

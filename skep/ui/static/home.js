@@ -4,9 +4,9 @@ import { draw, sortTasks } from "./cells.js";
 import { byName, pluralize, el, fill, setText, size } from "./dom.js";
 import { sparkline } from "./charts.js";
 import { query, createLoader } from "./api.js";
-import { action, change, edit } from "./forms.js";
 import { gitOverview, isNews } from "./git.js";
 import { nodeView } from "./map.js";
+import { offerBar } from "./page.js";
 import { setupChecklist } from "./setup.js";
 import { timeline } from "./timeline.js";
 
@@ -22,6 +22,7 @@ export function home(main, live) {
   const nodes = nodeView(live);
   const services = serviceTable(live, nodes.focus);
   const events = timeline(live);
+  const offers = offerBar("offers", { page: "nodes" });
   const git = gitOverview(live);
   const setup = setupChecklist(live);
   fill(
@@ -36,7 +37,7 @@ export function home(main, live) {
       el(
         "div",
         { class: "right" },
-        el("section", { class: "nodes", "aria-labelledby": "nodes-title" }, el("div", { class: "heading" }, el("h2", { id: "nodes-title" }, "Nodes"), el("a", { href: "/wall" }, "Wall display")), nodes.element, el("div", { class: "buttons" }, rebalanceButtons(live.me.may))),
+        el("section", { class: "nodes", "aria-labelledby": "nodes-title" }, el("div", { class: "heading" }, el("h2", { id: "nodes-title" }, "Nodes"), el("a", { href: "/wall" }, "Wall display")), nodes.element, offers.element),
         events.element,
       ),
     ),
@@ -59,17 +60,9 @@ export function home(main, live) {
     setup.close();
     services.close();
     events.close();
+    offers.close();
   };
   return update;
-}
-
-function rebalanceButtons(may) {
-  const kind = "rebalance";
-  const mode = { name: "mode", label: "Automatic rebalancing", options: ["on", "off"] };
-  return [
-    action(may, "Rebalance", "start-operation", () => change("Rebalance", "start-operation", { kind })),
-    action(may, mode.label, "schedule-operation", () => edit("Set mode", "schedule-operation", { kind }, [mode])),
-  ];
 }
 
 /** Returns a one-sentence summary of the cluster's health. */

@@ -1,12 +1,12 @@
 // List pages, and the simple detail pages for networks, configs and secrets.
 
 import { REFRESH_DELAY_MS, query, createLoader } from "./api.js";
-import { action, buttons, change, edit } from "./forms.js";
+import { buttons } from "./forms.js";
 import { sortTasks } from "./cells.js";
 import { age, byName, el, fill, setText, size } from "./dom.js";
-import { followButton, gitMark } from "./git.js";
+import { gitMark } from "./git.js";
 import { summarizeTasks, nodeStatus } from "./nodes.js";
-import { dataTable, linkTo, linksTo } from "./page.js";
+import { dataTable, linkTo, linksTo, offerBar } from "./page.js";
 
 /** Returns all stacks, including those that are waiting for their first deploy from Git. */
 function listStacks(live) {
@@ -65,25 +65,13 @@ const LISTS = {
   },
 };
 
-const createButton = (may, title, params) => {
-  const fields = [
-    { name: "name", label: "Name" },
-    { name: "data", label: "Content", rows: 6 },
-  ];
-  return action(may, title, "create-file", () => edit(title, "create-file", params, fields));
-};
-/** The create buttons shown above each list. */
-const CREATE_BUTTONS = {
-  stacks: (may) => [may.includes("deploy") ? el("a", { href: "/deploy" }, "Deploy a stack file") : null, followButton()],
-  files: (may) => [createButton(may, "Create a config", {}), createButton(may, "Create a secret", { is_secret: true })],
-};
-
 /** Returns the view for a list of live objects. */
 export function list(what) {
   const { title, kind, parts = [], items = (live) => [...live.all(kind).values()], heads, extraHeads, row } = LISTS[what];
   return (main, live) => {
     const body = el("section");
-    fill(main, el("h1", {}, title), el("div", { class: "buttons" }, CREATE_BUTTONS[what]?.(live.me.may)), body);
+    const offers = offerBar("offers", { page: what });
+    fill(main, el("h1", {}, title), offers.element, body);
     let timer = 0;
     const show = () => {
       timer = 0;
@@ -94,7 +82,10 @@ export function list(what) {
     const update = (changes) => {
       if (changes.some((update) => update.kind === kind || parts.includes(update.kind))) timer ||= setTimeout(show, REFRESH_DELAY_MS);
     };
-    update.close = () => clearTimeout(timer);
+    update.close = () => {
+      clearTimeout(timer);
+      offers.close();
+    };
     return update;
   };
 }
@@ -144,8 +135,7 @@ export const file = detailPage("file", "Configs and secrets", async (live, ref) 
   const details = await query("file", isSecret ? { ref, is_secret: 1 } : { ref });
   return [
     el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
-    buttons(details.rotate),
-    details.services.length ? null : el("div", { class: "buttons" }, action(live.me.may, "Remove", "remove-file", () => change("Remove", "remove-file", { ref, is_secret: isSecret }))),
+    buttons(details.offers),
     isSecret
       ? el("p", { class: "summary" }, "Only tasks that use this secret can read it.")
       : [el("h2", {}, `Content (${size(details.size)})`), el("pre", { class: "file", tabindex: 0 }, details.content)],

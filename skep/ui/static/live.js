@@ -20,7 +20,7 @@ const EVENTS_LIMIT = 1000;
 export class Live {
   constructor() {
     // `at` is the CLI option that selects this cluster.
-    this.me = { user: "", role: "", may: [], at: "" };
+    this.me = { user: "", role: "", hidden_pages: [], at: "" };
     this.current = new State();
     this.shown = this.current;
     this.past = [];

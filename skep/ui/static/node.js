@@ -1,47 +1,26 @@
 // The node detail page: status, attributes, resource usage and tasks.
 
-import { action, change, edit } from "./forms.js";
 import { STATE_LABELS, sortTasks } from "./cells.js";
 import { charts } from "./charts.js";
 import { age, clock, el, fill, setText, size, table } from "./dom.js";
 import { summarizeTasks, nodeStatus } from "./nodes.js";
+import { offerBar } from "./page.js";
 
 export function node(main, live, ref) {
   const status = el("p", { class: "summary" });
   const details = el("dl", { class: "facts" });
-  const actions = el("div", { class: "buttons" });
+  const offers = offerBar("node-offers", { ref });
+  let offeredFor = "";
   const tasks = el("tbody");
   const usage = charts([["nodes", ref]]);
   fill(
     main,
     el("nav", { "aria-label": "Breadcrumb" }, el("a", { href: "/nodes" }, "Nodes")),
-    el("section", { class: "headline" }, el("h1", {}, ref), status, actions),
+    el("section", { class: "headline" }, el("h1", {}, ref), status, offers.element),
     el("section", {}, details),
     usage.element,
     el("section", {}, el("h2", {}, "Tasks"), table(["Task", "State", "Revision", "Since", "Message"], tasks)),
   );
-
-  const availability = (text, value, extra = {}) => action(live.me.may, text, "availability", () => change(text, "availability", { ref, availability: value, ...extra }));
-  const role = (text, value) => action(live.me.may, text, "role", () => change(text, "role", { ref, role: value }));
-
-  function showActions(doc, hasJobs) {
-    const fields = [
-      { name: "key", label: "Label" },
-      { name: "value", label: "Value (leave empty to remove the label)" },
-    ];
-    const renderKey = [doc.availability, doc.is_manager, doc.runs_tasks, hasJobs].join();
-    if (actions.dataset.shown === renderKey) return;
-    actions.dataset.shown = renderKey;
-    const isActive = (doc.availability ?? "active") === "active";
-    fill(
-      actions,
-      doc.runs_tasks === false ? null : isActive ? [availability("Drain", "drain"), availability("Pause", "pause")] : availability("Activate", "active"),
-      hasJobs ? availability("Stop jobs", "drain", { job_deadline: 0 }) : null,
-      action(live.me.may, "Label", "label", () => edit("Update label", "label", { ref }, fields)),
-      // Roles cannot be changed in a local cluster.
-      doc.address?.startsWith("127.") ? null : doc.is_manager ? role("Demote", "worker") : role("Promote", "manager"),
-    );
-  }
 
   function update() {
     const doc = live.named("node", ref);
@@ -51,7 +30,9 @@ export function node(main, live, ref) {
     }
     const nodeTasks = sortTasks(live.tasksOf("node", doc.id).values());
     const runningJobs = doc.jobs_end ? nodeTasks.filter((task) => task.is_at_work) : [];
-    showActions(doc, runningJobs.length > 0);
+    const state = [doc.availability, doc.is_manager, doc.runs_tasks, runningJobs.length > 0].join();
+    if (offeredFor && offeredFor !== state) offers.refresh();
+    offeredFor = state;
     const jobs = runningJobs.length ? `waiting for jobs until ${clock(doc.jobs_end)}: ${runningJobs.map((task) => task.name).join(", ")}` : "";
     setText(status, [nodeStatus(doc).text || "ready", jobs, doc.message, ...(doc.outage_details ?? []), ...(doc.conflicts ?? []), ...(doc.path_problems ?? []), doc.disk_alert, summarizeTasks(nodeTasks)].filter(Boolean).join("  ·  "));
     const attributes = {
@@ -71,7 +52,10 @@ export function node(main, live, ref) {
   const follow = (changes) => {
     if (changes.length) update();
   };
-  follow.close = () => usage.close();
+  follow.close = () => {
+    usage.close();
+    offers.close();
+  };
   return follow;
 }
 

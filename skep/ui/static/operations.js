@@ -1,16 +1,11 @@
 // The page for operations.
 
-import { el } from "./dom.js";
-import { change } from "./forms.js";
+import { rowButtons } from "./forms.js";
 import { ago, linkTo, polledPage, section, status } from "./page.js";
 
 const OPERATIONS_POLL_INTERVAL_MS = 1000;
 
-function operationTable(title, rows, may, emptyText) {
-  const cancelButton = (row) => {
-    const click = () => change("Cancel operation", "cancel-operation", { ref: row.id });
-    return el("button", { class: "small", "aria-label": `Cancel the ${row.title}`, on: { click } }, "Cancel");
-  };
+function operationTable(title, rows, emptyText) {
   const cells = (row) => [
     row.title,
     row.id,
@@ -18,7 +13,7 @@ function operationTable(title, rows, may, emptyText) {
     row.author,
     row.started ? ago(row.started) : "",
     status(row.status),
-    row.can_cancel && may.includes("cancel-operation") ? cancelButton(row) : "",
+    rowButtons(row.offers),
   ];
   return section(title, ["Operation", "ID", "Stack", "Author", "Started", "Status", ""], rows.map(cells), emptyText);
 }
@@ -26,9 +21,9 @@ function operationTable(title, rows, may, emptyText) {
 export const operations = polledPage(
   "Operations",
   "operations",
-  (data, live) => [
-    operationTable("In progress", data.active, live.me.may, "No operations are in progress."),
-    operationTable("Recently finished", data.finished, live.me.may, "No operations have finished."),
+  (data) => [
+    operationTable("In progress", data.active, "No operations are in progress."),
+    operationTable("Recently finished", data.finished, "No operations have finished."),
   ],
   { intervalMs: OPERATIONS_POLL_INTERVAL_MS },
 );

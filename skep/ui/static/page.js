@@ -46,7 +46,7 @@ export function poll(container, endpoint, params, render, intervalMs = POLL_INTE
   let [lastData, lastKey] = [null, ""];
 
   function show(data, problem = "") {
-    loader.refresh(intervalMs);
+    loader.refresh(problem ? POLL_INTERVAL_MS : intervalMs);
     lastData = data;
     const selection = getSelection();
     const isTyping = container.contains(document.activeElement) && document.activeElement.matches("input, textarea, select");
@@ -81,4 +81,17 @@ export function polledPage(title, endpoint, render, { intervalMs, params = () =>
 /** Renders a warning, which is a string, or {text, offers, service} if it has a remedy or a service to inspect. */
 export function warning(item) {
   return el("div", { class: "finding message" }, el("p", {}, item.text ?? item, item.service ? ["; see ", linkTo("service", item.service)] : null), buttons(item.offers));
+}
+
+/** Shows the offers that a read returns. Returns {element, refresh, close}. */
+export function offerBar(endpoint, params) {
+  const element = el("div", { class: "offers" });
+  return { element, ...poll(element, endpoint, params, buttons, Infinity) };
+}
+
+/** Renders when a job runs next, given a Unix time or the reason why there is none. */
+export function nextRun(next) {
+  if (typeof next === "string") return next;
+  const date = new Date(next * 1000).toLocaleString("en", { dateStyle: "medium", timeStyle: "short", hourCycle: "h23" });
+  return `${date} (in ${age(Date.now() / 1000, next)})`;
 }

@@ -27,7 +27,7 @@ export function search(live, pages, open) {
 
   function show() {
     const text = input.value.trim().toLowerCase();
-    results = text ? matches([...menu, ...KINDS.flatMap((kind) => [...live.all(kind).values()]), ...volumes], text) : [];
+    results = text ? matches([...menu.filter(({ address }) => !live.me.hidden_pages.includes(address)), ...KINDS.flatMap((kind) => [...live.all(kind).values()]), ...volumes], text) : [];
     selected = Math.min(selected, Math.max(0, results.length - 1));
     list.hidden = !results.length;
     input.setAttribute("aria-expanded", String(!list.hidden));

@@ -2,13 +2,13 @@
 
 import { finding } from "./advice.js";
 import { query, createLoader } from "./api.js";
-import { action, change, edit, showLines } from "./forms.js";
+import { button, rowButtons, showLines } from "./forms.js";
 import { canaryView } from "./canary.js";
 import { STATE_LABELS } from "./cells.js";
 import { age, pluralize, el, fill, setText, size, table } from "./dom.js";
 import { charts } from "./charts.js";
 import { portLinks } from "./home.js";
-import { linkTo } from "./page.js";
+import { linkTo, nextRun } from "./page.js";
 import { revisionLogsLink } from "./logfilters.js";
 import { logView } from "./logs.js";
 
@@ -55,25 +55,25 @@ export function service(main, live, ref) {
     fill(problem);
     setText(status, details.summary);
     const doc = live.named("service", ref);
-    showActions(actions, doc, details);
     showAutoscaling(autoscaling, details.autoscaling ?? []);
     // Skip rendering if nothing has changed, which also preserves focus.
-    const renderKey = JSON.stringify({ ...details, summary: "", autoscaling: [], ports: doc?.ports, image: describeImage(doc) });
+    const renderKey = JSON.stringify({ ...details, summary: "", autoscaling: [], ports: doc?.ports, image: describeImage(doc), next: details.job && nextRun(details.job.next) });
     if (renderKey === renderedKey) return;
     renderedKey = renderKey;
-    fill(findings, details.findings.map((item) => finding(live, item, [...details.may, ...live.me.may], details.name)));
-    fill(attributes, renderAttributes(live, doc, details.spec));
+    fill(actions, details.offers.map((offer) => button(offer)));
+    fill(findings, details.findings.map((item) => finding(item, details.can_read_logs ? details.name : "")));
+    fill(attributes, renderAttributes(live, doc, details));
     setText(settings, details.settings);
     const finished = details.tasks.filter(isFinished).sort((a, b) => b.since - a.since);
     const collapsed = finished.splice(MAX_FINISHED_TASKS);
-    fill(tasks, [...details.tasks.filter((task) => !isFinished(task)), ...finished].map((task) => taskRow(details.may, task)));
+    fill(tasks, [...details.tasks.filter((task) => !isFinished(task)), ...finished].map(taskRow));
     older.hidden = !collapsed.length;
     setText(older.firstChild, pluralize(collapsed.length, "earlier task"));
-    fill(older.lastChild, table(TASK_HEADS, el("tbody", {}, collapsed.map((task) => taskRow(details.may, task)))));
-    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision, details.may.includes("output"))));
-    const shownParts = { tasks: "Tasks", output: details.may.includes("output") && "Logs", revisions: "Revisions", settings: "Settings" };
+    fill(older.lastChild, table(TASK_HEADS, el("tbody", {}, collapsed.map(taskRow))));
+    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision, details.can_read_logs)));
+    const shownParts = { tasks: "Tasks", output: details.can_read_logs && "Logs", revisions: "Revisions", settings: "Settings" };
     fill(parts, Object.entries(shownParts).map(([id, text]) => text && el("a", { href: `#${id}` }, text)));
-    if (!logs && details.may.includes("output")) {
+    if (!logs && details.can_read_logs) {
       logs = logView(live, { service: ref });
       fill(logContainer, logs.element);
     }
@@ -111,27 +111,8 @@ function showAutoscaling(section, [policy, ...decisions]) {
   fill(section, policy ? [el("h2", {}, "Autoscaling"), el("p", {}, policy), el("ul", {}, decisions.map((text) => el("li", {}, text)))] : null);
 }
 
-/** Renders the available actions. They are rebuilt only when they change, to preserve form input. */
-function showActions(actions, doc, { name: ref, may, spec }) {
-  const isPaused = Boolean(doc?.update?.state.endsWith("paused"));
-  const renderKey = [doc?.revision, isPaused, ...may].join();
-  if (actions.dataset.shown === renderKey) return;
-  actions.dataset.shown = renderKey;
-  const isJob = doc?.mode?.endsWith("job");
-  const actionButton = (text, what) => action(may, text, what, () => change(text, what, { ref }));
-  fill(
-    actions,
-    may.includes("scale") && doc?.mode === "replicated" ? scaleForm(ref, doc) : null,
-    action(may, "Edit", "edit", () => edit("Update service", "edit", { ref }, fieldsOf(spec))),
-    isPaused ? actionButton("Resume update", "resume") : null,
-    isJob ? null : [actionButton("Roll back", "rollback"), actionButton("Restart", "restart-service")],
-    isJob ? [actionButton("Run now", "start"), spec.schedule?.cron ? [actionButton("Pause", "pause"), actionButton("Resume", "resume")] : null] : null,
-    actionButton("Remove", "remove"),
-  );
-}
-
 /** Renders a service's stack, addresses and main settings. */
-function renderAttributes(live, doc, spec) {
+function renderAttributes(live, doc, { spec, job }) {
   const run = spec.task?.run ?? {};
   const specLimits = spec.task?.limits ?? {};
   const mounts = (run.mounts ?? []).map((mount) => `${mount.source || "temporary"} at ${mount.target}`);
@@ -142,6 +123,8 @@ function renderAttributes(live, doc, spec) {
   ];
   const attributes = {
     Stack: doc?.stack ? linkTo("stack", doc.stack) : "",
+    Schedule: job?.schedule,
+    "Next run": job && nextRun(job.next),
     Ports: doc?.ports?.length ? portLinks(live, doc) : "",
     Hostnames: hosts.map((host) => el("a", { href: `http://${host}/`, target: "_blank", rel: "noreferrer" }, host)),
     Image: run.image,
@@ -163,20 +146,10 @@ function describeImage(doc) {
   return [doc?.image_state, doc?.image_details].filter(Boolean).join(": ") + checked;
 }
 
-function fieldsOf(spec) {
-  const run = spec.task?.run ?? {};
-  const env = (run.env ?? []).map((pair) => pair.join("="));
-  return [
-    { name: "image", label: "Image", value: run.image },
-    { name: "env", label: "Environment (one KEY=VALUE per line)", value: env.join("\n"), rows: Math.min(12, env.length + 2) },
-  ];
-}
-
 const TASK_HEADS = ["Task", "State", "Node", "Revision", "Since", "Message", ""];
 const isFinished = (task) => ["failed", "done"].includes(task.look);
 
-function taskRow(may, task) {
-  const restart = () => change("Restart", "restart", { ref: task.id });
+function taskRow(task) {
   return el(
     "tr",
     { data: { look: task.look } },
@@ -186,17 +159,11 @@ function taskRow(may, task) {
     el("td", {}, String(task.revision)),
     el("td", {}, age(task.since)),
     el("td", { class: "message" }, task.error),
-    el(
-      "td",
-      {},
-      task.has_terminal ? [el("a", { href: `/terminal/${task.id}` }, "Terminal"), " "] : null,
-      !isFinished(task) && may.includes("restart") ? el("button", { class: "small", on: { click: restart } }, "Restart") : null,
-    ),
+    el("td", {}, el("div", { class: "buttons" }, task.has_terminal ? el("a", { href: `/terminal/${task.id}` }, "Terminal") : null, rowButtons(task.offers))),
   );
 }
 
 function revisionRow(ref, revision, canReadLogs) {
-  const rollBack = () => change(`Roll back to revision ${revision.number}`, "rollback", { ref, revision: revision.number });
   const compare = async () => {
     const { old, new: number, lines } = await query("diff", { ref, new: revision.number });
     showLines(`Revision ${old} to ${number}`, lines.length ? lines : ["No differences."]);
@@ -209,15 +176,6 @@ function revisionRow(ref, revision, canReadLogs) {
     el("td", {}, revision.image),
     el("td", {}, revision.outcome ?? ""),
     el("td", {}, revision.what),
-    el("td", {}, canReadLogs ? [revisionLogsLink(revision.number), " "] : null, revision.can_compare ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
+    el("td", {}, el("div", { class: "buttons" }, canReadLogs ? revisionLogsLink(revision.number) : null, revision.can_compare ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, rowButtons(revision.offers))),
   );
-}
-
-function scaleForm(ref, doc) {
-  const input = el("input", { type: "number", min: 0, value: doc.desired ?? 0, "aria-label": "Replicas" });
-  const scale = (event) => {
-    event.preventDefault();
-    change(`Scale to ${pluralize(Number(input.value), "replica")}`, "scale", { ref, replicas: Number(input.value) });
-  };
-  return el("form", { on: { submit: scale } }, input, el("button", {}, "Scale"));
 }

@@ -2,15 +2,16 @@
 
 import { finding } from "./advice.js";
 import { query, createLoader } from "./api.js";
-import { action, change } from "./forms.js";
+import { button, rowButtons } from "./forms.js";
 import { age, byName, el, fill, setText, table } from "./dom.js";
-import { dataTable, linkTo } from "./page.js";
+import { dataTable, linkTo, nextRun } from "./page.js";
 import { charts } from "./charts.js";
 import { gitDetails } from "./git.js";
 import { revisionLogsLink } from "./logfilters.js";
 import { logView } from "./logs.js";
 
 const RETRY_MS = 3000;
+const JOBS_PERIOD_MS = 15_000;
 
 export function stack(main, live, ref) {
   const status = el("span", { class: "words" });
@@ -20,6 +21,7 @@ export function stack(main, live, ref) {
   const problem = el("p", { class: "problem", role: "alert" });
   const findings = el("section", { "aria-label": "Diagnosis" });
   const services = el("section");
+  const jobs = el("section");
   const logContainer = el("div");
   const revisions = el("tbody");
   const file = el("pre", { class: "file", tabindex: 0 });
@@ -33,12 +35,14 @@ export function stack(main, live, ref) {
     git.element,
     findings,
     services,
+    jobs,
     usage.element,
     logContainer,
     el("section", {}, el("h2", {}, "Revisions"), table(["Revision", "Deployed", "Commit", "Outcome", "Changes", ""], revisions)),
     el("details", {}, fileTitle, file),
   );
   let logs;
+  let fetched = new Map();
 
   /** Renders the parts that come from the live state. The rest is fetched after each change. */
   function showLive() {
@@ -47,27 +51,22 @@ export function stack(main, live, ref) {
     setText(status, doc?.words ?? "");
     setText(expiry, doc?.expires ? `This preview expires in ${age(Date.now() / 1000, doc.expires)}` : "");
     const members = [...live.all("service").values()].filter((service) => service.stack === ref).sort((a, b) => byName(a.name, b.name));
-    fill(
-      services,
-      el("h2", {}, "Services"),
-      dataTable(["Service", "Tasks", "State"], members.map((service) => [linkTo("service", service.name), service.count, service.words])),
-    );
+    const rows = members.map((service) => ({ ...service, ...fetched.get(service.name) }));
+    const serviceRows = rows.filter((row) => !row.job).map((row) => [linkTo("service", row.name), row.count, row.words, rowButtons(row.offers)]);
+    const jobRows = rows.filter((row) => row.job).map(({ name, job, offers }) => [linkTo("service", name), job.schedule, job.last, nextRun(job.next), rowButtons(offers)]);
+    fill(services, serviceRows.length ? [el("h2", {}, "Services"), dataTable(["Service", "Tasks", "State", ""], serviceRows)] : null);
+    fill(jobs, jobRows.length ? [el("h2", {}, "Jobs"), dataTable(["Job", "Schedule", "Last run", "Next run", ""], jobRows)] : null);
   }
 
   function show(details) {
     fill(problem);
-    const may = details.can_deploy ? ["deploy", "rollback-stack", "remove-stack", "rollback", "promote", "abort", "restart-service", "start", ...live.me.may] : [];
-    const rollBack = () => change("Roll back", "rollback-stack", { ref });
-    fill(
-      actions,
-      details.can_deploy ? linkTo("deploy", ref, "Edit") : null,
-      details.revisions.length > 1 ? action(may, "Roll back", "rollback-stack", rollBack) : null,
-      action(may, "Remove", "remove-stack", () => change("Remove", "remove-stack", { ref })),
-    );
-    // The section on Git has the same information, and is live.
-    const own = details.story.findings.filter((item) => item.subject !== "git");
-    fill(findings, own.map((item) => finding(live, item, may, ref)), details.story.services.map((item) => serviceFindings(live, item, may)));
-    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision, details.can_read_logs)));
+    fetched = new Map(details.services.map((service) => [service.name, service]));
+    // The time until a job's next run changes without any event.
+    if (details.services.some((service) => service.job)) loader.refresh(JOBS_PERIOD_MS);
+    showLive();
+    fill(actions, details.offers.map((offer) => button(offer)));
+    fill(findings, details.findings.map((item) => finding(item)), details.services.map(serviceFindings));
+    fill(revisions, details.revisions.map((revision) => revisionRow(revision, details.can_read_logs)));
     setText(fileTitle, `Stack file (revision ${details.revision})`);
     setText(file, details.file);
     if (!logs && details.can_read_logs) {
@@ -106,12 +105,11 @@ export function stack(main, live, ref) {
 }
 
 /** Renders the findings for a service that prevents the stack from converging. */
-function serviceFindings(live, diagnosis, may) {
-  return [el("h3", {}, linkTo("service", diagnosis.service)), diagnosis.findings.map((item) => finding(live, item, may, diagnosis.service))];
+function serviceFindings({ name, findings }) {
+  return findings.length ? [el("h3", {}, linkTo("service", name)), findings.map((item) => finding(item))] : null;
 }
 
-function revisionRow(ref, revision, canReadLogs) {
-  const rollBack = () => change(`Roll back to revision ${revision.number}`, "rollback-stack", { ref, revision: revision.number });
+function revisionRow(revision, canReadLogs) {
   return el(
     "tr",
     {},
@@ -120,6 +118,6 @@ function revisionRow(ref, revision, canReadLogs) {
     el("td", {}, revision.commit ?? ""),
     el("td", {}, revision.outcome ?? "", revision.failure ? `: ${revision.failure}` : null),
     el("td", {}, revision.message ? el("div", {}, revision.message) : null, revision.what),
-    el("td", {}, canReadLogs ? [revisionLogsLink(revision.number), " "] : null, revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
+    el("td", {}, el("div", { class: "buttons" }, canReadLogs ? revisionLogsLink(revision.number) : null, rowButtons(revision.offers))),
   );
 }

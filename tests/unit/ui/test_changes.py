@@ -15,11 +15,10 @@ from skep.domain.rows.users import Permissions, UserRole
 from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.orchestration.identity.permissions import PERMISSIONS
-from skep.ui import reads
 from skep.ui.calls import BadRequest
 from skep.ui.changes import CHANGES, plan_or_apply
 from tests.support.inprocess import ADDRESSES, InProcessCluster, Run
-from tests.support.ui import plan_and_apply
+from tests.support.ui import list_offers, plan_and_apply, read_page
 
 RUN = RunSpec(command=("x",), image="shop:1", env=pairs({"LEVEL": "info", "OLD": "1"}))
 SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RUN))
@@ -206,22 +205,22 @@ def test_minimum_roles_match_api_permissions() -> None:
 def test_available_actions_follow_manager_permissions(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         await plan_and_apply(sdk, "edit", ref="web", image="shop:2", env="")
-        details = await reads.service(sdk, {"ref": "web"})
-        all_actions = (
-            "output scale resume pause start restart restart-service remove promote abort "
-            "edit rollback"
-        )
-        assert details.may == tuple(all_actions.split())
-        assert [revision.can_return for revision in details.revisions] == [False, True]
-        assert all(task.has_terminal for task in details.tasks if task.look == "running")
+
+        async def list_changes(role: UserRole = UserRole.DEPLOYER) -> set[str]:
+            page = await read_page(sdk, "service", role, ref="web")
+            return {offer["change"] for offer in list_offers(page)}
+
+        unrestricted = {"scale", "restart", "restart-service", "remove"}
+        assert await list_changes() == {*unrestricted, "edit", "rollback"}
+        assert await list_changes(UserRole.VIEWER) == set()
         cluster.transport.respond("GetPermissions", Permissions(can_read_logs=True, revisions=(1,)))
-        details = await reads.service(sdk, {"ref": "web"})
-        assert details.may == tuple(all_actions.replace(" edit", "").split())
-        assert not any(task.has_terminal for task in details.tasks)
+        assert await list_changes() == {*unrestricted, "rollback"}
+        page = await read_page(sdk, "service", UserRole.DEPLOYER, ref="web")
+        assert not any(task.get("has_terminal") for task in page["tasks"])
         cluster.transport.respond(
             "GetPermissions", Permissions(denial_reason="anna is limited to the stacks shop*")
         )
-        assert (await reads.service(sdk, {"ref": "web"})).may == ()
+        assert await list_changes() == set()
         file = "name: bank\nservices: {web: {command: sleep 9}}"
         with pytest.raises(BadRequest, match="anna is limited"):
             await plan_or_apply(sdk, "deploy", {"file": file})

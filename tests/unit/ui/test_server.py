@@ -181,12 +181,10 @@ def test_change_is_applied_only_after_confirmation(cluster: InProcessCluster) ->
 @pytest.mark.parametrize(
     ("role", "may"), [(UserRole.VIEWER, False), (UserRole.DEPLOYER, True), (UserRole.ADMIN, True)]
 )
-def test_me_lists_actions_allowed_for_role(
-    cluster: InProcessCluster, role: UserRole, *, may: bool
-) -> None:
+def test_offers_depend_on_the_role(cluster: InProcessCluster, role: UserRole, *, may: bool) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
-        assert ("deploy" in (await page.get("/me"))[1]) is may
+        assert ("deploy" in (await page.get("/ask/offers?page=stacks"))[1]) is may
 
     run(cluster, script, role)
 

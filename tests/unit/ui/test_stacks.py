@@ -15,7 +15,7 @@ from skep.client import Cluster
 from skep.domain.base import replace
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import DOCKER, PROCESS
-from skep.ui import reads
+from skep.ui import details
 from skep.ui.adapters.server import STATIC_DIR
 from skep.ui.calls import BadRequest, Problem
 from skep.ui.changes import plan_or_apply
@@ -185,8 +185,8 @@ configs: {note: {content: a}}
         later = text.replace("serve", "crash").replace("db", "api")
         await plan_and_apply(sdk, "deploy", file=later, prune=True)
         await sdk.stacks.wait("shop", timeout_s=60)
-        page = await reads.stack(sdk, {"ref": "shop"})
-        assert (page.revision, page.can_deploy, page.story.is_healthy) == (2, True, True)
+        page = await details.stack(sdk, {"ref": "shop"})
+        assert (page.revision, page.findings) == (2, [])
         assert [
             (revision.number, revision.what, revision.can_return) for revision in page.revisions
         ] == [

@@ -118,7 +118,7 @@ def test_link_logs_in_once_and_session_is_limited_to_role(
         assert json.loads((await browser.get("/me"))[1]) == {
             "user": "vera",
             "role": "viewer",
-            "may": [],
+            "hidden_pages": ["/notifications", "/users"],
             "at": "",
         }
         assert await browser.log_in(token) == 401
