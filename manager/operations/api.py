@@ -66,7 +66,7 @@ def cancel_operation(tx: Transaction, request: CancelOperationRequest, new_id: N
         raise failed_precondition(f"the {operation.title} has already ended: it is {outcome}")
     if driver is None:
         raise failed_precondition(derived.describe_cancellation(tx, operation))
-    if user is not None and driver.is_admin_only:
+    if user is not None and operation.kind.is_admin_only:
         raise denied(f"only admins may cancel the {operation.title}, not {describe_user(user)}")
     step: Step[Operation] = Step(tx, operation.id, new_id)
     transitions.cancel(step, author_of(tx), force=request.force)

@@ -104,8 +104,6 @@ class Driver(Generic[S]):
     """Returns whether data has yet to flow through the client that started the operation. If that
     client is gone, `fail` is called, even if the operation does not hold its claims.
     """
-    is_admin_only: bool = True
-    """Whether deployers may not cancel it, even in their own stacks."""
     recheck_s: float = 1.0
     """The longest time between two calls of `advance`. Changes to its row, its claimed services
     and their tasks cause a call at once.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.client import Cluster
+from skep.domain.principal import ADMIN_ONLY
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.users import UserRole
 from skep.explain.operations import describe_status, display_id
@@ -45,7 +46,14 @@ async def operations(cluster: Cluster, params: Params) -> dict[str, object]:
 def _build_operation(operation: Operation) -> dict[str, object]:
     text = ": ".join(filter(None, (operation.phase.value, describe_status(operation))))
     params, title = {"ref": display_id(operation)}, f"Cancel the {operation.title}"
-    offer = Offer("Cancel", "cancel-operation", params, title=title, stack=operation.stack)
+    offer = Offer(
+        "Cancel",
+        "cancel-operation",
+        params,
+        title=title,
+        stack=operation.stack,
+        restriction=ADMIN_ONLY if operation.kind.is_admin_only else None,
+    )
     return {
         "id": display_id(operation),
         "title": operation.title,

@@ -22,7 +22,6 @@ EXPORT = Driver(
     find_job=find_job,
     run_job=jobs.run_export,
     needs_client=exports.needs_client,
-    is_admin_only=False,
 )
 
 

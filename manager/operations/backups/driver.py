@@ -22,6 +22,5 @@ BACKUP = Driver(
     cancel=steps.cancel,
     find_job=steps.find_job,
     run_job=_run_job,
-    is_admin_only=False,
     recheck_s=2.0,
 )

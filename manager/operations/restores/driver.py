@@ -30,6 +30,5 @@ RESTORE = Driver(
     cancel=outcomes.cancel,
     find_job=steps.find_job,
     run_job=run_restore_job,
-    is_admin_only=False,
     is_urgent=steps.is_urgent,
 )

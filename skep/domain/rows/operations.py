@@ -44,6 +44,11 @@ class OperationKind(enum.Enum):
         return self in (OperationKind.DRAIN, OperationKind.RELEASE)
 
     @property
+    def is_admin_only(self) -> bool:
+        """Whether deployers may not cancel such an operation, even in their own stacks."""
+        return self.state_field not in ("backup", "restore")
+
+    @property
     def state_field(self) -> str:
         """The field of `Operation` that has the state of this kind."""
         return _SHARED_STATE_FIELDS.get(self, self.value)
