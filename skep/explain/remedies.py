@@ -29,6 +29,8 @@ class Remedy(NamedTuple):
     """The fix as an instruction, such as "raise the memory limit"."""
     effect: str
     """A description of the command's effect, such as "raises the memory limit"."""
+    action: str = ""
+    """The web UI's change that can apply the fix, if any."""
 
 
 _REMEDIES = {
@@ -51,11 +53,13 @@ _REMEDIES = {
         "--image IMAGE",
         "push the image to its registry, or use a different image",
         "sets an image that exists in the registry",
+        "edit",
     ),
     ProblemCode.WRONG_PLATFORM: Remedy(
         "--image IMAGE",
         "use an image built for the nodes' platform",
         "sets an image built for the nodes' platform",
+        "edit",
     ),
     ProblemCode.OUT_OF_MEMORY: Remedy(
         "--limit-memory SIZE", "raise the memory limit", "raises the memory limit"
@@ -96,7 +100,9 @@ def fix_or_logs_advice(service: str, cause: Cause | None) -> Advice:
     """Suggest a fix for the cause, or checking the logs. May return empty advice."""
     fix = find_remedy([cause])
     if fix is not None:
-        return f"{fix.advice}: " + command(f"skep service update {service} {fix.flags}")
+        return f"{fix.advice}: " + command(
+            f"skep service update {service} {fix.flags}", fix.action, service
+        )
     return "check the logs: " + logs_command(service) if may_have_logs(cause) else Advice()
 
 

@@ -450,7 +450,8 @@ def _diagnose_pending(
         text for name, text in _filter_advice(service, nodes).items() if name in failed_filters
     ]
     if _is_data_unavailable(task.status.cause, nodes):
-        recover = command(f"skep service recover {task.as_origin().service_name}")
+        origin = task.as_origin().service_name
+        recover = command(f"skep service recover {origin}", "recover-service", origin)
         advice.append("to see the backups and the other choices: " + recover)
     return f"pending for {since}: {reason}", join(advice)
 

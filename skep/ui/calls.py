@@ -104,6 +104,8 @@ class Override:
     """Makes the change to the service's spec in the stack. If a deploy would keep the result, as it
     does if the file already has this value or sets no replica count, there is no warning.
     """
+    remedy: str = "also make it in the stack file"
+    """How to keep the change. It completes "unless you"."""
 
 
 @dataclass(frozen=True)
@@ -122,7 +124,7 @@ class Plan:
     """Additional data for the view that displays this change."""
     redefines: str | tuple[str, ...] | None = None
     """The names or IDs of the stacks that are redefined, which pauses their deploys from Git."""
-    overrides: Override | None = None
+    overrides: Override | tuple[Override, ...] | None = None
     """Set if the next deploy of a stack file may undo the change. Adds the warning."""
     confirmation: str = ""
     """Text that the user must type to confirm, such as the name of what will be deleted."""

@@ -30,9 +30,10 @@ from skep.domain.options.option import with_value
 from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.git import GitState, GitView
 from skep.domain.rows.users import UserRole
+from skep.domain.spec.service import StackSpec
 from skep.explain.following import list_messages
 from skep.ui.actions import SESSION_ACTIONS, Action
-from skep.ui.calls import NO_BODY_BYTES, BadRequest, Change, Params, Plan, Read, Result
+from skep.ui.calls import NO_BODY_BYTES, BadRequest, Change, Override, Params, Plan, Read, Result
 from skep.ui.offers import encode_for
 
 _AREAS = (
@@ -147,21 +148,25 @@ async def _warn_of_pause(cluster: Cluster, plan: Plan) -> list[str]:
 
 
 async def _warn_of_undo(cluster: Cluster, plan: Plan) -> list[str]:
-    """Return a warning if the next deploy of a stack's file will undo a change."""
-    override = plan.overrides
-    if override is None or not override.stack:
-        return []
-    stack = await cluster.stacks.get(override.stack)
-    listed = next((spec for spec in stack.spec.services if spec.name == override.service), None)
-    if override.service and listed is None:
-        return []
-    if listed is not None and override.edit is not None:
-        edited = override.edit(listed)
-        deployed = with_preserved_fields(listed, edited, stack.spec.preserve_replicas)
-        # The counter of forced updates is not part of the file.
-        if deployed == with_value(edited, "task.force_update", deployed.task.force_update):
-            return []
-    return [
-        f"warning: the next deploy of stack {stack.name} will undo this change, unless you also "
-        "make it in the stack file"
-    ]
+    """Return a warning for each stack whose next deploy will undo a change."""
+    warnings = []
+    for override in plan.overrides if isinstance(plan.overrides, tuple) else (plan.overrides,):
+        if override is None or not override.stack:
+            continue
+        stack = await cluster.stacks.get(override.stack)
+        if _is_undone(stack.spec, override):
+            warnings.append(
+                f"warning: the next deploy of stack {stack.name} will undo this change, unless "
+                f"you {override.remedy}"
+            )
+    return warnings
+
+
+def _is_undone(stack: StackSpec, override: Override) -> bool:
+    listed = next((spec for spec in stack.services if spec.name == override.service), None)
+    if listed is None or override.edit is None:
+        return listed is not None or not override.service
+    edited = override.edit(listed)
+    deployed = with_preserved_fields(listed, edited, stack.preserve_replicas)
+    # The counter of forced updates is not part of the file.
+    return deployed != with_value(edited, "task.force_update", deployed.task.force_update)

@@ -21,7 +21,7 @@ from skep.ui.accounts import compute
 from skep.ui.calls import BadRequest, Params, Read, optional_int, require_str
 from skep.ui.core import viewmodels
 from skep.ui.offers import Offer
-from skep.ui.remedies import build_findings
+from skep.ui.remedies import Remedies
 from skep.ui.services import offer_changes
 
 # Maximum number of tasks listed for a service, including terminal tasks.
@@ -104,6 +104,7 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
         inputs.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_at_ns)
     )
     leader = find_leader(inputs.tasks)
+    remedies = Remedies(cluster, {service.name: service}, service_id=service.id)
     revisions = await compute(_build_revisions, inputs.revisions, service.revision)
     return ServiceDetails(
         id=service.id,
@@ -113,9 +114,7 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
         can_read_logs=permissions.can_read_logs,
         offers=tuple(offer_changes(inputs.view, [row.number for row in inputs.revisions])),
         job=lifecycle.describe_job(inputs.view),
-        findings=build_findings(
-            explanation.findings, {service.name: service}, inputs.nodes, service=service.id
-        ),
+        findings=await remedies.attach(explanation.findings),
         tasks=tuple(
             _build_task(task, names, permissions, leader) for task in sorted_tasks[:MAX_TASKS]
         ),
@@ -228,8 +227,7 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
     entries = await compute(list_releases, await cluster.stacks.history(current.id), changes)
     story = await cluster.stacks.why(current.id, cli_flags=str(params.get("at", "")))
     views = await cluster.services.list(stack=current.id)
-    rows = {view.service.name: view.service for view in views}
-    nodes = await cluster.nodes.list() if story.services else ()
+    remedies = Remedies(cluster, {view.service.name: view.service for view in views}, name)
     causes = {item.service: item.findings for item in story.services}
     # The section on Git has the same information, and is live.
     own = [item for item in story.findings if item.subject != following.SUBJECT]
@@ -242,15 +240,13 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
             *[Offer("Roll back", "rollback-stack", ref, stack=name)] * (len(entries) > 1),
             Offer("Remove", "remove-stack", ref, title=f"Remove stack {name}", stack=name),
         ),
-        findings=build_findings(own, rows, nodes, stack=name),
+        findings=await remedies.attach(own),
         services=[
             {
                 "name": view.service.name,
                 "offers": list(lifecycle.offer_for_service(view, name)),
                 "job": lifecycle.describe_job(view),
-                "findings": build_findings(
-                    causes.get(view.service.name, ()), rows, nodes, stack=name
-                ),
+                "findings": await remedies.attach(causes.get(view.service.name, ())),
             }
             for view in views
         ],

@@ -242,7 +242,7 @@ def _plan_update(
         effects=tuple(effects),
         command=shlex.join(("skep", "service", "update", service.name, *flags)),
         redefines=stack_id,
-        overrides=Override(stack_id, service.name),
+        overrides=Override(stack_id, service.name, edit),
         apply=apply,
     )
 

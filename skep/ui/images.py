@@ -148,7 +148,11 @@ async def update(cluster: Cluster, params: Params) -> Plan:
         command=shlex.join(("skep", "service", "update", "--image", image, name)),
         is_dangerous=has_storage,
         redefines=service.stack_id,
-        overrides=None if image == old else Override(service.stack_id, name),
+        overrides=None
+        if image == old
+        else Override(
+            service.stack_id, name, lambda listed: with_value(listed, "task.run.image", image)
+        ),
         apply=apply,
     )
 

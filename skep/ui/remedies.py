@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
-from skep.domain.rows.nodes import Node
+from skep.client import Cluster
 from skep.domain.rows.objects import Service
 from skep.explain.advice import Action
 from skep.explain.services import Finding
 from skep.ui.offers import Offer
+from skep.ui.services import offer_edit
+from skep.ui.volumes import find_recovery_path
 
 LABELS: Mapping[str, str] = {
     "abort": "Abort",
     "availability": "Activate",
-    "label": "Label a node",
+    "edit": "Edit",
+    "label": "Label",
     "promote": "Promote",
+    "recover-service": "Recover",
     "restart": "Restart task",
     "restart-service": "Restart",
     "resume": "Resume update",
@@ -27,54 +32,47 @@ LABELS: Mapping[str, str] = {
 LINKS = ("logs", "usage")
 
 
-def build_findings(
-    findings: Sequence[Finding],
-    services: Mapping[str, Service],
-    nodes: Sequence[Node],
-    *,
-    stack: str | None = None,
-    service: str = "",
-) -> list[dict[str, object]]:
-    """Return findings with their remedies.
+@dataclass(frozen=True)
+class Remedies:
+    """Adds remedies to the findings about one stack or one service."""
 
-    Args:
-        findings: The findings about a service or a stack.
-        services: The services that they may refer to, by name.
-        nodes: The nodes that a remedy may ask the user to choose from.
-        stack: The name of the stack that they are about.
-        service: The ID of the service that they are about.
-    """
-    return [
-        {
+    cluster: Cluster
+    services: Mapping[str, Service]
+    """The services that the findings may refer to, by name."""
+    stack: str | None = None
+    service_id: str = ""
+
+    async def attach(self, findings: Sequence[Finding]) -> list[dict[str, object]]:
+        """Return the findings with their offers and links."""
+        return [await self._attach(finding) for finding in findings]
+
+    async def _attach(self, finding: Finding) -> dict[str, object]:
+        actions = dict.fromkeys(finding.actions)
+        return {
             "subject": finding.subject,
             "message": finding.message,
             "advice": finding.advice,
-            "links": [action for action in finding.actions if action.name in LINKS],
-            "offers": [
-                _offer(action, services.get(action.ref), nodes, stack, service)
-                for action in finding.actions
-                if action.name not in LINKS
-            ],
+            "links": [action for action in actions if action.name in LINKS],
+            "offers": [await self._offer(item) for item in actions if item.name not in LINKS],
         }
-        for finding in findings
-    ]
 
-
-def _offer(
-    action: Action, target: Service | None, nodes: Sequence[Node], stack: str | None, service: str
-) -> Offer:
-    label, params = LABELS[action.name], dict(action.arguments)
-    if action.ref:
-        params["ref"] = action.ref
-    if action.name == "label":
-        names = sorted(node.name for node in nodes if node.runs_tasks)
-        label = "Label" if action.ref else label
-        text = " ".join(filter(None, (label, action.ref, f"{params['key']}={params['value']}")))
-        return Offer(text, action.name, params, options={"ref": names})
-    if "job_deadline" in params:
-        label = "Stop jobs"
-    if target is None:
-        return Offer(label, action.name, params, stack=stack, service=service)
-    # These changes run a spec that the user must be allowed to submit.
-    revision = {"rollback": target.previous_revision, "run-job": target.revision}.get(action.name)
-    return Offer(label, action.name, params, service=target.id, revision=revision)
+    async def _offer(self, action: Action) -> Offer:
+        name, params = action.name, dict(action.arguments)
+        label = "Stop jobs" if "job_deadline" in params else LABELS[name]
+        if action.ref:
+            params["ref"] = action.ref
+        if name == "label":
+            nodes = sorted(node.name for node in await self.cluster.nodes.list() if node.runs_tasks)
+            text = f"Label {action.ref or 'a node'} {params['key']}={params['value']}"
+            return Offer(text, name, params, options={"ref": nodes})
+        target = self.services.get(action.ref)
+        if target is None:
+            return Offer(label, name, params, stack=self.stack, service=self.service_id)
+        if name == "edit":
+            return offer_edit(target)
+        if name == "recover-service":
+            path = await find_recovery_path(self.cluster, target.name)
+            return Offer(label, name, service=target.id, href=path)
+        # These changes run a spec that the user must be allowed to submit.
+        revision = {"rollback": target.previous_revision, "run-job": target.revision}.get(name)
+        return Offer(label, name, params, service=target.id, revision=revision)

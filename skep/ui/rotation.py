@@ -18,7 +18,16 @@ from skep.domain.messages.files import SecretView
 from skep.domain.spec.storage import SecretSpec
 from skep.domain.storage import has_writable_storage
 from skep.explain.text import join_names
-from skep.ui.calls import FILES_BYTES, BadRequest, Change, Params, Plan, Result, require_str
+from skep.ui.calls import (
+    FILES_BYTES,
+    BadRequest,
+    Change,
+    Override,
+    Params,
+    Plan,
+    Result,
+    require_str,
+)
 from skep.ui.forms import Field
 from skep.ui.offers import Offer
 from skep.ui.stacks import describe_plan
@@ -44,12 +53,14 @@ async def rotate(cluster: Cluster, params: Params) -> Plan:
         is_template=old.is_template,
     )
     created = f"a new version of secret {new.name}" if old.family else f"secret {new.name}"
-    effects = [*_list_warnings(groups, old, new), f"{created} will be created"]
+    effects = [*_list_warnings(groups, new), f"{created} will be created"]
     for group in groups:
         effects += await _describe_release(cluster, group, old, new)
     effects.append(f"secret {old.name} will be retained, so that a rollback restores the old value")
+    remedy = "put the new value in the secret's source" if old.family else f"refer to {new.name}"
     return Plan(
         effects=tuple(effects),
+        overrides=tuple(Override(g.stack.stack.id, remedy=remedy) for g in groups if g.stack),
         redefines=tuple({s.stack_id: None for g in groups for s in g.services if s.stack_id}),
         apply=lambda: _apply(cluster, groups, old, new),
     )
@@ -63,17 +74,9 @@ def _choose_name(name: str, taken: Sequence[str]) -> str:
     return next(candidate for candidate in names if candidate not in taken)
 
 
-def _list_warnings(groups: Sequence[SecretUsers], old: SecretView, new: SecretSpec) -> list[str]:
+def _list_warnings(groups: Sequence[SecretUsers], new: SecretSpec) -> list[str]:
     services = [service for group in groups for service in group.services]
     warnings = []
-    if stacks := [group.stack.stack.name for group in groups if group.stack]:
-        remedy = (
-            "put the new value in the secret's source" if old.family else f"refer to {new.name}"
-        )
-        warnings.append(
-            f"the next deploy of {join_names(stacks)} from a stack file will undo this, unless you "
-            + remedy
-        )
     if names := [service.name for service in services if has_writable_storage(service.spec)]:
         warnings.append(
             f"this does not change a password that is saved in the storage of {join_names(names)}, "

@@ -12,6 +12,7 @@ from skep.domain.base import pairs, replace
 from skep.domain.members import budget_of
 from skep.domain.messages.control import ServiceView
 from skep.domain.releases import needs_steps
+from skep.domain.rows.objects import Service
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import ServiceMode, ServiceSpec
 from skep.explain import diff as differ
@@ -205,9 +206,23 @@ async def resume(cluster: Cluster, params: Params) -> Plan:
     )
 
 
+def offer_edit(service: Service) -> Offer:
+    """Offer to change a service's image and environment."""
+    run = service.spec.task.run
+    return Offer(
+        "Edit",
+        "edit",
+        {"ref": service.name},
+        title=f"Edit: {service.name}",
+        values={"image": run.image, "env": "\n".join(f"{key}={value}" for key, value in run.env)},
+        service=service.id,
+        revision=service.revision,
+    )
+
+
 def offer_changes(view: ServiceView, revisions: Collection[int]) -> Iterator[Offer]:
     """Offer the changes that apply to a service now, given the numbers of its stored revisions."""
-    service, run = view.service, view.service.spec.task.run
+    service = view.service
 
     def offer(label: str, change: str, revision: int | None = None, **values: object) -> Offer:
         title, params = f"{label}: {service.name}", {"ref": service.name}
@@ -217,8 +232,7 @@ def offer_changes(view: ServiceView, revisions: Collection[int]) -> Iterator[Off
 
     if service.spec.mode is ServiceMode.REPLICATED:
         yield offer("Scale", "scale", replicas=service.spec.replicas)
-    env = "\n".join(f"{key}={value}" for key, value in run.env)
-    yield offer("Edit", "edit", service.revision, image=run.image, env=env)
+    yield offer_edit(service)
     if is_paused(service):
         yield offer("Resume update", "resume")
     if service.job is None and service.previous_revision in revisions:

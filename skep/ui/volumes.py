@@ -201,6 +201,14 @@ def _list_stranded(view: VolumeView, nodes: Nodes) -> list[str]:
     return [name for name in view.services if name in names or is_shared_loss]
 
 
+async def find_recovery_path(cluster: Cluster, service: str) -> str:
+    """Return the path of the page on which a service's lost data is recovered."""
+    nodes: Nodes = {node.id: node for node in await cluster.nodes.list()}
+    views = await cluster.volumes.list(bind_mounts=True)
+    names = (view.volume.name for view in views if service in _list_stranded(view, nodes))
+    return next(map(get_volume_path, names), "/volumes")
+
+
 async def _list_recoveries(
     cluster: Cluster, view: VolumeView, nodes: Nodes
 ) -> list[dict[str, object]]:

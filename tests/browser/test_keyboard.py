@@ -125,7 +125,7 @@ def test_focus_survives_list_updates(page: Browser, shared: LocalCluster) -> Non
     page.sees("broken", "exit (3)", within=".services")
     assert user.focused() == "demo_web"
     user.find("broken")
-    user.go_to("Remove")
+    user.go_to("Remove: broken")
     shared.sdk.services.remove("broken")
     page.sees("This service was removed", within="main")
     assert user.focused() == "broken"

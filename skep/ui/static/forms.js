@@ -26,7 +26,7 @@ export const rowButtons = (offers) => buttons(offers, "small");
 /** Renders one offer, or returns null if it was removed. */
 export function button(offer, look = null) {
   if (!offer) return null;
-  if (offer.href) return el("a", { href: offer.href }, offer.label);
+  if (offer.href) return el("a", { href: offer.href, class: ["button", look].join(" ").trim() }, offer.label);
   return el("button", { type: "button", class: look, "aria-label": offer.title, on: { click: () => openOffer(offer) } }, offer.label);
 }
 

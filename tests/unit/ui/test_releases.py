@@ -123,7 +123,7 @@ def test_follow_confirms_the_commit_that_was_shown(
 
 def test_only_admins_are_offered_privileged_commits(shell: Shell) -> None:
     for role in (UserRole.ADMIN, UserRole.DEPLOYER):
-        (offer,) = list_offers(read("following", role))
+        _, offer = list_offers(read("offers", role, page="stacks"))
         names = [field["name"] for field in offer["fields"]]
         assert ("privileged" in names) == (role is UserRole.ADMIN)
 
