@@ -290,7 +290,7 @@ class ManagerNode:
             SESSION: self.components.serve_session,
             endpoints.METHOD: self.endpoints.serve,
             watch.METHOD: Watches(env, store).serve,
-            **LogBroker(env, store, leader, config.cluster_id, note).streams(),
+            **LogBroker(env, store, leader, config.cluster_id, note, meter).streams(),
             **Backups(env, store, note, config.cluster_id, config.release).streams(leader),
             **execs.streams(),
             **UpgradeProxy(execs).streams(),

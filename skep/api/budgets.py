@@ -20,6 +20,7 @@ import msgspec
 from skep.domain.base import Struct, unwrap_type
 from skep.domain.identity import current_caller
 from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
+from skep.domain.messages.logs import REPORTED_LOSSES_LIMIT, SCOPES_LIMIT
 from skep.domain.messages.paths import NAMES_LIMIT, PATHS_LIMIT
 from skep.domain.messages.preflight import CHECKS_LIMIT
 from skep.domain.messages.session import LOG_OWNERS_LIMIT
@@ -230,6 +231,14 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         # hook output.
         "lines": Budget(items=100_000),
     },
+    "LogOrigin": dict.fromkeys(
+        ("task_id", "task_name", "service_id", "service_name", "stack_id", "user"), WORD
+    ),
+    "LogReport": {
+        "losses": Budget(items=REPORTED_LOSSES_LIMIT),
+        "found_scopes": Budget(items=SCOPES_LIMIT),
+    },
+    "MissingLogs": {"owner_id": WORD, "service_name": WORD},
     "LogLine": {"text": Budget(length=4 * MIB)},
     "CheckReaderRequest": {
         "certificate": KEY,

@@ -12,6 +12,8 @@ MAX_PATTERN_LENGTH = 1000
 # In the worst case, matching takes one step for each instruction and byte. One Unicode class, such
 # as \pL, has about 1,500 instructions.
 MAX_INSTRUCTIONS = 4000
+# Compiling holds the GIL, for about a millisecond per Unicode class.
+MAX_UNICODE_CLASSES = 20
 MAX_MEMORY_BYTES = 2 << 20
 # This many steps take a few dozen milliseconds.
 SLICE_STEPS = 4 << 20
@@ -20,6 +22,17 @@ _CALL_INSTRUCTIONS = 256
 # Syntax that can tell a line from a block of lines: \A, \z, \C, and turning off the flag m. A false
 # positive, such as an escaped backslash before an A, only makes the search slower.
 _LINE_SYNTAX = re.compile(r"\\[AzC]|\(\?[a-zA-Z]*-[a-zA-Z]*m")
+_PLAIN = re.compile(r"(\(\?i\))?([\w .,:;=/@#%&!<>'\"|-]|\\[ -/:-@\[-^`{-~]){0,200}", re.ASCII)
+
+
+def is_plain(pattern: str) -> bool:
+    """Return whether a pattern is so simple that it is known to be valid without compiling it."""
+    return _PLAIN.fullmatch(pattern) is not None
+
+
+def validate(pattern: str) -> None:
+    """Raise Rejected if a pattern is invalid, too long or too complex."""
+    LineMatcher(pattern)
 
 
 class LineMatcher:
@@ -67,6 +80,8 @@ class LineMatcher:
 def _compile(pattern: str, flags: str = "") -> Any:
     if len(pattern) > MAX_PATTERN_LENGTH:
         raise _reject(f"it has {len(pattern)} characters; use at most {MAX_PATTERN_LENGTH}")
+    if pattern.lower().count(r"\p") > MAX_UNICODE_CLASSES:
+        raise _reject(f"it is too complex; use at most {MAX_UNICODE_CLASSES} Unicode classes")
     import re2
 
     options = re2.Options()

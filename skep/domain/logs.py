@@ -45,3 +45,31 @@ class LogFilter(Struct, frozen=True, kw_only=True):
     """Wall time of the oldest line."""
     until_ns: int | None = None
     """Wall time before which lines must have been written."""
+
+
+class LogScope(Struct, frozen=True, kw_only=True):
+    """Selects retained logs. Nodes search by it, and the leader validates their results by it."""
+
+    owner_ids: tuple[str, ...]
+    """The owners that the reader is authorized for; see `LogOrigin.owner_id`."""
+    service_name: str = ""
+    """Empty for all services."""
+    revisions: tuple[int, ...] = ()
+    """Empty for all revisions."""
+    task_prefixes: tuple[str, ...] = ()
+    """Prefixes of task IDs. Empty for all tasks."""
+
+    def has_version(self, service_name: str, first_revision: int, last_revision: int) -> bool:
+        """Return whether the scope has any of these revisions of a service, whoever owns it."""
+        return self.service_name in ("", service_name) and (
+            not self.revisions
+            or any(first_revision <= number <= last_revision for number in self.revisions)
+        )
+
+    def includes(self, origin: LogOrigin) -> bool:
+        """Return whether the scope has a task's log."""
+        return (
+            origin.task_id.startswith(self.task_prefixes or "")
+            and self.has_version(origin.service_name, origin.revision, origin.revision)
+            and origin.owner_id in self.owner_ids
+        )

@@ -108,12 +108,13 @@ class LogCapture:
             await self._record_loss(copy.origin, LossReason.ROTATED)
 
     def list_pending(self, owner_ids: Collection[str]) -> list[LogOrigin]:
-        """Return the tasks that the leader no longer lists, but that are still in an engine."""
+        """Return the tasks that the leader may no longer list, but that are still in an engine."""
         core = self._core()
         origins = (
             _find_origin(machine)
             for machine in (() if core is None else core.tasks)
-            if machine.is_dropped
+            # A request for logs can overtake the assignments that drop a finished task.
+            if machine.is_dropped or machine.is_finished
         )
         return [origin for origin in origins if origin and origin.owner_id in owner_ids]
 

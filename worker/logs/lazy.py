@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from skep.domain.base import TaskId
+    from skep.domain.log_patterns import LineMatcher
     from skep.domain.logs import LogFilter, LogOrigin, LogRetention
     from skep.runtime.env import Env
     from skep.worker.engine.protocol import LogReader
     from skep.worker.logs.files import LogFiles
     from skep.worker.logs.protocol import LogLoss, LogStore, LossReason, RetainedLog
+
+T = TypeVar("T")
 
 
 class LazyLogStore:
@@ -37,6 +40,15 @@ class LazyLogStore:
 
     async def list_owners(self) -> Collection[str]:
         return await self._load().list_owners() if self._is_used() else ()
+
+    async def has_log(self, task_id: TaskId) -> bool:
+        return self._is_used() and await self._load().has_log(task_id)
+
+    async def run_search(self, work: Callable[[], T]) -> T:
+        return await self._files.search(work)
+
+    async def compile(self, pattern: str) -> LineMatcher:
+        return await self._load().compile(pattern)
 
     async def open(
         self, task_id: TaskId, lines: LogFilter, *, tail: int | None = None, position: str = ""

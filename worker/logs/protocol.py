@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Sequence
-from typing import Protocol
+from collections.abc import Callable, Collection, Sequence
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from skep.domain.base import ServiceId, Struct, TaskId
 from skep.domain.logs import LogFilter, LogOrigin, LogRetention
 from skep.worker.engine.protocol import LogReader
+
+if TYPE_CHECKING:
+    from skep.domain.log_patterns import LineMatcher
+
+T = TypeVar("T")
 
 POSITION_PREFIX = "retained:"
 """Starts the positions of retained logs, which differ from those of the engines."""
@@ -74,6 +79,19 @@ class LogStore(Protocol):
 
     async def list_owners(self) -> Collection[str]:
         """Return the `LogOrigin.owner_id` of every log and loss."""
+
+    async def has_log(self, task_id: TaskId) -> bool:
+        """Return whether a task's log is retained."""
+
+    async def run_search(self, work: Callable[[], T]) -> T:
+        """Run a short step of a search in the thread that all searches share."""
+
+    async def compile(self, pattern: str) -> LineMatcher:
+        """Return a pattern's matcher. While the caller holds it, `open` does not compile it again.
+
+        Raises:
+            Rejected: The pattern is invalid.
+        """
 
     async def open(
         self, task_id: TaskId, lines: LogFilter, *, tail: int | None = None, position: str = ""

@@ -111,14 +111,24 @@ class FileLogStore:
         await self._catalog.load()
         return self._catalog.list_owners()
 
+    async def has_log(self, task_id: TaskId) -> bool:
+        await self._catalog.load()
+        return task_id in self._catalog.entries
+
+    async def run_search(self, work: Callable[[], T]) -> T:
+        return await self._files.search(work)
+
+    async def compile(self, pattern: str) -> LineMatcher:
+        if (matcher := self._matchers.get(pattern)) is None:
+            matcher = await self._files.search(partial(LineMatcher, pattern))
+            self._matchers[pattern] = matcher
+        return matcher
+
     async def open(
         self, task_id: TaskId, lines: LogFilter, *, tail: int | None = None, position: str = ""
     ) -> LogReader:
         await self._catalog.load()
-        # The readers of a request share one matcher, and its memory.
-        if (matcher := self._matchers.get(lines.pattern)) is None:
-            matcher = await self._files.search(partial(LineMatcher, lines.pattern))
-            self._matchers[lines.pattern] = matcher
+        matcher = await self.compile(lines.pattern)
         if (entry := self._catalog.entries.get(task_id)) is None:
             raise Rejected(f"the log of task {task_id} is not retained on this node")
         search = Search(self._files, entry, lines, matcher, self._env.uptime)

@@ -90,6 +90,8 @@ class StreamHandlers:
             tail=None if tail in ("all", "", "-1") else request.number("tail"),
             since_ns=events.parse_time(request.query.get("since", "")) or None,
             follow=request.flag("follow"),
+            # Docker's clients look up the task of each line, and exit if it is missing.
+            exclude_removed=True,
         )
         log_format = frames.LogFormat(
             streams=frozenset(streams),

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.fairness import ConcurrencyLimiter, current_account
 from skep.domain.identity import current_caller
-from skep.domain.messages.logs import ReadLogsRequest
+from skep.domain.logs import LogFilter, LogRetention
+from skep.domain.messages.logs import LogReport, ReadLogsRequest
 from skep.domain.messages.session import (
     LOGS_FORMAT,
     LeaderMessage,
@@ -24,11 +26,13 @@ from skep.domain.messages.session import (
     LogsCanceled,
 )
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Cluster, Task
 from skep.errors import CallError, Code
+from skep.manager.api.logs.core import locations
+from skep.manager.api.logs.core.node_request import NodeRequest
 from skep.manager.api.logs.core.secrets import hide_secrets
 from skep.manager.api.logs.core.selector import select, selected_tasks
-from skep.manager.api.logs.core.subscription import LogSubscription, NodeRequest
+from skep.manager.api.logs.core.subscription import LogSubscription
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.rpc.handshake import receive_handshake
 from skep.manager.database.store.core.authors import caller_principal
@@ -37,7 +41,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.audit import RecordCall, discard, record_denials
 from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
-from skep.runtime.env import Env, Stream, StreamHandler
+from skep.runtime.env import Env, Meter, Stream, StreamHandler, Unmetered
 
 log = logging.getLogger(__name__)
 
@@ -88,14 +92,16 @@ def poll_interval(poll_duration_s: float) -> float:
 class LogBroker:
     """Serves Control/ReadLogs and Workers/PublishLogs."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - its dependencies
         self,
         env: Env,
         store: Store,
         leader: LeaderClient,
         cluster_id: ClusterId,
         note: RecordCall = discard,
+        meter: Meter | None = None,
     ) -> None:
+        self._meter = meter or Unmetered()
         self._env = env
         self._note = note
         self._store = store
@@ -103,6 +109,11 @@ class LogBroker:
         self._cluster_id = cluster_id
         self._readers = ConcurrencyLimiter("log readers", READERS_LIMIT)
         self._streams: dict[str, _PendingStream] = {}
+        self._locations = locations.LogLocations(env.wall())
+        store.subscribe(
+            lambda changes: self._locations.on_changes(store.tables, changes, env.wall()),
+            locations.KINDS,
+        )
 
     def streams(self) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
@@ -113,12 +124,21 @@ class LogBroker:
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ReadLogsRequest, frame)
         with self._readers.acquire():
+            if request.pattern:
+                await self._validate_pattern(request.pattern)
             await self._read(stream, request, sessions)
+
+    async def _validate_pattern(self, pattern: str) -> None:
+        from skep.domain import log_patterns
+
+        # Compiling would block the event loop, even in a thread.
+        if not log_patterns.is_plain(pattern):
+            await self._meter.run_isolated(log_patterns.validate, pattern)
 
     async def _read(self, stream: Stream, request: ReadLogsRequest, sessions: Dispatcher) -> None:
         await catch_up(self._store)
-        selection = select(self._store.tables, request)
         user = limited_user(self._store.tables, current_caller.get())
+        selection = select(self._store.tables, request, user)
         if user is not None:
             rows = selection.rows(self._store.tables)
             tasks = selected_tasks(self._store.tables, selection)
@@ -126,9 +146,8 @@ class LogBroker:
             with record_denials(self._note, METHOD, subject):
                 check_rows(self._store.tables, user, [*rows, *tasks])
         principal = caller_principal(current_caller.get())
-        reader = _Reader(
-            LogSubscription(request, selection, principal, self._env.ids), current_account()
-        )
+        subscription = LogSubscription(request, selection, principal, self._env.ids, self._locate)
+        reader = _Reader(subscription, current_account())
 
         def on_changes(changes: list[Change]) -> None:
             if request.follow and any(isinstance(each.row, Task | Node) for each in changes):
@@ -143,6 +162,13 @@ class LogBroker:
             for node_request in reader.subscription.requests:
                 self._end(node_request.message.stream_id)
                 self._cancel(sessions, node_request)
+
+    def _locate(self, owner_ids: Collection[str], lines: LogFilter) -> list[locations.LogLocation]:
+        tables = self._store.tables
+        retention = next((row.log_retention for row in tables.all(Cluster)), LogRetention())
+        return self._locations.find(
+            tables, owner_ids, lines, self._env.wall() - retention.max_age_ns
+        )
 
     async def _run(self, stream: Stream, reader: _Reader, sessions: Dispatcher) -> None:
         poll_at: float = self._env.now()
@@ -194,7 +220,7 @@ class LogBroker:
 
     def _cancel(self, sessions: Dispatcher, request: NodeRequest) -> None:
         cancelled = LogsCanceled(stream_id=request.message.stream_id)
-        if sessions.session_of(request.node_id) == request.session_id and request.pending_tasks:
+        if sessions.session_of(request.node_id) == request.session_id and request.is_pending:
             sessions.send(request.node_id, LeaderMessage(logs_canceled=cancelled))
 
     def _end(self, stream_id: str) -> None:
@@ -204,9 +230,10 @@ class LogBroker:
 
     async def _send(self, stream: Stream, reader: _Reader) -> bool:
         event = reader.subscription.next_event(self._env.now())
+        # A page can be consumed without an event.
+        reader.has_capacity.set()
         if event is None:
             return False
-        reader.has_capacity.set()
         if reader.subscription.hides_secrets:
             event = hide_secrets(self._store.tables, event)
         await stream.send(codec.encode(event))
@@ -240,7 +267,7 @@ class LogBroker:
         finally:
             receiving.cancel()
             self._streams.pop(header.stream_id, None)
-            if not pending.request.is_closed and pending.request.pending_tasks:
+            if not pending.request.is_closed and pending.request.is_pending:
                 pending.reader.subscription.close(self._env.now(), pending.request)
             pending.reader.wake.set()
         error = None if receiving.cancelled() or not receiving.done() else receiving.exception()
@@ -248,17 +275,15 @@ class LogBroker:
             raise error
 
     async def _receive(self, stream: Stream, reader: _Reader, request: NodeRequest) -> None:
-        task_ids = frozenset(request.pending_tasks)
-        while request.pending_tasks and (frame := await stream.receive()) is not None:
+        while request.is_pending and (frame := await stream.receive()) is not None:
             await self._env.turn()
-            page = codec.decode(LogMessage, frame).page
-            if page is None:
-                continue
-            if page.task_id not in task_ids:
-                raise CallError(Code.PERMISSION_DENIED, "task is not part of this request")
-            await self._put(reader, request, page)
+            message = codec.decode(LogMessage, frame)
+            if (page := message.page or message.report) is not None:
+                await self._put(reader, request, page)
+            elif message.is_searching:
+                reader.subscription.on_opened(self._env.now(), request)
 
-    async def _put(self, reader: _Reader, request: NodeRequest, page: LogPage) -> None:
+    async def _put(self, reader: _Reader, request: NodeRequest, page: LogPage | LogReport) -> None:
         while not request.has_capacity:
             reader.has_capacity.clear()
             await reader.has_capacity.wait()

@@ -1,10 +1,18 @@
-"""Control API messages for reading task logs."""
+"""Messages for reading task logs, from clients to the leader and from the leader to nodes."""
 
 from __future__ import annotations
 
 import enum
 
 from skep.domain.base import Pairs, Struct, TaskId
+from skep.domain.logs import LogScope
+
+SEARCH_TIME_LIMIT_S = 60.0
+"""How long a node searches for a pattern, not counting the time that it waits for the client."""
+REPORTED_LOSSES_LIMIT = 1000
+SCOPES_LIMIT = 10_000
+SKIPPED = "-"
+"""The position of a task that has nothing more to send. Real positions are longer."""
 
 
 class LogStream(enum.Enum):
@@ -40,7 +48,7 @@ class ReadLogsRequest(Struct, frozen=True, kw_only=True):
     """Include all current and former services of these stacks."""
     hide_secrets: bool = False
     """Redact the secrets of each task's variables, for lines that are quoted in an error. This
-    also truncates long lines.
+    also truncates long lines, and implies `exclude_removed`.
     """
     pattern: str = ""
     """Return only the lines that match this regular expression, in RE2 syntax."""
@@ -121,3 +129,36 @@ class LogEvent(Struct, frozen=True, kw_only=True):
     """The revision that introduced the task's definition. A stack and its services share one
     sequence of numbers.
     """
+
+
+class RetainedLogsRequest(Struct, frozen=True, kw_only=True):
+    """Requests the logs of the tasks that the managers no longer list from one node."""
+
+    scopes: tuple[LogScope, ...]
+    positions: Pairs = ()
+    """Where to resume, by task ID. The tasks that the managers list are `SKIPPED`."""
+    is_latest_only: bool = False
+    """Of the tasks that no scope names, send only the last one of each slot."""
+
+
+class MissingLogs(Struct, frozen=True, kw_only=True):
+    """Logs within the requested range that a node no longer has."""
+
+    owner_id: str
+    service_name: str
+    kind: LogNoticeKind
+    task_count: int
+    since_ns: int
+    until_ns: int
+
+
+class LogReport(Struct, frozen=True, kw_only=True):
+    """The outcome of a search on one node."""
+
+    losses: tuple[MissingLogs, ...] = ()
+    found_scopes: tuple[int, ...] = ()
+    """The indexes of the scopes for which the node has or had a log, in any time range."""
+    is_unreadable: bool = False
+    """Whether the node failed to list its retained logs."""
+    cut_short_at_ns: int | None = None
+    """Set if the search reached its time limit. All lines before this wall time were searched."""

@@ -19,13 +19,13 @@ from skep.domain.base import (
     VolumeId,
     redacted_repr,
 )
-from skep.domain.logs import LogOrigin, LogRetention
+from skep.domain.logs import LogFilter, LogOrigin, LogRetention
 from skep.domain.messages.execution import ExecStreamRequest
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
     MetricsResponse,
 )
-from skep.domain.messages.logs import LogLine
+from skep.domain.messages.logs import LogLine, LogNoticeKind, LogReport, RetainedLogsRequest
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.principal import Principal
 from skep.domain.rows.copies import CopyReport, ExpectedCopy
@@ -43,7 +43,7 @@ from skep.domain.tasktext import Text
 
 # Format 1 was protobuf.
 SESSION_FORMAT = 2
-LOGS_FORMAT = 2
+LOGS_FORMAT = 3
 # Maximum number of start IDs to retain. If an agent restarts more times than this without reaching
 # a leader, its machine is identified by its fingerprint instead.
 START_IDS_LIMIT = 32
@@ -342,9 +342,7 @@ class TaskLogRequest(Struct, frozen=True, kw_only=True):
 
     task_id: TaskId
     position: str = ""
-    """If set, resume after this position of an earlier page instead of applying `tail` and
-    `since_ns`.
-    """
+    """If set, resume after this position of an earlier page instead of applying `tail`."""
 
 
 class LogStreamRequest(Struct, frozen=True, kw_only=True):
@@ -358,8 +356,15 @@ class LogStreamRequest(Struct, frozen=True, kw_only=True):
     principal: Principal
     tasks: tuple[TaskLogRequest, ...]
     tail: int | None = None
-    since_ns: int | None = None
+    lines: LogFilter = LogFilter()
     follow: bool = False
+    retained: RetainedLogsRequest | None = None
+
+    @property
+    def is_search(self) -> bool:
+        """Whether the node sends a `LogReport` after the existing lines."""
+        is_filtered = bool(self.lines.pattern) or self.lines.until_ns is not None
+        return is_filtered or self.retained is not None
 
 
 class LogsCanceled(Struct, frozen=True, kw_only=True):
@@ -466,6 +471,9 @@ class LogPage(Struct, frozen=True, kw_only=True):
     is_last: bool = False
     """Whether this is the task's last page."""
     lines: tuple[LogLine, ...] = ()
+    problem_kind: LogNoticeKind = LogNoticeKind.UNREADABLE
+    origin: LogOrigin | None = None
+    """Set if the request's `retained` selected the task."""
 
 
 class LogMessage(Struct, frozen=True, kw_only=True):
@@ -473,6 +481,9 @@ class LogMessage(Struct, frozen=True, kw_only=True):
 
     header: LogsHeader | None = None
     page: LogPage | None = None
+    report: LogReport | None = None
+    is_searching: bool = False
+    """Sent every second during a search, which may find nothing for a long time."""
 
 
 class PublishLogsResponse(Struct, frozen=True, kw_only=True):

@@ -13,7 +13,7 @@ from typing import Any
 from skep.api import codec
 from skep.domain.base import NodeId, Struct, TaskId, replace
 from skep.domain.messages import endpoints, session
-from skep.domain.messages.logs import LogLine, LogStream
+from skep.domain.messages.logs import LogLine, LogReport, LogStream
 from skep.domain.messages.paths import PathResponse
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
@@ -328,6 +328,8 @@ class Agent:
             await _send(stream, session.LogMessage(header=header))
             for task_request in request.tasks:
                 await _send(stream, session.LogMessage(page=self._read_log(task_request, request)))
+            if request.is_search:
+                await _send(stream, session.LogMessage(report=LogReport()))
             await stream.receive()
 
     def _read_log(

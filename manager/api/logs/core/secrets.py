@@ -7,7 +7,7 @@ task's secrets when it exits.
 from __future__ import annotations
 
 from skep.domain.base import replace
-from skep.domain.messages.logs import LogEvent
+from skep.domain.messages.logs import LogEvent, LogNotice, LogNoticeKind
 from skep.domain.redaction import redact_each
 from skep.domain.rows.objects import Secret, Task
 from skep.domain.secret_variables import variable_secrets
@@ -20,7 +20,8 @@ def hide_secrets(view: View, event: LogEvent) -> LogEvent:
     values = _list_values(view, event.task_id or "") if event.lines else []
     if values is None:
         problem = "the task's revision or secrets are no longer stored, so its logs are not quoted"
-        return replace(event, lines=(), problem=problem, reason=problem)
+        notice = LogNotice(kind=LogNoticeKind.UNREADABLE)
+        return replace(event, lines=(), problem=problem, reason=problem, notice=notice)
     if not values:
         return event
     texts = redact_each(

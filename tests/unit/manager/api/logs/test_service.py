@@ -14,6 +14,7 @@ from skep.client import connect
 from skep.client.cluster import tail_task_logs
 from skep.client.errors import Unavailable
 from skep.domain.base import ClusterId, NodeId, SecretId, SessionId, TaskId, replace
+from skep.domain.logs import LogOrigin
 from skep.domain.messages.logs import LogLine, LogStream
 from skep.domain.messages.session import (
     LOGS_FORMAT,
@@ -37,7 +38,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env
 from skep.runtime.env import Service as Served
-from skep.worker.logs.lazy import LazyLogStore
+from skep.worker.logs.store import FileLogStore
 from skep.worker.requests.logs import LogPublisher
 from skep.worker.requests.running import REQUESTS_LIMIT
 from tests.sim.environment.log_files import SimLogFiles
@@ -84,6 +85,8 @@ class Harness:
         self.stores: list[Store] = []
         self.machines = {NodeId(name): FakeMachine() for name in ("w1", "w2")}
         self.publishers: dict[NodeId, LogPublisher] = {}
+        self.retained: dict[NodeId, FileLogStore] = {}
+        self.pending: list[LogOrigin] = []
         self.env = world.node("client").boot()
         self.nodes: dict[NodeId, Env] = {}
 
@@ -120,8 +123,8 @@ class Harness:
 
     def open_session(self, node_id: NodeId, env: Env) -> None:
         engines = {"process": FakeEngine(self.machines[node_id], env)}
-        store = LazyLogStore(env, SimLogFiles(env.disk))
-        publisher = LogPublisher(env, CLUSTER, node_id, engines, store, lambda _: ())
+        store = self.retained[node_id] = FileLogStore(env, SimLogFiles(env.disk))
+        publisher = LogPublisher(env, CLUSTER, node_id, engines, store, lambda _: self.pending)
         self.publishers[node_id] = publisher
         self.sessions.open[node_id] = (SessionId(env.ids.new_id()), publisher)
 
@@ -304,6 +307,8 @@ def test_unresponsive_node_is_reported_and_other_nodes_are_read() -> None:
         await asyncio.wait_for(harness.read(lines), 60)
         assert lines == [
             "[node w2 closed the log stream: the logs of web.2.t-w2 are unavailable]",
+            "[node w2 closed the log stream: any logs that it retains of removed tasks are "
+            "unavailable]",
             "first of w1",
         ]
 

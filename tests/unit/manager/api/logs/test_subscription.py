@@ -17,14 +17,14 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Rejected
-from skep.manager.api.logs.core.selector import TAIL_LIMIT, select
-from skep.manager.api.logs.core.subscription import (
+from skep.manager.api.logs.core.node_request import (
     MAX_BUFFERED_PAGES,
     NODE_TIMEOUT_S,
     RETRY_S,
-    LogSubscription,
     NodeRequest,
 )
+from skep.manager.api.logs.core.selector import TAIL_LIMIT, select
+from skep.manager.api.logs.core.subscription import LogSubscription
 from skep.manager.database.store.core.tables import Tables
 from skep.runtime.env import Random, RandomIds
 from tests.unit.manager.build import node, service, task
@@ -56,7 +56,7 @@ class Case:
     def open(self) -> None:
         selection = select(self.tables, self.request)
         self.subscription = LogSubscription(
-            self.request, selection, CLUSTER_PRINCIPAL, RandomIds(Random(1))
+            self.request, selection, CLUSTER_PRINCIPAL, RandomIds(Random(1)), lambda *_: ()
         )
 
     def poll(self, elapsed_s: float = 0.0) -> list[NodeRequest]:
@@ -226,7 +226,7 @@ def test_new_tasks_are_followed_from_the_start_once_ready() -> None:
 
 
 def test_resumed_request_continues_from_each_task_position() -> None:
-    case = open_case(follow=True, tail=1, positions=(("a", "p"),))
+    case = open_case(follow=True, tail=1, positions=(("a", "n1:p"),))
     requests = case.poll()
     positions = {
         entry.task_id: entry.position for request in requests for entry in request.message.tasks

@@ -1,0 +1,277 @@
+"""The log stream for one request: the existing lines in chronological order, then new lines.
+
+A retained log is opened only when the merge reaches its first line, so the number of logs does not
+determine the memory that a request needs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import itertools
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from skep.api import codec
+from skep.domain.base import replace
+from skep.domain.logs import LogOrigin
+from skep.domain.messages.logs import SEARCH_TIME_LIMIT_S, LogReport, RetainedLogsRequest
+from skep.domain.messages.session import LogMessage, LogPage, LogStreamRequest
+from skep.errors import CallError, Fatal, Rejected, Retryable, StreamBroken
+from skep.runtime.env import Env, Stream
+from skep.worker.engine.protocol import Engine
+from skep.worker.logs.protocol import LogStore, RetainedLog
+from skep.worker.requests.log_selection import LogSelector
+from skep.worker.requests.log_source import LogAccess, LogSource
+
+T = TypeVar("T")
+
+KEEPALIVE_S = 1.0
+# Beyond this many pages of removed tasks, a page is dropped and read again when its turn comes.
+HELD_PAGES_LIMIT = 64
+_READ_ERRORS = (Rejected, Retryable, Fatal, OSError)
+
+
+@dataclass(frozen=True)
+class NodeLogs:
+    """Where a node's logs are."""
+
+    engines: Mapping[str, Engine]
+    store: LogStore
+    list_pending: Callable[[Collection[str]], Sequence[LogOrigin]]
+
+
+class _OutOfTime(Exception):
+    """The search has reached `SEARCH_TIME_LIMIT_S`."""
+
+
+@dataclass(eq=False)
+class _Input:
+    """A source in the merge."""
+
+    source: LogSource
+    is_announced: bool
+    """Whether the leader expects a last page."""
+    has_report: bool = False
+    """Whether the report covers the gaps in the log."""
+    head: LogPage | None = None
+
+
+class Publication:
+    """Serves one request. The searches that share `turn` take one step at a time."""
+
+    def __init__(
+        self,
+        env: Env,
+        logs: NodeLogs,
+        request: LogStreamRequest,
+        stream: Stream,
+        turn: asyncio.Lock,
+    ) -> None:
+        self._env = env
+        self._logs = logs
+        self._request = request
+        self._stream = stream
+        self._turn = turn
+        self._access = LogAccess(request, logs.engines, logs.store, env.wall(), self._step)
+        self._inputs: dict[_Input, None] = {}
+        self._queue: list[tuple[int, int, _Input]] = []
+        self._serial = itertools.count()
+        self._held_pages = 0
+        self._remaining_s: float | None = SEARCH_TIME_LIMIT_S if request.lines.pattern else None
+        self._is_searching = False
+        self._has_searched = False
+        # gRPC allows one write at a time.
+        self._sending = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Send all requested logs. Stream errors are reported by the receiving side."""
+        name = f"logs/{self._request.stream_id}"
+        helpers = [self._env.spawn(f"{name}/keepalive", self._keep_alive())]
+        try:
+            await self._send_history()
+            # Canceling a write would break the stream.
+            async with self._sending:
+                helpers[0].cancel()
+            for entry in tuple(self._inputs):
+                helpers.append(self._env.spawn(f"logs/{entry.source.task_id}", self._follow(entry)))
+            await asyncio.wait(helpers)
+        except (CallError, StreamBroken):
+            pass
+        finally:
+            for helper in helpers:
+                helper.cancel()
+            for entry in self._inputs:
+                entry.source.close()
+
+    async def _send_history(self) -> None:
+        request, selector, cut_short_at_ns = self._request, None, None
+        for target in request.tasks:
+            source = LogSource(self._access, target.task_id, target.position)
+            self._add(_Input(source, is_announced=True))
+        listed = tuple(self._inputs)
+        try:
+            if request.lines.pattern:
+                matcher = await self._step(partial(self._logs.store.compile, request.lines.pattern))
+                self._access.is_match = matcher.is_match
+            if request.retained is not None:
+                with contextlib.suppress(OSError):
+                    selector = await self._step(partial(self._add_retained, request.retained))
+            for entry in listed:
+                await self._open(entry)
+            await self._merge()
+        except _OutOfTime:
+            unread = (entry.source for entry in self._inputs if not entry.source.is_idle)
+            cut_short_at_ns = min((source.next_ns for source in unread), default=0)
+        self._remaining_s = None
+        if request.is_search:
+            report = LogReport(is_unreadable=request.retained is not None)
+            if selector is not None:
+                report = selector.report(await self._logs.store.list_losses(selector.owner_ids))
+            await self._send(LogMessage(report=replace(report, cut_short_at_ns=cut_short_at_ns)))
+        if cut_short_at_ns is not None:
+            await self._abandon_history()
+
+    async def _add_retained(self, request: RetainedLogsRequest) -> LogSelector:
+        selector = LogSelector(request, self._request.lines)
+        # Logs move from the engines to the store, so in this order none is missed.
+        now_ns = self._env.wall()
+        logs = {
+            origin.task_id: RetainedLog(
+                origin=origin,
+                first_line_at_ns=0,
+                last_line_at_ns=now_ns,
+                retained_at_ns=now_ns,
+                size_bytes=0,
+            )
+            for origin in self._logs.list_pending(selector.owner_ids)
+        }
+        for log in await self._logs.store.list_logs(selector.owner_ids):
+            logs[log.origin.task_id] = log
+        positions = dict(request.positions)
+        for log in selector.select(tuple(logs.values())):
+            origin = log.origin
+            source = LogSource(
+                self._access, origin.task_id, positions.get(origin.task_id, ""), origin
+            )
+            source.next_ns = max(source.next_ns, log.first_line_at_ns)
+            self._add(_Input(source, is_announced=False, has_report=selector.has_report(origin)))
+        return selector
+
+    def _add(self, entry: _Input) -> None:
+        self._inputs[entry] = None
+        heapq.heappush(self._queue, (entry.source.next_ns, next(self._serial), entry))
+
+    async def _open(self, entry: _Input) -> None:
+        source = entry.source
+        try:
+            await source.open()
+        except _READ_ERRORS as error:
+            await self._publish(entry, _describe_error(source, error))
+        else:
+            # If the stream breaks after this point, the leader resumes from this position.
+            await self._publish(entry, LogPage(task_id=source.task_id, position=source.position))
+
+    async def _merge(self) -> None:
+        while self._queue:
+            _, _, entry = heapq.heappop(self._queue)
+            if entry not in self._inputs:
+                continue
+            source, position = entry.source, entry.source.position
+            if (page := entry.head) is not None:
+                entry.head = None
+                self._held_pages -= source.origin is not None
+            else:
+                page = await self._read(entry)
+            if page.lines and self._queue and page.lines[0].time_ns > self._queue[0][0]:
+                self._hold(entry, page, position)
+            elif page.lines or page.problem or page.is_last or source.is_idle:
+                await self._publish(entry, page)
+            if entry in self._inputs and not source.is_idle:
+                self._add(entry)
+
+    def _hold(self, entry: _Input, page: LogPage, position: str) -> None:
+        """Keep a page until all older pages have been sent."""
+        if entry.source.is_retained and self._held_pages >= HELD_PAGES_LIMIT:
+            entry.source.seek(position)
+        else:
+            entry.head = page
+            self._held_pages += entry.source.origin is not None
+
+    async def _abandon_history(self) -> None:
+        self._queue.clear()
+        for entry in tuple(self._inputs):
+            source, entry.head = entry.source, None
+            if not self._request.follow or source.origin is not None:
+                source.close()
+                del self._inputs[entry]
+                if source.origin is None:
+                    await self._send(LogMessage(page=LogPage(task_id=source.task_id, is_last=True)))
+            elif not source.is_idle:
+                source.skip_history(self._env.wall())
+
+    async def _follow(self, entry: _Input) -> None:
+        with contextlib.suppress(CallError, StreamBroken):
+            while entry in self._inputs:
+                page = await self._read(entry)
+                if page.lines or page.problem or page.is_last:
+                    await self._publish(entry, page)
+
+    async def _read(self, entry: _Input) -> LogPage:
+        """Return a source's next page. An error terminates only that task's logs."""
+        source = entry.source
+        try:
+            await source.more()
+            page = await source.read()
+        except _READ_ERRORS as error:
+            return _describe_error(source, error)
+        is_reported = entry.has_report and source.is_retained
+        return replace(page, problem="") if is_reported and page.problem else page
+
+    async def _publish(self, entry: _Input, page: LogPage) -> None:
+        if page.is_last:
+            entry.source.close()
+            del self._inputs[entry]
+        # The leader does not hear of the removed tasks that have no matching lines.
+        entry.is_announced |= bool(page.lines or page.problem)
+        if entry.is_announced:
+            await self._send(LogMessage(page=page))
+
+    async def _step(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run a bounded step of the search in the account's turn. Raises _OutOfTime."""
+        if self._remaining_s is not None and self._remaining_s <= 0:
+            raise _OutOfTime
+        started_at, self._is_searching = self._env.now(), True
+        try:
+            # A step that finds its data in memory does not yield to the heartbeats by itself.
+            await self._env.clock.sleep(0)
+            async with self._turn:
+                return await work()
+        finally:
+            self._is_searching, self._has_searched = False, True
+            if self._remaining_s is not None:
+                self._remaining_s -= self._env.now() - started_at
+
+    async def _keep_alive(self) -> None:
+        with contextlib.suppress(CallError, StreamBroken):
+            while True:
+                await self._env.clock.sleep(KEEPALIVE_S)
+                if self._is_searching or self._has_searched:
+                    self._has_searched = False
+                    await self._send(LogMessage(is_searching=True))
+
+    async def _send(self, message: LogMessage) -> None:
+        data = codec.encode(message)
+        async with self._sending:
+            await self._env.turn()
+            await self._stream.send(data)
+
+
+def _describe_error(source: LogSource, error: Exception) -> LogPage:
+    # If a removed task is in neither place, it has no lines, or the report has its loss.
+    is_gone = source.origin is not None and not source.is_retained and isinstance(error, Rejected)
+    problem = "" if is_gone else str(error)
+    return LogPage(task_id=source.task_id, problem=problem, is_last=True, origin=source.origin)
