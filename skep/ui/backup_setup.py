@@ -111,7 +111,7 @@ def _describe_destination_step(
 ) -> dict[str, object]:
     names = ", ".join(row.name for row in rows if row.url)
     is_unused = view.policy is not None and view.policy.destination == NODES_DESTINATION
-    added = ("busy", "not used by the policy") if is_unused else ("good", "added")
+    added = ("warning", "not used by the policy") if is_unused else ("good", "added")
     return {
         "title": "Destination",
         "status": added if names else ("", "recommended"),
@@ -142,7 +142,7 @@ def _describe_policy_step(
     missing = "Only services that set x-backup.schedule are backed up."
     return {
         "title": "Policy",
-        "status": ("good", "set") if view.policy else ("busy", "not set"),
+        "status": ("good", "set") if view.policy else ("warning", "not set"),
         "text": _describe_policy(policy) if view.policy else missing,
         "offers": [offer],
     }

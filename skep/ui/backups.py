@@ -17,7 +17,7 @@ from skep.explain.operations import describe_status, display_id
 from skep.explain.releases import format_author
 from skep.explain.restores import describe_source, describe_verified
 from skep.explain.retained import list_retained
-from skep.explain.text import data_size, printable, short_id, to_seconds
+from skep.explain.text import data_size, join_names, printable, short_id, to_seconds
 from skep.ui.backup_setup import describe_setup
 from skep.ui.calls import Params, Read
 from skep.ui.offers import Offer
@@ -42,7 +42,7 @@ async def backups(cluster: Cluster, params: Params) -> dict[str, object]:
     can_run = any(view.services for view in views) and not catalog.is_paused
     return {
         "offers": [Offer("Back up everything", "back-up")] if can_run else [],
-        "warnings": list_warnings(catalog),
+        "warnings": list_concerns(catalog),
         "setup": await describe_setup(cluster) if is_admin else None,
         "activity": list_activity([row for row in operations if not row.move], catalog, views),
         "series": [
@@ -53,15 +53,28 @@ async def backups(cluster: Cluster, params: Params) -> dict[str, object]:
     }
 
 
+def list_concerns(catalog: ListBackupsResponse) -> list[str]:
+    """Return the catalog's warnings, and explain the status "possibly inconsistent"."""
+    warnings = list_warnings(catalog)
+    names = [row.volume for row in catalog.health if row.is_possibly_inconsistent]
+    if names := list(dict.fromkeys(names)):
+        warnings.append(
+            f"the latest backup of {join_names(names)} is possibly inconsistent, because a task "
+            "was using the files; for a database, set x-backup.dump or x-backup.stop"
+        )
+    return warnings
+
+
 def rate_series(series: BackupSeries, health: BackupHealth) -> tuple[str, str]:
     """Return the severity and the text of a series' status."""
     text = describe_series(series, health)
-    return "bad" if health.reason else {"ok": "good", "inactive": ""}.get(text, "busy"), text
+    severities = {"ok": "good", "running": "busy", "inactive": ""}
+    return "bad" if health.reason else severities.get(text, "warning"), text
 
 
 def _rate_backup(backup: Backup) -> tuple[str, str]:
     is_doubtful = backup.is_possibly_inconsistent or backup.anomaly
-    severity = "bad" if _is_unusable(backup) else "busy" if is_doubtful else "good"
+    severity = "bad" if _is_unusable(backup) else "warning" if is_doubtful else "good"
     return severity, describe_backup(backup)
 
 
@@ -176,8 +189,8 @@ def _describe_outcome(operation: Operation, backup: Backup | None) -> dict[str, 
                 else f"{part.volume} starts empty"
                 for part in restore.parts
             )
-        if restore and any(part.is_possibly_inconsistent or part.anomaly for part in restore.parts):
-            severity = "busy"
+        if operation.warning and severity == "good":
+            severity = "warning"
     return {
         "status": (severity, operation.phase.value),
         "details": "; ".join(filter(None, details)),

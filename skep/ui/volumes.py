@@ -13,12 +13,11 @@ from skep.domain.messages.restores import RecoveryPlan
 from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.copies import RetainedCopy
-from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.storage import SHARED
 from skep.explain import copies
-from skep.explain.backup_status import list_warnings
 from skep.explain.restores import describe_choice
 from skep.explain.retained import describe_copy, list_retained, name_copy
 from skep.explain.text import to_seconds
@@ -32,7 +31,7 @@ Nodes = Mapping[str, Node]
 
 # `skep service recover` can select older backups.
 MAX_CHOICES = 15
-_WORST_FIRST = ("bad", "busy", "", "good")
+_WORST_FIRST = ("bad", "warning", "busy", "", "good")
 
 
 async def volumes(cluster: Cluster, params: Params) -> dict[str, object]:
@@ -58,8 +57,9 @@ async def volume(cluster: Cluster, params: Params) -> dict[str, object]:
     operations = tuple(row for row in operations if name in backups.list_volume_names(row))
     if not (views or catalog.series or operations):
         raise NotFound(f"volume {name[:100]!r} not found")
+    advice = [text for view in views for text in _list_advice(view, nodes)]
     data = {
-        "warnings": list_warnings(catalog),
+        "warnings": [*advice, *backups.list_concerns(catalog)],
         "activity": backups.list_activity(operations, catalog, views),
         **backups.list_backups(catalog),
     }
@@ -138,6 +138,20 @@ def _rate_volume(row: Volume, nodes: Nodes, names: Mapping[str, str]) -> tuple[s
     return "bad" if text else "", text
 
 
+def _list_advice(view: VolumeView, nodes: Nodes) -> list[str]:
+    """Explain how to resolve the states for which the page has no recovery choices."""
+    row = view.volume
+    diverged = (nodes.get(copy.node_id) for copy in row.copies if copy.is_undecided)
+    advice = [copies.advise_diverged(row.name, node.name) for node in diverged if node]
+    if row.lost and not _list_stranded(view, nodes):
+        advice.append(
+            f"restore a backup, {copies.advise_recovery(row.name, row.lost[0].node_name)}"
+        )
+    if row.partly_restored_on and not row.lock:
+        advice.append("no task can use this volume until you restore a backup or a retained copy")
+    return advice
+
+
 def _is_down(node: Node | None) -> bool:
     return node is not None and node.state is NodeState.DOWN
 
@@ -159,7 +173,8 @@ def _describe_last_backup(catalog: ListBackupsResponse) -> dict[str, object] | N
 
 
 def _list_targets(nodes: Nodes) -> list[str]:
-    return sorted(n.name for n in nodes.values() if n.state is NodeState.READY and n.runs_tasks)
+    ready = (node for node in nodes.values() if node.state is NodeState.READY and node.runs_tasks)
+    return sorted(node.name for node in ready if node.availability is Availability.ACTIVE)
 
 
 def _offer_move(row: Volume, located: list[str], nodes: Nodes) -> list[Offer]:

@@ -70,12 +70,12 @@ def shop(window: Browser, tmp_path: Path) -> Iterator[Shop]:
     with local_cluster(tmp_path / "skep", "--managers=1", "--workers=2", stack=None) as cluster:
         (tmp_path / "stack.yaml").write_text(STACK)
         cluster.skep("stack", "deploy", "-c", str(tmp_path / "stack.yaml"), "shop")
-        with running_ui(cluster) as address:
-            window.resize(1440, 1100)
-            window.open(address)
-            window.errors()
-            yield Shop(cluster, window, tmp_path)
-            window.open("about:blank")
+        window.resize(1440, 1100)
+        window.open("about:blank")
+        window.open(cluster.skep("ui", "--link").strip())
+        window.errors()
+        yield Shop(cluster, window, tmp_path)
+        window.open("about:blank")
 
 
 def test_from_the_setup_to_the_recovery_of_a_lost_volume(shop: Shop) -> None:

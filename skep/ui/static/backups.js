@@ -15,11 +15,12 @@ export function activitySection(rows) {
   const cells = (row) => [
     row.title,
     status(row.status),
-    el("div", { class: "prose" }, row.details, row.output ? el("pre", { class: "file result" }, row.output) : null),
-    el("span", {}, ago(row.started), row.author ? `, ${row.author}` : ""),
+    row.details || row.output ? el("div", { class: "prose" }, row.details, row.output ? el("pre", { class: "file result", tabindex: 0 }, row.output) : null) : "",
+    ago(row.started),
+    row.author,
     rowButtons(row.offers),
   ];
-  return rows.length ? section("Recent activity", ["Operation", "Status", "Details", "Started", ""], rows.map(cells)) : null;
+  return rows.length ? section("Recent activity", ["Operation", "Status", "Details", "Started", "Author", ""], rows.map(cells)) : null;
 }
 
 export function backupsSection({ backups: rows, total }, subject = volumeLink) {
@@ -45,7 +46,7 @@ function setupSection({ is_done: isDone, steps }) {
     "section",
     { id: "backup-setup" },
     el("div", { class: "heading" }, el("h2", {}, isDone ? "Settings" : "Setup is not complete")),
-    dataTable(["Step", "Status", "Details", ""], steps.map(cells)),
+    dataTable(["Setting", "Status", "Details", ""], steps.map(cells)),
   );
 }
 

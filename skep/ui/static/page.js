@@ -9,7 +9,7 @@ const POLL_INTERVAL_MS = 5000;
 /** Renders a Unix time as "5 min ago". */
 export const ago = (time) => (time ? el("span", { title: new Date(time * 1000).toLocaleString() }, `${age(time)} ago`) : "never");
 
-/** Renders a status. `look` is "good", "busy", "bad" or "". */
+/** Renders a status. `look` is "good", "busy", "warning", "bad" or "". */
 export const status = ([look, text]) => el("span", { data: { look } }, el("span", { class: "words" }, text));
 
 /** Returns a link to an object's detail page. */

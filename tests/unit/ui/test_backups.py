@@ -1,0 +1,98 @@
+"""The plans and offers of the Backups and Volumes pages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from skep import client
+from skep.client import Cluster
+from skep.domain.base import replace
+from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
+from skep.domain.principal import DataRestriction
+from skep.domain.rows.backups import Backup
+from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.users import UserRole
+from skep.ui.calls import BadRequest
+from skep.ui.changes import plan_or_apply
+from tests.support.inprocess import ADDRESSES
+from tests.support.inprocess.shell import Shell
+from tests.support.ui import list_offers, plan_and_apply, read_page
+from tests.unit.cli.test_backup_restore import kill_database_node, list_restores, succeed, wait_for
+from tests.unit.cli.test_backup_restore import nodes as nodes
+
+
+def call(shell: Shell, script: Callable[[Cluster], Awaitable[Any]]) -> Any:
+    async def run() -> Any:
+        return await script(client.connect(ADDRESSES))
+
+    result = asyncio.run(run())
+    shell.cluster.settle()
+    return result
+
+
+def read_offers(shell: Shell, role: UserRole = UserRole.ADMIN) -> dict[str, Any]:
+    page = call(shell, lambda sdk: read_page(sdk, "volume", role, ref="shop_data"))
+    return {offer.get("title"): offer for offer in list_offers(page)}
+
+
+def use(shell: Shell, offer: dict[str, Any]) -> Any:
+    return call(shell, lambda sdk: plan_and_apply(sdk, offer["change"], **offer["params"]))
+
+
+def test_a_restore_can_be_undone_and_its_command_works(shell: Shell) -> None:
+    plan = use(shell, read_offers(shell)["Restore backup files of shop_data"])
+    assert plan["is_dangerous"]
+    assert plan["effects"][0].endswith("and restart shop_db, shop_web?")
+    wait_for(shell, OperationPhase.COMPLETED)
+    undo = read_offers(shell)["Undo the restore of shop_data"]
+    plan = call(shell, lambda sdk: plan_or_apply(sdk, undo["change"], undo["params"]))
+    succeed(shell, plan["command"].removeprefix("skep ") + " --yes --detach")
+    assert sorted(row.parts[0].retained is None for row in list_restores(shell)) == [False, True]
+
+
+def test_a_recovery_uses_the_selected_backup(shell: Shell) -> None:
+    kill_database_node(shell)
+    page = call(shell, lambda sdk: read_page(sdk, "volume", ref="shop_data"))
+    offer = next(row for row in list_offers(page) if row["params"].get("choice") == "dump")
+    plan = use(shell, offer)
+    assert plan["command"] == "skep service recover shop_db --backup dump --allow-empty"
+    assert "shop_logs" in plan["effects"][0]
+    assert {part.backup_id for part in list_restores(shell)[0].parts} == {"dump", ""}
+
+
+def test_only_those_who_may_read_a_backup_are_offered_its_restore(shell: Shell) -> None:
+    succeed(shell, f"user create anna --role deployer --stack shop --file {shell.directory / 'a'}")
+    dump = next(row for row in shell.cluster.all(Backup) if row.id == "dump")
+    shell.cluster.put(dump, restriction=DataRestriction(stacks=("bank",)))
+    shell.cluster.act_as("anna")
+    assert read_offers(shell, UserRole.DEPLOYER).keys() == {
+        "Back up shop_data",
+        "Restore backup files of shop_data",
+        "Verify backup files of shop_data",
+    }
+    assert call(shell, lambda sdk: read_page(sdk, "backups", UserRole.DEPLOYER))["setup"] is None
+
+
+def test_plans_start_nothing_and_have_no_credentials(shell: Shell) -> None:
+    for node in map(shell.cluster.node, ("w1", "w2", "w3")):
+        attributes = tuple(sorted((*node.description.attributes, (PEER_PORT_ATTRIBUTE, "7400"))))
+        description = replace(node.description, attributes=attributes, address="10.0.0.1")
+        shell.cluster.put(node, description=description)
+    offer = read_offers(shell)["Move shop_data"]
+    params = {**offer["params"], "node": offer["fields"][0]["options"][0]}
+    plan = call(shell, lambda sdk: plan_or_apply(sdk, "move-volume", params))
+    assert plan["effects"][0].startswith("shop_data, shop_logs will be copied")
+    assert not shell.cluster.all(Operation)
+    params = {"name": "s3", "kind": "s3", "key_id": "hidden", "secret": "hidden"}
+
+    def add(url: str) -> Any:
+        return call(shell, lambda sdk: plan_or_apply(sdk, "add-destination", params | {"url": url}))
+
+    assert "hidden" not in str(add("s3:https://example.com/bucket"))
+    with pytest.raises(BadRequest, match="without a password") as error:
+        add("s3:https://user:hidden@example.com/bucket")
+    assert "hidden" not in str(error.value)
