@@ -8,7 +8,7 @@ from skep.client import ClientError, Cluster
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import STEP_S, GetHistoryResponse, HistoryScope
 from skep.domain.rows.objects import Service
-from skep.explain.canary import describe_release
+from skep.explain.canary import describe_release, list_next_steps
 from skep.ui.calls import (
     BadRequest,
     Change,
@@ -47,9 +47,12 @@ async def compare(cluster: Cluster, params: Params) -> dict[str, object]:
     offers = [Offer("Promote", "promote", {"ref": name}, service=name)] * canary.phase.is_undecided
     return {
         "title": "Blue-green release" if service.spec.canary.is_blue_green else "Canary release",
-        "progress": describe_release(service),
+        "progress": describe_release(service).partition("; paused: ")[0],
         "verdict": comparison.describe_verdict(service, canary),
         "gap": problem or comparison.describe_gap(service, new, stable, history),
+        # The other steps are the buttons.
+        "hints": [step for step in list_next_steps(service) if isinstance(step, str)],
+        "has_more_errors": comparison.has_more_errors(new, stable),
         "sides": (new, stable),
         "span": span_s,
         "offers": [*offers, Offer("Abort", "abort", {"ref": name}, service=name)],

@@ -231,8 +231,8 @@ async def unfollow(cluster: Cluster, params: Params) -> Plan:
 
 _TOKEN, _KEY, _CUSTOM = ("access", ("token",)), ("access", ("key",)), ("is_custom", (True,))
 _ACCESS = (
-    ("", "Public, or the stored credentials"),
-    ("token", "Access token or password (HTTPS)"),
+    ("", "Public, or stored credentials"),
+    ("token", "Token or password (HTTPS)"),
     ("key", "Deploy key (SSH)"),
 )
 _FIELDS = (

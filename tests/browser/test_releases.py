@@ -31,7 +31,7 @@ http.server.ThreadingHTTPServer((sys.argv[1], 8080), Answer).serve_forever()
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[LocalCluster, str]]:
     with dockerd() as engine:
-        flags = ("--managers=1", "--workers=1", "--docker-host", engine.url, "--engine=process")
+        flags = ("--managers=1", "--workers=1", "--docker-host", engine.url, "--engine=docker")
         home = tmp_path_factory.mktemp("releases")
         with local_cluster(home, *flags, stack=None) as cluster, running_ui(cluster) as address:
             yield cluster, address
@@ -72,11 +72,12 @@ def take_screenshots(window: Browser, path: Path) -> None:
 
 
 def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
+    router = ("--engine=process", "--program", find_traefik())
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-    cluster.skep("ingress", "enable", "--program", find_traefik(), *ports, within_s=WITHIN_S)
+    cluster.skep("ingress", "enable", *router, *ports, within_s=WITHIN_S)
     flags = ("--http", f"host={HOST},port=8080", "--env=STATUS=200", "--update-monitor=0s")
-    command = ("python3", "-c", SERVER, "{{.Task.Address}}")
-    cluster.skep("service", "create", "--name=web", *flags, "--", *command, within_s=WITHIN_S)
+    command = ("--engine=process", "--", "python3", "-c", SERVER, "{{.Task.Address}}")
+    cluster.skep("service", "create", "--name=web", *flags, *command, within_s=WITHIN_S)
     release = ("--update-strategy=canary", "--canary-share=50", "--env-add=STATUS=500")
     cluster.skep("service", "update", "web", *release, within_s=WITHIN_S)
     go_to(window, "/service/web")
@@ -89,11 +90,13 @@ def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_p
     # The charts cover the life of the service, not the last hour.
     window.sees("Last ", within="section:has(> .marks)")
     assert "Last 60 min" not in window.text("main")
+    assert "skep service approve" not in window.text("main")
     take_screenshots(window, tmp_path / "canary")
     window.click("Abort", ".canary button")
     window.click("Abort", "dialog button")
     eventually(lambda: not window.text(".canary"), WITHIN_S)
     assert dict(cluster.sdk.services.get("web").service.spec.task.run.env) == {"STATUS": "200"}
+    take_screenshots(window, tmp_path / "charts")
 
 
 def test_follow_rotate_and_resume(window: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
@@ -103,7 +106,9 @@ def test_follow_rotate_and_resume(window: Browser, cluster: LocalCluster, tmp_pa
         "environment": {"KEY": '{{secret "key"}}'},
         "deploy": {"update_config": {"monitor": "0s"}},
     }
-    stack = json.dumps({"services": {"web": web}, "secrets": {"key": {"file": "key"}}})
+    stack = json.dumps(
+        {"x-engine": "process", "services": {"web": web}, "secrets": {"key": {"file": "key"}}}
+    )
 
     def wait_for(value: str) -> None:
         eventually(lambda: seen.exists() and seen.read_text().strip() == value, WITHIN_S)

@@ -93,6 +93,11 @@ def _count(rates: Iterable[float], step_s: int) -> int:
     return round(sum(rate for rate in rates if not math.isnan(rate)) * step_s)
 
 
+def has_more_errors(new: Side, stable: Side) -> bool:
+    """Return whether the canary's errors deserve attention. This is not a statistical test."""
+    return new.errors / max(new.requests, 1) > 2 * stable.errors / max(stable.requests, 1)
+
+
 def describe_gap(service: Service, new: Side, stable: Side, history: GetHistoryResponse) -> str:
     """Return why the numbers do not show whether the canary works, or "" if there are enough."""
     policy = service.spec.canary
@@ -103,7 +108,7 @@ def describe_gap(service: Service, new: Side, stable: Side, history: GetHistoryR
     needed = max(policy.min_requests, MIN_REQUESTS["errors"])
     if new.requests < needed:
         count = pluralize(new.requests, "request")
-        return f"Too little data: revision {new.revision} has completed {count} (minimum: {needed})"
+        return f"Too little data to show that it works: {count}, where {needed} are needed"
     if stable.requests < MIN_REQUESTS["errors"]:
         count = pluralize(stable.requests, "request")
         return f"Too little data: revision {stable.revision} has completed only {count}"

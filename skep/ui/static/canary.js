@@ -27,7 +27,7 @@ export function canaryView(live, ref) {
   return { element, update, close: () => loader?.close() };
 }
 
-function render({ title, progress, verdict, gap, sides, span, offers }) {
+function render({ title, progress, verdict, gap, hints, has_more_errors: hasMoreErrors, sides, span, offers }) {
   if (!sides) return null;
   const hasRequests = sides.some((side) => side.requests);
   const heads = ["Revision", "Share", ...(hasRequests ? ["Requests", "Server errors", "Latency (p50)", "Latency (p99)"] : [])];
@@ -36,14 +36,14 @@ function render({ title, progress, verdict, gap, sides, span, offers }) {
       `${side.revision} (${index ? "stable" : "new"})`,
       `${side.share}%`,
       side.requests.toLocaleString("en"),
-      [side.errors.toLocaleString("en"), " (", measured(side.error_ratio, ratio), ")"],
+      el("span", { class: hasMoreErrors && !index ? "problem" : null }, side.errors.toLocaleString("en"), " (", measured(side.error_ratio, ratio), ")"),
       measured(side.p50, duration),
       measured(side.p99, duration),
     ].slice(0, heads.length),
   );
   return [
     el("div", { class: "heading" }, el("h2", {}, title), buttons(offers)),
-    el("p", { class: "summary" }, progress),
+    el("p", { class: "summary" }, [progress, ...hints].join("; ")),
     el("p", { class: "verdict" }, status(verdict)),
     gap ? el("p", { class: "warning-line" }, gap) : null,
     dataTable(heads, rows),

@@ -52,12 +52,15 @@ function findStart({ first, step, series }) {
 /** Reads all sources at the finest resolution that covers the first source's data in the last `range` seconds. */
 async function readFitted([primary, ...others], range) {
   const read = async ([kind, ref], [since, step]) => ({ ...(await query("history", { of: kind, ref, since, step })), of: ref });
+  let annotations;
   for (let index = RESOLUTIONS.findIndex(([since]) => since === range); ; index += 1) {
     const [resolution, finer] = RESOLUTIONS.slice(index);
     const response = await read(primary, resolution);
+    // Events in the chosen range may explain why it has no data.
+    annotations ??= response.annotations;
     // The step in progress is not part of the response.
     const span = response.first + resolution[0] + response.step - findStart(response);
-    if (!finer || span > finer[0]) return [response, ...(await Promise.all(others.map((source) => read(source, resolution))))];
+    if (!finer || span > finer[0]) return [{ ...response, annotations }, ...(await Promise.all(others.map((source) => read(source, resolution))))];
   }
 }
 

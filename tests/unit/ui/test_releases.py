@@ -13,7 +13,9 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.history import GetHistoryResponse, Series
 from skep.domain.rows.git import GitSource
 from skep.domain.rows.objects import Secret
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import UserRole
+from skep.manager.controllers.git.core.repositories import Head
 from skep.ui.calls import BadRequest
 from skep.ui.changes import plan_or_apply
 from skep.ui.core import comparison
@@ -22,6 +24,9 @@ from tests.support.inprocess.shell import Shell
 from tests.support.ui import list_offers, plan_and_apply, read_page
 from tests.unit.manager.controllers.git.following import Following, compose
 
+HOST_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOPrttGD4AuRUfuyp0Y8MeN3gNYrV1+CX0Nn4u6ZObMM"
+# From ssh-keygen -l.
+FINGERPRINT = "SHA256:5kOS3OegjeX8Hd0xGopCYOJgIPbL0SW0IxsyFOIYnzg"
 STACK = """
 services:
   web:
@@ -121,6 +126,35 @@ def test_follow_confirms_the_commit_that_was_shown(
     assert not shell.cluster.all(GitSource)
 
 
+def test_new_host_key_needs_confirmation(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = Following(shell, monkeypatch)
+    head = Head(
+        commit=shop.git.push({"compose.yaml": compose()}),
+        reference="refs/heads/main",
+        host_key=HOST_KEY,
+    )
+    monkeypatch.setattr(shop.git, "_find_head", lambda name: head)
+    private = "-----BEGIN PRIVATE KEY-----"
+    params = {"name": "shop", "url": "git@example.com:a/shop", "access": "key", "ssh_key": private}
+    plan = do("follow", **params)
+    assert FINGERPRINT in plan["effects"][0]
+    assert (plan["confirmation"], shop.source.spec.host_key) == ("example.com", head.host_key)
+    assert "PRIVATE" not in str(plan)
+    assert not do("resume-following", name="shop")["confirmation"]
+
+
+def test_rotation_in_a_preview(shell: Shell) -> None:
+    shell.file("old", "key")
+    path = shell.file("name: shop" + STACK % "{file: key}")
+    assert shell.skep(f"deploy -f {path} --preview pr") == 0, shell.err
+    ((secret,), (before,)) = shell.cluster.all(Secret), shell.cluster.all(Stack)
+    do("rotate-secret", ref=secret.name, data="new")
+    assert shell.skep(f"service wait -p {before.name}") == 0, shell.err
+    assert read_secrets(shell, f"{before.name}_api") == {"key": b"new"}
+    after = shell.cluster.stack(before.name)
+    assert (after.preview, after.expires_at_ns) == (before.preview, before.expires_at_ns)
+
+
 def test_only_admins_are_offered_privileged_commits(shell: Shell) -> None:
     for role in (UserRole.ADMIN, UserRole.DEPLOYER):
         _, offer = list_offers(read("offers", role, page="stacks"))
@@ -135,6 +169,8 @@ def test_too_little_data_is_not_a_rate(shell: Shell) -> None:
     page = read("canary", ref="shop_web")
     assert [offer["label"] for offer in list_offers(page)] == ["Promote", "Abort"]
     assert [side["error_ratio"] for side in page["sides"]] == [None, None]
+    assert page["hints"] == ["to test it: canary.shop_web on its networks"]
+    assert not read("service", ref="shop_web")["findings"]
     service = shell.cluster.service("shop_web")
     assert service.update is not None
     points = {
