@@ -13,6 +13,7 @@ from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.users import Permissions
 from skep.explain import diff as differ
 from skep.explain import following, releases
+from skep.explain.canary import describe_progress
 from skep.explain.changelog import Release, describe_revisions, list_releases
 from skep.explain.conditions import describe_status
 from skep.explain.jobs import diagnose
@@ -114,7 +115,10 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
         can_read_logs=permissions.can_read_logs,
         offers=tuple(offer_changes(inputs.view, [row.number for row in inputs.revisions])),
         job=lifecycle.describe_job(inputs.view),
-        findings=await remedies.attach(explanation.findings),
+        # A release has its own section.
+        findings=await remedies.attach(
+            [item for item in explanation.findings if item.message != describe_progress(service)]
+        ),
         tasks=tuple(
             _build_task(task, names, permissions, leader) for task in sorted_tasks[:MAX_TASKS]
         ),

@@ -40,7 +40,7 @@ _LISTS = {"files": "--compose-file", "env_files": "--env-file", "profiles": "--p
 
 
 async def read_offers(cluster: Cluster, params: Params) -> dict[str, object]:
-    """Return the offers for the stack `ref`, which need not exist."""
+    """Return the offers for a stack, which need not exist."""
     name = require_str(params, "ref")
     target, views = {"name": name}, await cluster.git.status(name)
     if not views:

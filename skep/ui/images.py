@@ -9,6 +9,7 @@ from skep.client.releases import choose_stack_release
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ResolveImage
 from skep.domain.options.option import with_value
+from skep.domain.releases import step_jobs
 from skep.domain.rows.image_checks import CHECKS_OFF, ImageState, ImageStatus
 from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Service
@@ -29,6 +30,9 @@ async def read(cluster: Cluster, params: Params) -> dict[str, object]:
     views = await cluster.services.list()
     users = image_users(view.service.spec for view in views)
     checked = [(view.service, view.image_status) for view in views if view.image_status is not None]
+    # Pre-start steps are updated with their service.
+    steps = {job.name for view in views for job in step_jobs(view.service.spec)}
+    checked = [item for item in checked if item[0].name not in steps]
     checked.sort(key=lambda item: not item[1].is_outdated)
     is_off = any(status.reason == CHECKS_OFF for _, status in checked)
     return {

@@ -15,6 +15,7 @@ from skep.client.releases import SecretUsers, group_secret_users, replace_secret
 from skep.domain.base import replace
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.files import SecretView
+from skep.domain.project import part_prefix
 from skep.domain.spec.storage import SecretSpec
 from skep.domain.storage import has_writable_storage
 from skep.explain.text import join_names
@@ -34,9 +35,10 @@ from skep.ui.stacks import describe_plan
 
 
 def list_offers(secret: SecretView) -> list[Offer]:
-    """Return the offer to rotate a secret, if services use it."""
+    """Return the offer to rotate a secret, if services use it other than as a project mount."""
     offer = Offer("Rotate", "rotate-secret", {"ref": secret.name}, stack=secret.stack)
-    return [offer] if secret.services else []
+    is_shipped = bool(secret.stack) and secret.name.startswith(part_prefix(secret.stack))
+    return [offer] if secret.services and not is_shipped else []
 
 
 async def rotate(cluster: Cluster, params: Params) -> Plan:
@@ -56,7 +58,7 @@ async def rotate(cluster: Cluster, params: Params) -> Plan:
     effects = [*_list_warnings(groups, new), f"{created} will be created"]
     for group in groups:
         effects += await _describe_release(cluster, group, old, new)
-    effects.append(f"secret {old.name} will be retained, so that a rollback restores the old value")
+    effects.append("the old value will be retained, so that a rollback restores it")
     remedy = "put the new value in the secret's source" if old.family else f"refer to {new.name}"
     return Plan(
         effects=tuple(effects),
