@@ -7,17 +7,20 @@ from collections.abc import Callable, Sequence
 
 from skep.client import Cluster
 from skep.client.hosts import HostRow, describe_certificate, list_hosts
+from skep.client.releases import choose_stack_release
 from skep.client.routers import find_namesake
 from skep.domain import ingress
 from skep.domain.base import SECOND_NS, lookup, replace
-from skep.domain.messages.control import ServiceView
+from skep.domain.messages.control import ResolveImage, ServiceView
 from skep.domain.options import values
 from skep.domain.options.routes import HOST, ROUTES, format_route
-from skep.domain.releases import needs_steps, release_identity
+from skep.domain.releases import release_identity
 from skep.domain.rows.objects import Service
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.routing import default_port, routing_of
 from skep.domain.spec.service import HttpRoute, RouteTls, ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
+from skep.explain import interruptions
 from skep.ui import routers
 from skep.ui.accounts import compute
 from skep.ui.calls import BadRequest, Change, Override, Params, Plan, Read, require_str
@@ -39,7 +42,8 @@ async def read_hosts(cluster: Cluster, params: Params) -> dict[str, object]:
     authority = router and lookup(router.service.spec.labels, ingress.ACME_SERVER)
     labels = [dict(secret.labels) for secret in secrets]
     orders = {row.get(ingress.HOST): row for row in labels if ingress.FAILURES in row}
-    editable = await _list_editable(cluster, services)
+    is_viewer = params.get("role") is UserRole.VIEWER
+    editable = [] if is_viewer else await _list_editable(cluster, services)
     by_name = {service.name: service for service in editable}
     offers = [_offer_add(editable, bool(authority))] if editable else []
     if authority and any(row.host in orders for row in listing.rows):
@@ -170,7 +174,7 @@ async def add(cluster: Cluster, params: Params) -> Plan:
     elif is_https and not lookup(router.spec.labels, ingress.ACME_SERVER):
         effects.append(f"warning: {_NO_AUTHORITY}")
     effects += await _warn_of_rivals(cluster, service, route)
-    return _plan_update(cluster, service, edit, effects, ("--http-add", format_route(route)))
+    return await _plan_update(cluster, service, edit, effects, ("--http-add", format_route(route)))
 
 
 async def _warn_of_rivals(cluster: Cluster, service: Service, route: HttpRoute) -> list[str]:
@@ -196,7 +200,7 @@ async def remove(cluster: Cluster, params: Params) -> Plan:
     key = require_str(params, "route")
     if _without(service.spec, key) == service.spec.routes:
         raise BadRequest(f"{service.name} has no route for {key[:80]!r}")
-    return _plan_update(
+    return await _plan_update(
         cluster,
         service,
         lambda spec: replace(spec, routes=_without(spec, key)),
@@ -219,7 +223,7 @@ def _parse_route(params: Params) -> HttpRoute:
     return replace(route, port=port, tls=RouteTls.AUTO if params.get("https") else RouteTls.NONE)
 
 
-def _plan_update(
+async def _plan_update(
     cluster: Cluster,
     service: Service,
     edit: Callable[[ServiceSpec], ServiceSpec],
@@ -227,15 +231,21 @@ def _plan_update(
     flags: tuple[str, ...],
 ) -> Plan:
     new, stack_id = edit(service.spec), service.stack_id
-    has_steps = stack_id is not None and needs_steps(service.spec, new)
-    if has_steps:
+    policy = await choose_stack_release(cluster, service, new, ResolveImage.CHANGED)
+    if policy is not None:
         effects.append("its pre_start steps will run first")
     if release_identity(service.spec) != release_identity(new):
         effects.append("its tasks will be replaced according to its update policy")
+        view, nodes = await cluster.services.get(service.id), await cluster.nodes.list()
+        tasks = await cluster.tasks.list(service=service.id)
+        if downtime := interruptions.warning([view], tasks, nodes):
+            effects.append(f"warning: {downtime}")
+    if service.canary is not None:
+        effects.append("warning: a release is in progress, and this update may replace its canary")
 
     async def apply() -> object:
-        if stack_id is not None and has_steps:
-            return await cluster.stacks.release(stack_id, new)
+        if stack_id is not None and policy is not None:
+            return await cluster.stacks.release(stack_id, new, policy)
         return await cluster.services.change(service.id, edit)
 
     return Plan(

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.browser.conftest import running_ui
+from tests.browser.test_page import create_user
 from tests.browser.webdriver import Browser
 from tests.support import pebble
 from tests.support.commands import Commands
@@ -98,6 +99,25 @@ def test_checklist(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> Non
     assert "Finish setting up" not in admin.text()
 
 
+def test_checklist_disappears_when_done(window: Browser, tmp_path: Path) -> None:
+    flags = ("--managers=1", "--workers=2")
+    with local_cluster(tmp_path, *flags, stack=None) as new, http_receiver() as http:
+        ports = (f"--http-port={HTTP_PORT}", f"--https-port={HTTPS_PORT}")
+        new.skep("ingress", "enable", "-d", "--certificates=https://127.0.0.1:1/dir", *ports)
+        new.skep("backup", "policy", "--schedule", "0 3 1 1 *")
+        new.skep("notify", "add", "--name", "ops", f"http://{http.address}/")
+        with running_ui(new) as address:
+            window.open(address)
+            window.sees("2 of 4 done", "recovery key", "No channel has received")
+            window.click("Test ops")
+            confirm(window, "Send test", "test message")
+            window.click("Close")
+            window.sees("3 of 4 done")
+            new.sdk.backup_policy.confirm_key()
+            eventually(lambda: "Finish setting up" not in window.text(), 30, "the list is hidden")
+            window.open("about:blank")
+
+
 def test_hosts(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
     address = str(cluster.workers()[0]["address"])
     with pebble.pebble(tmp_path, address, HTTP_PORT) as authority:
@@ -114,7 +134,7 @@ def test_hosts(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
             admin.click("Add host name")
             fill(admin, host=HOST, port="8000")
             admin.click("Review changes")
-            confirm(admin, "Add host name", f"https://{HOST}")
+            confirm(admin, "Add host name", f"https://{HOST}", "next deploy")
             admin.sees("Retry certificates", within_s=120)
             capture(admin, tmp_path / "hosts")
         admin.click("Retry certificates")
@@ -122,6 +142,15 @@ def test_hosts(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
         admin.click("Close")
         admin.sees("until 20", "Routed", within_s=90)
         eventually(lambda: is_served(address), 60, "the host is served")
+        viewer = create_user(cluster, tmp_path, "vera", "--role", "viewer", "--stack", "blog")
+        hosts_page = admin.run("return location.href")
+        with running_ui(viewer) as viewer_address:
+            admin.open(viewer_address)
+            admin.click("Hosts")
+            admin.sees(HOST, "until 20")
+            assert admin.run("return document.querySelectorAll('main button').length") == 0
+        cluster.skep("user", "rm", "vera")
+        admin.open(hosts_page)
         admin.click(f"Remove {HOST} from shop_web")
         confirm(admin, "Remove", "no longer reach")
         admin.sees("No service has a host name")

@@ -65,7 +65,7 @@ def test_routes_are_added_and_removed_by_host_and_path(cluster: InProcessCluster
             sdk, "add-host", ref="shop_web", host="https://Shop.org/", port="81", https=True
         )
         assert plan["command"].endswith("shop_web --http-add host=shop.org,port=81,tls=auto")
-        assert all(text in str(plan["effects"]) for text in ("DNS", "ingress router"))
+        assert all(text in str(plan["effects"]) for text in ("next deploy", "ingress router"))
         assert list_offers(await read_page(sdk, "hosts", UserRole.VIEWER)) == []
         (row,) = (await read_page(sdk, "hosts"))["hosts"]
         assert row["status"][0] == "bad"
