@@ -26,7 +26,7 @@ NAMES = (
     *("cli", "cluster", "rollout", "switchover", "schedule", "autoscale", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.growth", "swarm.mass_loss"),
     *("net", "paths", "mesh", "changes", "dns", "ingress", "canary", "sleep"),
-    *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "ui"),
+    *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "logs", "ui"),
 )
 
 

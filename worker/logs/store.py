@@ -227,7 +227,10 @@ class FileLogStore:
         # When the task wrote its first line is unknown.
         at_ns = origin.finished_at_ns or self._env.wall()
         gap = Gap(reason=reason, first_line_at_ns=0, last_line_at_ns=at_ns)
-        await self._catalog.record([describe_loss(origin, gap)])
+        # Rotation only removes part of a log.
+        await self._catalog.record(
+            [describe_loss(origin, gap, is_partial=reason is LossReason.ROTATED)]
+        )
 
     async def _remove_owners(self, owner_ids: Collection[str]) -> None:
         async with self._evicting:

@@ -28,8 +28,6 @@ BLOCK_LINES = 4096
 MAX_LINE_BYTES = 256 * 1024
 MAX_TEXT_BYTES = BLOCK_BYTES + MAX_LINE_BYTES + 1
 MAX_RECORD_BYTES = 4 << 20
-# Compared with the default of 6, this takes half the time and a tenth more space.
-COMPRESSION_LEVEL = 4
 
 _MAGIC = b"\xf5SKLOG1\n"
 _HEADER = struct.Struct("<8sQIIqqII")
@@ -109,8 +107,8 @@ def encode_block(start: int, lines: Sequence[LogLine]) -> Block:
     first = min(times)
     steps = [(after - before) & _TIME_MASK for before, after in itertools.pairwise([first, *times])]
     flags = bytes([line.stream is LogStream.STDERR for line in lines])
-    packed_text = zlib.compress(text, COMPRESSION_LEVEL)
-    packed_times = zlib.compress(struct.pack(f"<{len(steps)}Q", *steps) + flags, COMPRESSION_LEVEL)
+    packed_text = zlib.compress(text)
+    packed_times = zlib.compress(struct.pack(f"<{len(steps)}Q", *steps) + flags)
     sizes = len(packed_text), len(packed_times)
     header = Header(start, len(text), len(lines), first, max(times), *sizes)
     fields = _HEADER.pack(_MAGIC, *header)
