@@ -234,7 +234,7 @@ def measure(effort: Effort) -> Iterator[Row]:
         flags = ("--managers", "1", "--workers", "1")
         with local_cluster(directory / "home", *flags, stack=None) as cluster:
             cluster.skep("service", "create", "--name", SERVICE, "--", "sleep", "infinity")
-            corpus = Corpus(directory, cluster.sdk.services.get(SERVICE).id, task_count)
+            corpus = Corpus(directory, cluster.sdk.services.get(SERVICE).service.id, task_count)
             yield from measure_store(corpus, size_bytes, effort)
             yield from measure_cluster(cluster, corpus, effort.select(5, 3, 1))
 

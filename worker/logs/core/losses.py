@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from skep.domain.base import ServiceId
 from skep.domain.logs import LogOrigin
 from skep.worker.logs.core.entries import Entry, Gap
 from skep.worker.logs.protocol import LogLoss, LossReason
@@ -49,7 +50,7 @@ class Losses:
     """One merged record for each service and reason, the least recently changed first."""
 
     def __init__(self, losses: Iterable[LogLoss] = ()) -> None:
-        self._records: dict[tuple[str, str, LossReason], LogLoss] = {}
+        self._records: dict[tuple[str, ServiceId, LossReason], LogLoss] = {}
         self.add(losses)
 
     def __iter__(self) -> Iterator[LogLoss]:
