@@ -22,6 +22,7 @@ from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.logs import SimLogs
 from tests.sim.cluster.reverts import revert, take_snapshot
 from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios.returning_nodes import inject_fault
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 RELEASES = 8
@@ -111,9 +112,13 @@ async def retained_logs(world: World) -> None:
 
         await client.wait_removed((await client.stacks.down("shop")).changed, timeout_s=WITHIN_S)
         await scene.check("shop_web")
-        agent.crash(is_power_lost=bool(world.seed % 2))
+        heal = inject_fault(world, agent, "cut")
+        if world.seed % 2:
+            agent.crash(is_power_lost=True)
+            agent.boot()
         await client.stacks.remove("shop")
-        agent.boot()
+        await asyncio.sleep(2 * SETTLED_S)
+        heal()
         await scene.check()
         await _revert_managers(scene, client)
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
+from skep.domain.base import TaskId
 from skep.domain.spec.service import LogPolicy
 from skep.errors import Retryable
 from skep.worker.engine.adapters.sizes import directory_bytes
@@ -28,8 +31,16 @@ def test_a_reclaimed_task_loses_its_logs_but_keeps_its_exit(tmp_path: Path) -> N
     async def body(harness: Harness) -> None:
         task_id = await harness.run("t1", "sh", "-c", f"seq {LINES}; exit 3")
         await harness.engine.wait(task_id)
+        saved: list[bytes] = []
+
+        async def save_logs(task_ids: Sequence[TaskId]) -> None:
+            with contextlib.closing(await harness.engine.logs(task_ids[0], LogQuery())) as reader:
+                saved.append((await reader.read()).lines[0].text)
+
+        harness.engine.leftovers.save_logs = save_logs
         assert not await harness.engine.leftovers.reclaim(task_id, min_bytes=1 << 20)
         assert await harness.engine.leftovers.reclaim(task_id, min_bytes=LINES)
+        assert saved == [b"1"]
         assert directory_bytes(tmp_path) < LINES
         await harness.restart()
         (task,) = await harness.engine.existing()
@@ -69,6 +80,9 @@ def test_a_running_task_keeps_only_its_latest_logs(
         await harness.engine.wait(task_id)
         reader = await harness.engine.logs(task_id, LogQuery(tail=1))
         assert [line.text for line in (await reader.read()).lines] == [b"last"]
+        reader.close()
+        reader = await harness.engine.logs(task_id, LogQuery(counts_earlier_rotation=True))
+        assert (await reader.read()).lost_bytes > LINES
         reader.close()
 
     run_with_harness(tmp_path, body)
