@@ -1,4 +1,4 @@
-"""Nodes retain the logs of removed tasks. The tests read the node's files, past Skep's API."""
+"""Nodes retain the logs of removed tasks. The tests also read the node's files directly."""
 
 from __future__ import annotations
 
@@ -62,6 +62,12 @@ class Site:
                 shutil.copytree(self.logs, copy, dirs_exist_ok=True)
             return asyncio.run(_read(Path(copy), f"shop_{service}"))
 
+    def show(self, service: str) -> list[str]:
+        """Return what `skep service logs` prints, which must not report that logs are missing."""
+        result = self.cluster.run("service", "logs", "--raw", "--since", "1h", f"shop_{service}")
+        assert (result.returncode, result.stderr) == (0, "")
+        return result.stdout.splitlines()
+
     def wait_for(self, service: str, lines: list[str]) -> None:
         eventually(lambda: self.read(service) == (lines, set()), WITHIN_S, f"{service}: {lines}")
 
@@ -91,9 +97,19 @@ def _check_releases(site: Site, more: dict[str, object]) -> None:
         site.deploy(app=(f"echo {line}; exec sleep 999", more), silent=("exec sleep 999", {}))
     # The task history has five, and one is running.
     site.wait_for("app", lines[:2])
-    site.cluster.skep("down", "-p", "shop", "--volumes", "--force", within_s=WITHIN_S)
+    assert site.show("app") == lines
+    site.cluster.skep("down", "-p", "shop", "--volumes", "--yes", within_s=WITHIN_S)
     site.wait_for("app", lines)
     assert site.read("silent") == ([], set())
+
+
+def _check_volume_removal(site: Site, volume: dict[str, object]) -> None:
+    """Remove a volume, and with it the container of a task that is still in the history."""
+    site.deploy(old=("echo before; exec sleep 999", volume))
+    site.deploy(old=("echo after; exec sleep 999", {}))
+    site.cluster.skep("volume", "rm", "--force", "shop_data", within_s=WITHIN_S)
+    site.wait_for("old", ["before"])
+    assert site.show("old") == ["before", "after"]
 
 
 def _check_crash_loop(site: Site, marker_directory: str, more: dict[str, object]) -> None:
@@ -143,5 +159,6 @@ def test_containers(tmp_path: Path) -> None:
             site = Site(cluster, tmp_path, {"image": IMAGE})
             volume: dict[str, object] = {"volumes": ["data:/data"]}
             _check_releases(site, volume)
+            _check_volume_removal(site, volume)
             _check_crash_loop(site, "/data", volume)
             _check_removal(site)

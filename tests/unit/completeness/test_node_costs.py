@@ -201,7 +201,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
         B.SLOTS: "logs logs_canceled image",
         B.TASKS: "assignments stored drained metrics",
         B.SPEC: "paths",
-        B.CLUSTER: "registered heartbeat managers",
+        B.CLUSTER: "registered heartbeat managers log_directive",
     },
     "NodeDirective": {
         B.SPEC: "removed_volumes",

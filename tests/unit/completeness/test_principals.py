@@ -37,6 +37,7 @@ NOT_WORK: dict[type, str] = {
     StatePosition: "part of the session protocol",
     session.Drained: "continues the stop of an assignment",
     session.LogsCanceled: "ends a log request",
+    session.LogDirective: "the limits of retained logs, and the removal of their owners",
     session.FileDependency: "data that is used only by assignments",
     session.RegistryCredentials: "data that is used only by assignments",
     StorageDirective: "the cluster's shared storage, which only admins configure",
