@@ -74,7 +74,7 @@ class SmallDisk:
         return True
 
     async def remove_rotated_logs(self) -> AsyncGenerator[TaskId]:
-        for task_id in ():
+        for task_id in tuple[TaskId, ...]():
             yield task_id
 
     def equip(self, env: Env, agent: Agent, description: NodeDescription) -> None:
