@@ -87,6 +87,8 @@ def of_project(options: ProjectLogsOptions) -> None:
                     raise Failure(f"{service.name} has no task with index {options.index}")
             else:
                 sources.services.append(service.id)
+        if options.index and options.tail == "all" and not options.follow:
+            _warn("--index skips removed tasks; omit it to include their logs")
         return sources
 
     _print(options, find)
