@@ -23,6 +23,7 @@ from skep.explain.retained import describe_copy, list_retained, name_copy
 from skep.explain.text import to_seconds
 from skep.ui import backups
 from skep.ui.calls import Params, Read, require_str
+from skep.ui.forms import Option
 from skep.ui.offers import Offer
 from skep.ui.volume_changes import EXISTING, get_volume_path, name_choice
 
@@ -241,7 +242,8 @@ async def _list_recoveries(
 
 def _build_recovery(plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
     def offer(label: str, choice: str, title: str, data: DataRestriction | None = None) -> Offer:
-        options = {"node": [("", "Automatic"), *_list_targets(nodes)]}
+        targets: list[Option] = [("", "Automatic"), *_list_targets(nodes)]
+        options = {"node": targets}
         params = {"ref": plan.service, "choice": choice}
         return Offer(
             label, "recover-service", params, title=title, options=options, restriction=data

@@ -36,7 +36,7 @@ def call(shell: Shell, script: Callable[[Cluster], Awaitable[Any]]) -> Any:
 
 def read_offers(shell: Shell, role: UserRole = UserRole.ADMIN) -> dict[str, Any]:
     page = call(shell, lambda sdk: read_page(sdk, "volume", role, ref="shop_data"))
-    return {offer.get("title"): offer for offer in list_offers(page)}
+    return {offer.get("title", ""): offer for offer in list_offers(page)}
 
 
 def use(shell: Shell, offer: dict[str, Any]) -> Any:
