@@ -114,9 +114,9 @@ def test_follow_confirms_the_commit_that_was_shown(
     confirmed = {**params, "is_confirmed": True, "digest": plan["digest"]}
     asyncio.run(plan_or_apply(client.connect(ADDRESSES), "follow", confirmed))
     assert not shell.cluster.all(GitSource)
-    plan = do("follow", **params)
-    assert "hunter2" not in str(plan)
-    assert plan["result"]["text"]
+    followed = do("follow", **params)
+    assert "hunter2" not in str(followed)
+    assert followed["result"]["text"]
     shop.wait_for("following")
     assert shell.skep("service update -d --env-add A=1 shop_web") == 0
     assert list_offers(read("following", ref="shop"))[0]["label"] == "Resume"
