@@ -48,17 +48,17 @@ class MissingLogs:
     """
 
     task_ids: set[TaskId] = field(default_factory=set)
-    """The tasks that a notice has named."""
+    """The tasks that a notice has named, other than for rotation, which is routine."""
     is_cut_short: bool = False
     """Whether the search stopped before it had read all logs."""
     _by_cause: dict[str, list[LogEvent]] = field(default_factory=dict)
 
     def add(self, event: LogEvent) -> None:
         """Record an event that reports a problem."""
-        if event.task_id is not None:
+        kind = None if event.notice is None else event.notice.kind
+        if event.task_id is not None and kind is not LogNoticeKind.ROTATED:
             self.task_ids.add(event.task_id)
-        if event.notice is not None and event.notice.kind is LogNoticeKind.CUT_SHORT:
-            self.is_cut_short = True
+        self.is_cut_short |= kind is LogNoticeKind.CUT_SHORT
         events = self._by_cause.setdefault(event.reason or event.problem, [])
         events.append(replace(event, lines=()))
 

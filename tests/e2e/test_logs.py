@@ -139,6 +139,7 @@ def test_logs(tmp_path: Path) -> None:
             for title, numbers in follower.numbers().items():
                 assert numbers == list(range(1, len(numbers) + 1)), title
             assert follower.problems() == []
+        _check_removed_task(cluster, third)
         _check_warning_for_down_node(cluster)
 
 
@@ -156,6 +157,21 @@ def _check_past_logs(cluster: LocalCluster) -> None:
     recent = cluster.skep("service", "logs", "--raw", "--since", "2s", "count").splitlines()
     # Two tasks each write twenty lines per second, including while the command starts.
     assert 2 <= len(recent) <= 2 * 20 * (2 + time.monotonic() - started_at) + 20
+
+
+def _check_removed_task(cluster: LocalCluster, title: str) -> None:
+    task_id = title.rpartition(".")[2]
+    cluster.skep("service", "scale", "--detach", "demo_count=2")
+
+    def is_listed() -> bool:
+        tasks = cluster.sdk.tasks.list(service="demo_count", all=True)
+        return any(task.id.startswith(task_id) for task in tasks)
+
+    eventually(lambda: not is_listed(), 30.0, f"{title} is removed")
+    found = cluster.skep("service", "logs", "--grep", "^line 1?7$", "--revision", "1", "demo")
+    assert [line.split()[-1] for line in found.splitlines() if title in line] == ["7", "17"]
+    lines = cluster.skep("service", "logs", "--raw", task_id).splitlines()
+    assert lines == [f"line {number}" for number in range(1, max(len(lines), 20) + 1)]
 
 
 def _check_warning_for_down_node(cluster: LocalCluster) -> None:

@@ -79,6 +79,7 @@ class Publication:
         self._access = LogAccess(request, logs.engines, logs.store, env.wall(), self._step)
         self._inputs: dict[_Input, None] = {}
         self._queue: list[tuple[int, int, _Input]] = []
+        self._waiting: list[RetainedLog] = []
         self._serial = itertools.count()
         self._held_pages = 0
         self._remaining_s: float | None = SEARCH_TIME_LIMIT_S if request.lines.pattern else None
@@ -122,10 +123,11 @@ class Publication:
                     selector = await self._step(partial(self._add_retained, request.retained))
             for entry in listed:
                 await self._open(entry)
-            await self._merge()
+            await self._merge(selector)
         except _OutOfTime:
-            unread = (entry.source for entry in self._inputs if not entry.source.is_idle)
-            cut_short_at_ns = min((source.next_ns for source in unread), default=0)
+            unread = [entry.source.next_ns for entry in self._inputs if not entry.source.is_idle]
+            unread += (log.first_line_at_ns for log in self._waiting[-1:])
+            cut_short_at_ns = max(min(unread, default=0), request.lines.since_ns or 0)
         self._remaining_s = None
         if request.is_search:
             report = LogReport(is_unreadable=request.retained is not None)
@@ -151,15 +153,23 @@ class Publication:
         }
         for log in await self._logs.store.list_logs(selector.owner_ids):
             logs[log.origin.task_id] = log
-        positions = dict(request.positions)
-        for log in selector.select(tuple(logs.values())):
-            origin = log.origin
-            source = LogSource(
-                self._access, origin.task_id, positions.get(origin.task_id, ""), origin
-            )
-            source.next_ns = max(source.next_ns, log.first_line_at_ns)
-            self._add(_Input(source, is_announced=False, has_report=selector.has_report(origin)))
+        selected = selector.select(tuple(logs.values()))
+        self._waiting = sorted(selected, key=lambda log: log.first_line_at_ns, reverse=True)
         return selector
+
+    def _admit(self, selector: LogSelector) -> None:
+        """Add the oldest of the waiting logs to the merge."""
+        log = self._waiting.pop()
+        origin, position = log.origin, selector.positions.get(log.origin.task_id, "")
+        source = LogSource(self._access, origin.task_id, position, origin)
+        source.next_ns = max(source.next_ns, log.first_line_at_ns)
+        self._add(_Input(source, is_announced=False, has_report=selector.has_report(origin)))
+
+    def _is_next(self, time_ns: int) -> bool:
+        """Return whether no other log can have an older line."""
+        return not (self._queue and self._queue[0][0] < time_ns) and not (
+            self._waiting and self._waiting[-1].first_line_at_ns < time_ns
+        )
 
     def _add(self, entry: _Input) -> None:
         self._inputs[entry] = None
@@ -175,8 +185,11 @@ class Publication:
             # If the stream breaks after this point, the leader resumes from this position.
             await self._publish(entry, LogPage(task_id=source.task_id, position=source.position))
 
-    async def _merge(self) -> None:
-        while self._queue:
+    async def _merge(self, selector: LogSelector | None) -> None:
+        while self._queue or self._waiting:
+            if selector is not None and not (self._queue and self._is_next(self._queue[0][0])):
+                self._admit(selector)
+                continue
             _, _, entry = heapq.heappop(self._queue)
             if entry not in self._inputs:
                 continue
@@ -186,7 +199,7 @@ class Publication:
                 self._held_pages -= source.origin is not None
             else:
                 page = await self._read(entry)
-            if page.lines and self._queue and page.lines[0].time_ns > self._queue[0][0]:
+            if page.lines and not self._is_next(page.lines[0].time_ns):
                 self._hold(entry, page, position)
             elif page.lines or page.problem or page.is_last or source.is_idle:
                 await self._publish(entry, page)
@@ -202,7 +215,7 @@ class Publication:
             self._held_pages += entry.source.origin is not None
 
     async def _abandon_history(self) -> None:
-        self._queue.clear()
+        self._queue, self._waiting = [], []
         for entry in tuple(self._inputs):
             source, entry.head = entry.source, None
             if not self._request.follow or source.origin is not None:

@@ -22,6 +22,7 @@ class LogSelector:
     def __init__(self, request: RetainedLogsRequest, lines: LogFilter) -> None:
         self._request = request
         self._lines = lines
+        self.positions = dict(request.positions)
         self._found: set[int] = set()
         self._shown_services: set[str] = set()
         # A node can have thousands of logs, and a stack's revision has a scope for each service.
@@ -32,7 +33,6 @@ class LogSelector:
 
     def select(self, logs: Sequence[RetainedLog]) -> list[RetainedLog]:
         """Return the logs to send."""
-        positions = dict(self._request.positions)
         selected: list[RetainedLog] = []
         latest: dict[str, RetainedLog] = {}
         for log in sorted(logs, key=lambda log: log.last_line_at_ns):
@@ -49,7 +49,7 @@ class LogSelector:
                 selected.append(log)
         selected += _drop_earlier_revisions(latest.values())
         self._shown_services = {log.origin.service_name for log in selected}
-        return [log for log in selected if positions.get(log.origin.task_id) != SKIPPED]
+        return [log for log in selected if self.positions.get(log.origin.task_id) != SKIPPED]
 
     def is_named(self, origin: LogOrigin) -> bool:
         """Return whether the request names a task by its ID."""

@@ -31,12 +31,13 @@ from skep.manager.api.logs.core.locations import LogLocation
 from skep.manager.api.logs.core.node_request import NodeRequest, qualify_position, split_position
 from skep.manager.api.logs.core.selector import Selection, includes_removed
 from skep.manager.database.store.core.tables import View
+from skep.runtime.env import ID_LENGTH
 
 # To resume a followed stream, the leader keeps a position for each removed task that it has shown.
 FOLLOWED_TASKS_LIMIT = 2000
 # Positions come from the client, and are sent on a node's session.
 POSITIONS_PER_NODE_LIMIT = 10_000
-POSITION_LENGTH_LIMIT = 200
+POSITION_LENGTH_LIMIT = 128
 _NAME = re.compile(r"[\w.-]{1,256}", re.ASCII)
 _REVISION_LIMIT = 1 << 31
 
@@ -53,6 +54,8 @@ class NodeSearch:
     is_done: bool = False
     is_reported: bool = False
     is_full: bool = False
+    listed: set[TaskId] = field(default_factory=set)
+    """The tasks on the node that are read by their ID."""
 
 
 class RetainedSearch:
@@ -124,9 +127,9 @@ class RetainedSearch:
             positions = self._positions.get(location.node_id, {})
             self.nodes[location.node_id] = NodeSearch(location, now, now, positions)
 
-    def build_request(self, search: NodeSearch, listed: Iterable[TaskId]) -> RetainedLogsRequest:
+    def build_request(self, search: NodeSearch) -> RetainedLogsRequest:
         """Return the request to a node, without the tasks that are read by their ID."""
-        positions = search.positions | dict.fromkeys(listed, SKIPPED)
+        positions = search.positions | dict.fromkeys(sorted(search.listed), SKIPPED)
         return RetainedLogsRequest(
             scopes=self._scopes,
             positions=tuple(positions.items()),
@@ -139,10 +142,10 @@ class RetainedSearch:
         return search is not None and task.id in search.positions
 
     def exclude(self, task: Task) -> None:
-        """Keep a later search of its node from repeating the log of a task that has been read."""
+        """Keep the search of its node from repeating the log of a task that is read by its ID."""
         search = None if task.node_id is None else self.nodes.get(task.node_id)
         if search is not None and not search.is_done:
-            search.positions[task.id] = SKIPPED
+            search.listed.add(task.id)
 
     def check_origin(self, page: LogPage, origin: LogOrigin) -> None:
         """Raise CallError unless a node's page is within the request."""
@@ -229,7 +232,7 @@ def parse_positions(request: ReadLogsRequest) -> Mapping[NodeId, dict[str, str]]
     """Return a client's positions by node and task. Raises Rejected if they exceed the limits."""
     by_node: dict[NodeId, dict[str, str]] = {}
     for task_id, text in request.positions:
-        if len(task_id) + len(text) > 2 * POSITION_LENGTH_LIMIT:
+        if len(task_id) > ID_LENGTH or len(text) > ID_LENGTH + 1 + POSITION_LENGTH_LIMIT:
             raise Rejected("positions: invalid position", field="positions")
         node_id, position = split_position(text)
         by_node.setdefault(node_id, {})[task_id] = position

@@ -31,6 +31,8 @@ from skep.runtime.env import ID_LENGTH
 REFS_LIMIT = 100
 # The worker must count lines backward before it can send the first one.
 TAIL_LIMIT = 1_000_000
+# Each is looked for among all stacks and services, whose IDs are sent to the nodes.
+REMOVED_TASKS_LIMIT = 5
 _TASK_ID = re.compile(f"[0-9a-z]{{{ID_SHOWN},{ID_LENGTH}}}")
 
 
@@ -96,6 +98,9 @@ def select(view: View, request: ReadLogsRequest, user: User | None = None) -> Se
         except CallError as error:
             if not (_may_be_removed(request, error) and _TASK_ID.fullmatch(ref)):
                 raise
+            if sum(bool(entry.scope.task_prefixes) for entry in expected) >= REMOVED_TASKS_LIMIT:
+                message = f"tasks: at most {REMOVED_TASKS_LIMIT} removed tasks are allowed"
+                raise Rejected(f"{message}; select their service", field="tasks") from None
             expected.append(expect_task(view, user, ref))
     stacks = [find(view, Stack, ref, any_prefix=True) for ref in request.stacks]
     rows: list[Service | Stack] = [*services, *stacks]

@@ -106,6 +106,7 @@ class LogSubscription:
                 self.close(now, request)
         ready: dict[tuple[NodeId, bool], list[TaskLog]] = {}
         for task_log in self._task_logs.values():
+            self._retained.exclude(task_log.task)
             if self._is_task_ready(now, view, task_log, sessions) and task_log.task.node_id:
                 ready.setdefault((task_log.task.node_id, task_log.from_start), []).append(task_log)
         searches = {
@@ -151,7 +152,7 @@ class LogSubscription:
         for task_id, task_log in tuple(self._task_logs.items()):
             task_log.is_removed = task_id not in tasks
             if task_log.is_removed and task_log.is_done and task_log.request is None:
-                self._retained.exclude(self._task_logs.pop(task_id).task)
+                del self._task_logs[task_id]
 
     def _is_task_ready(self, now: float, view: View, task_log: TaskLog, sessions: Sessions) -> bool:
         """Return whether to request a task's log now. Otherwise record why it is unavailable."""
@@ -216,7 +217,6 @@ class LogSubscription:
         node_id, from_start = key
         session_id = sessions(node_id)
         assert session_id is not None
-        listed = (id_ for id_, entry in self._task_logs.items() if entry.task.node_id == node_id)
         message = LogStreamRequest(
             stream_id=self._ids.new_id(),
             principal=self._principal,
@@ -226,7 +226,7 @@ class LogSubscription:
             tail=None if from_start else self._request.tail,
             lines=self._lines,
             follow=self._request.follow,
-            retained=None if search is None else self._retained.build_request(search, listed),
+            retained=None if search is None else self._retained.build_request(search),
         )
         request = NodeRequest(message, node_id, session_id, quiet_since=now, progress_at=now)
         request.node_name = tasks[0].node_name if tasks else ""

@@ -285,6 +285,25 @@ def test_long_search_is_not_an_outage_and_stops_at_its_limit(
     run_scenario(body, ONCE)
 
 
+def test_accounts_take_turns_however_many_searches_they_have(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def body(harness: Harness) -> None:
+        for number in range(1, 6):
+            await retain(harness, W1, origin_of(f"t{number}"), {number: "hay"})
+        await remove_running_tasks(harness)
+        slow_down_searches(monkeypatch, 0.1)
+        monkeypatch.setattr("skep.worker.requests.logs.account_of", lambda _: "dora")
+        busy = [harness.env.spawn("busy", read(harness, pattern="x")) for _ in range(20)]
+        await asyncio.sleep(1)
+        monkeypatch.setattr("skep.worker.requests.logs.account_of", lambda _: "eve")
+        assert await harness.env.clock.within(4, read(harness, pattern="hay")) == ["hay"] * 5
+        assert not any(search.done() for search in busy)
+        await asyncio.gather(*busy)
+
+    run_scenario(body, ONCE)
+
+
 def test_overlapping_logs_are_merged_without_holding_a_page_of_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
