@@ -16,6 +16,7 @@ import msgspec
 from hypothesis import strategies as st
 
 from skep.domain import identity, mesh, principal
+from skep.domain import logs as retained_logs
 from skep.domain.base import Pairs, Struct, pairs, unwrap_type
 from skep.domain.messages import (
     attach,
@@ -119,6 +120,7 @@ MODULES = (
     devices,
     instances,
     mesh,
+    retained_logs,
     preflight,
     planning,
     tables,
