@@ -108,7 +108,21 @@ async def offer_on_page(cluster: Cluster, params: Params) -> list[Offer]:
     }.get(require_str(params, "page"), [])
 
 
+async def list_log_sources(cluster: Cluster, params: Params) -> list[dict[str, str]]:
+    """Return the stacks, and the services outside them, whose logs the user may read."""
+    sources = [
+        {"kind": "stack", "name": row.name}
+        for row in await cluster.stacks.list()
+        if (await cluster.users.permissions(stack=row.name)).can_read_logs
+    ]
+    if (await cluster.users.permissions(stack="")).can_read_logs:
+        rows = (view.service for view in await cluster.services.list())
+        sources += [{"kind": "service", "name": row.name} for row in rows if row.stack_id is None]
+    return sorted(sources, key=lambda source: source["name"])
+
+
 READS = (
+    Read("log-sources", "Control/ListStacks", list_log_sources),
     Read("offers", "Control/GetCluster", offer_on_page),
     Read("history", "Control/GetHistory", history),
     Read("lines", "Control/ReadLogs", output.read_context),

@@ -84,3 +84,9 @@ def test_dialog_keeps_input_and_applies_only_its_plan(
     eventually(lambda: shared.sdk.services.get("day_web").service.spec.replicas == 2, 10)
     # The browser logs the rejected request.
     stack.errors()
+
+
+def test_logs_page_shows_a_stack(page: Browser) -> None:
+    page.click("Logs")
+    page.click("demo")
+    page.sees("Logs of demo", "demo_web.", within="main")

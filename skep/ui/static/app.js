@@ -7,6 +7,7 @@ import { el, fill, focusHeading, restoreFocus, focusKey, setText } from "./dom.j
 import { dismiss } from "./forms.js";
 import { Live } from "./live.js";
 import { logIn } from "./login.js";
+import { logs } from "./logpage.js";
 import { home } from "./home.js";
 import { images } from "./images.js";
 import { file, list, network } from "./lists.js";
@@ -36,6 +37,7 @@ const VIEWS = {
   operations,
   backups,
   hosts,
+  logs,
   notifications,
   users,
   terminal,
@@ -46,7 +48,7 @@ const VIEWS = {
   networks: list("networks"),
   files: list("files"),
 };
-const PAGES = {
+const MENU = {
   "/": "Overview",
   "/stacks": "Stacks",
   "/logs": "Logs",
@@ -60,7 +62,6 @@ const PAGES = {
   "/notifications": "Notifications",
   "/users": "Users",
 };
-const MENU = Object.fromEntries(Object.entries(PAGES).filter(([path]) => Object.hasOwn(VIEWS, path.slice(1))));
 
 const live = new Live();
 const bar = document.getElementById("bar");
