@@ -22,6 +22,7 @@ THIRD_PARTY = {
     "netproxy/kernel/nft/adapters/nft.py:_list",
     "skep/api/codec.py:_locate_error",
     "skep/client/task_files.py:_check_exit",
+    "skep/domain/log_patterns.py:_compile",
     "skep/runtime/fastloop.py:_handle_loop_exception",
     "worker/backups/adapters/workspaces.py:_mount",
     "worker/engine/docker/adapters/engine.py:_start",
