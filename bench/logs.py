@@ -197,9 +197,12 @@ def measure_store(corpus: Corpus, size_bytes: int, effort: Effort) -> Iterator[R
 
 def measure_cluster(cluster: LocalCluster, corpus: Corpus, trials: int) -> Iterator[Row]:
     """Give the logs to the cluster's only worker, and search them with the CLI."""
-    names = [row["name"] for row in cluster.processes() if row["kind"] in ("manager", "agent")]
+    # The leader only searches the nodes from which a task of the service was removed.
+    cluster.skep("service", "scale", f"{SERVICE}=2")
+    cluster.skep("service", "scale", f"{SERVICE}=1")
+    eventually(lambda: len(cluster.tasks(SERVICE)) == 1, within_s=60, what="a task is removed")
+    names = [row["name"] for row in cluster.processes() if row["kind"] == "agent"]
     (agent_directory,) = (path.parent for path in cluster.home.glob("**/agent/.lock"))
-    # A restarted manager does not assume that it knows which nodes have logs.
     cluster.kill(*names)
     (corpus.directory / "retained-logs").rename(agent_directory / "retained-logs")
     cluster.start(*names)
