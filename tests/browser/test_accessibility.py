@@ -10,7 +10,7 @@ from tests.clients.programs import install_node_packages
 AXE = "axe-core@4.14.1"
 # Maps each path to text that appears once the page has loaded.
 PAGES = {
-    "/": "All services are healthy",
+    "/": "Finish setting up",
     "/wall": "All services are healthy",
     "/service/demo_web": "serving on",
     "/stack/demo": "Stack file",
@@ -20,10 +20,12 @@ PAGES = {
     "/networks": "demo_default",
     "/files": "Create a secret",
     "/volumes": "There are no volumes",
-    "/images": "Nothing to display",
+    "/images": "Built-in registry",
     "/operations": "No operations are in progress",
     "/backups": "There are no backups",
     "/notifications": "There are no open incidents",
+    "/hosts": "Enable ingress",
+    "/users": "Create user",
     "/deploy": "Deploy",
 }
 GO = "history.pushState(null, '', arguments[0]); dispatchEvent(new PopStateEvent('popstate'))"
