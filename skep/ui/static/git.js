@@ -1,6 +1,5 @@
 // The stacks that follow a Git repository: their marks on the overview, and the section on a stack's page.
 
-import { query } from "./api.js";
 import { age, byName, el, fill, pluralize, setText } from "./dom.js";
 import { buttons } from "./forms.js";
 import { poll } from "./page.js";

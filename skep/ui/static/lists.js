@@ -3,7 +3,7 @@
 import { REFRESH_DELAY_MS, query, createLoader } from "./api.js";
 import { buttons } from "./forms.js";
 import { sortTasks } from "./cells.js";
-import { age, byName, el, fill, setText, size } from "./dom.js";
+import { age, byName, el, fill, size } from "./dom.js";
 import { gitMark } from "./git.js";
 import { summarizeTasks, nodeStatus } from "./nodes.js";
 import { dataTable, linkTo, linksTo, offerBar } from "./page.js";
@@ -87,18 +87,6 @@ export function list(what) {
       offers.close();
     };
     return update;
-  };
-}
-
-/** Returns the view for a list that is fetched once because it is not part of the live state. */
-function fetchedList(title, what, heads, row) {
-  return (main) => {
-    const body = el("section", {}, "…");
-    fill(main, el("h1", {}, title), body);
-    query(what).then(
-      (items) => fill(body, items.length ? dataTable(heads, items.map(row)) : el("p", { class: "summary" }, "Nothing to display.")),
-      (error) => setText(body, error.message),
-    );
   };
 }
 
