@@ -4,7 +4,8 @@ Normally, that is when the agent removes the task, which nothing waits for: the 
 the managers have deleted its row. Such a copy may therefore queue behind others. An engine that
 deletes a log earlier, to remove a volume or to free disk space, allows it only a second.
 
-Whatever cannot be copied in time is recorded as lost, and the task is removed regardless.
+Whatever cannot be copied in time is recorded as lost, and the task is removed regardless. The last
+lines are read first, because they usually explain a failure.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import traceback
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,6 +22,7 @@ from weakref import WeakValueDictionary
 
 from skep.domain.base import TaskId, replace
 from skep.domain.logs import LogOrigin
+from skep.domain.messages.logs import LogLine
 from skep.domain.rows.states import TaskState
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
@@ -37,13 +40,16 @@ log = logging.getLogger(__name__)
 # Each copy parses lines on the event loop. An account has one copy at a time, so it cannot take
 # both slots.
 COPIES_LIMIT = 2
-# Enough for a few hundred megabytes.
+# Enough for millions of lines, unless the node is overloaded.
 COPY_DEADLINE_S = 60.0
 # Includes the wait for a slot. Until then, the task's files stay on the disk.
 QUEUE_DEADLINE_S = 300.0
 URGENT_DEADLINE_S = 1.0
 # A slow disk must not hold up a removal while a loss is being recorded.
 LOSS_DEADLINE_S = 0.5
+# Enough for a stack trace. Every queued copy holds its last lines in memory.
+LAST_LINES = 100
+LAST_LINES_BYTES = 32 * 1024
 
 
 @dataclass(eq=False)
@@ -54,6 +60,7 @@ class _Copy:
     """Whether the task is known to have had a process, and therefore a log."""
     urgency: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when an engine is waiting for the copy."""
+    last_lines: Sequence[LogLine] = ()
     is_in_store: bool = False
     """Whether the store has been given the log, so that it records a failure itself."""
     task: asyncio.Task[None] = field(init=False)
@@ -173,7 +180,7 @@ class LogCapture:
         if error is not None and _is_loss(copy, error):
             log.warning("task=%s log=lost why=%s", task_id, type(error).__name__)
             if not copy.is_in_store:
-                await self._record_loss(copy.origin, LossReason.NOT_COPIED)
+                await self._record_loss(copy.origin, LossReason.NOT_COPIED, copy.last_lines)
         self._done.add(task_id)
 
     async def _attempt(self, copy: _Copy) -> Exception | None:
@@ -194,7 +201,8 @@ class LogCapture:
 
     async def _copy(self, copy: _Copy) -> None:
         origin = copy.origin
-        if not await _has_lines(copy.engine, origin.task_id):
+        copy.last_lines = await _read_last_lines(copy.engine, origin.task_id)
+        if not copy.last_lines:
             return
         self.logs.watch((origin.owner_id,))
         if not copy.urgency.is_set():
@@ -209,13 +217,19 @@ class LogCapture:
     async def _retain(self, copy: _Copy) -> None:
         reader = await copy.engine.logs(copy.origin.task_id, LogQuery(counts_earlier_rotation=True))
         copy.is_in_store = True
-        await self.logs.store.retain(copy.origin, reader)
+        await self.logs.store.retain(copy.origin, reader, copy.last_lines)
 
-    async def _record_loss(self, origin: LogOrigin, reason: LossReason) -> None:
+    async def _record_loss(
+        self, origin: LogOrigin, reason: LossReason, last_lines: Sequence[LogLine] = ()
+    ) -> None:
         self.logs.watch((origin.owner_id,))
         if not self.logs.is_removed(origin.owner_id):
             with contextlib.suppress(OSError):  # Includes TimeoutError.
-                recording = self.logs.store.record_loss(origin, reason)
+                store = self.logs.store
+                if last_lines:
+                    recording = store.retain(origin, None, last_lines)
+                else:
+                    recording = store.record_loss(origin, reason)
                 await self._env.clock.within(LOSS_DEADLINE_S, recording)
 
     async def _is_engine_down(self, copy: _Copy) -> bool:
@@ -242,9 +256,15 @@ async def _catch(copy: _Copy, work: Callable[[], Awaitable[None]]) -> Exception 
     return None
 
 
-async def _has_lines(engine: Engine, task_id: TaskId) -> bool:
-    with contextlib.closing(await engine.logs(task_id, LogQuery(tail=1))) as reader:
-        return bool((await reader.read()).lines)
+async def _read_last_lines(engine: Engine, task_id: TaskId) -> list[LogLine]:
+    lines, size_bytes = deque[LogLine](), 0
+    with contextlib.closing(await engine.logs(task_id, LogQuery(tail=LAST_LINES))) as reader:
+        while page := (await reader.read()).lines:
+            lines += page
+            size_bytes += sum(len(line.text) for line in page)
+            while size_bytes > LAST_LINES_BYTES and len(lines) > 1:
+                size_bytes -= len(lines.popleft().text)
+    return list(lines)
 
 
 def _is_loss(copy: _Copy, error: Exception) -> bool:

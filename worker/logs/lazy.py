@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from skep.domain.base import TaskId
     from skep.domain.log_patterns import LineMatcher
     from skep.domain.logs import LogFilter, LogOrigin, LogRetention
+    from skep.domain.messages.logs import LogLine
     from skep.runtime.env import Env
     from skep.worker.engine.protocol import LogReader
     from skep.worker.logs.files import LogFiles
@@ -26,8 +27,10 @@ class LazyLogStore:
         self._retention: LogRetention | None = None
         self._store: LogStore | None = None
 
-    async def retain(self, origin: LogOrigin, reader: LogReader) -> None:
-        await self._load().retain(origin, reader)
+    async def retain(
+        self, origin: LogOrigin, reader: LogReader | None, last_lines: Sequence[LogLine] = ()
+    ) -> None:
+        await self._load().retain(origin, reader, last_lines)
 
     async def record_loss(self, origin: LogOrigin, reason: LossReason) -> None:
         await self._load().record_loss(origin, reason)

@@ -6,7 +6,8 @@ import contextlib
 import errno
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 
 import msgspec
 from msgspec.structs import replace
@@ -81,12 +82,16 @@ def _extend(entry: Entry, header: Header, *, is_first: bool) -> Entry:
 class LogWriter:
     """Writes a log of unknown length. If it does not fit, its start and end are kept."""
 
-    def __init__(self, files: LogFiles, entry: Entry, max_size_bytes: int) -> None:
+    def __init__(
+        self, files: LogFiles, entry: Entry, max_size_bytes: int, last_lines: Sequence[LogLine] = ()
+    ) -> None:
         self.entry = entry
         self.draft: Draft | None = None
         self._files = files
         self._max_size_bytes = max(max_size_bytes - TAIL_BYTES, TAIL_BYTES)
         self._first_record = _encode_entry(entry)
+        self._last_lines = last_lines
+        self._latest_line: LogLine | None = None
         self._written_bytes = 0
         self._lines: list[LogLine] = []
         self._lines_bytes = 0
@@ -105,12 +110,7 @@ class LogWriter:
                 self.entry = replace(
                     self.entry, text_bytes=self.entry.text_bytes + chunk.lost_bytes
                 )
-            for line in chunk.lines:
-                if len(line.text) > blocks.MAX_LINE_BYTES or b"\n" in line.text:
-                    for piece in blocks.split_line(line):
-                        self._add_line(piece)
-                else:
-                    self._add_line(line)
+            self._add_lines(chunk.lines)
         while self._tail_bytes > TAIL_BYTES:
             block = self._tail.popleft()
             self._tail_bytes -= len(block.data)
@@ -124,6 +124,20 @@ class LogWriter:
             else:
                 times = block.header.first_line_at_ns, block.header.last_line_at_ns
                 self.entry = self.entry.with_gap(self._drop_reason, *times)
+
+    def skip_to_end(self) -> bool:
+        """End an interrupted copy with a gap and the last lines. Return whether it has any line."""
+        self._seal()
+        lines = list(takewhile(lambda line: line != self._latest_line, reversed(self._last_lines)))
+        if not (lines or self._has_blocks):
+            return False
+        since_ns = self.entry.last_line_at_ns if self._has_blocks else 0
+        until_ns = lines[-1].time_ns if lines else self.entry.retained_at_ns
+        # The length of the gap is unknown, but readers only report one that has a length.
+        entry = replace(self.entry, text_bytes=self.entry.text_bytes + 1)
+        self.entry = entry.with_gap(LossReason.NOT_COPIED, since_ns, until_ns)
+        self._add_lines(lines[::-1])
+        return True
 
     def flush(self, room_bytes: int) -> None:
         """Write the remaining lines. Raises OSError if they take more than `room_bytes`."""
@@ -144,6 +158,16 @@ class LogWriter:
         """Remove the file, unless its draft was committed."""
         if self.draft is not None:
             self.draft.discard()
+
+    def _add_lines(self, lines: Sequence[LogLine]) -> None:
+        for line in lines:
+            if len(line.text) > blocks.MAX_LINE_BYTES or b"\n" in line.text:
+                for piece in blocks.split_line(line):
+                    self._add_line(piece)
+            else:
+                self._add_line(line)
+        if lines:
+            self._latest_line = lines[-1]
 
     def _add_line(self, line: LogLine) -> None:
         self._lines.append(line)

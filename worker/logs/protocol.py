@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from skep.domain.base import ServiceId, Struct, TaskId
 from skep.domain.logs import LogFilter, LogOrigin, LogRetention
+from skep.domain.messages.logs import LogLine
 from skep.worker.engine.protocol import LogReader
 
 if TYPE_CHECKING:
@@ -61,11 +62,13 @@ class LogLoss(Struct, frozen=True, kw_only=True):
 class LogStore(Protocol):
     """Keeps compressed logs within limits. No method blocks the event loop."""
 
-    async def retain(self, origin: LogOrigin, reader: LogReader) -> None:
+    async def retain(
+        self, origin: LogOrigin, reader: LogReader | None, last_lines: Sequence[LogLine] = ()
+    ) -> None:
         """Copy a finished task's log, and delete others if the limits require it. Idempotent.
 
-        If the copy fails or is canceled, the lines so far are kept and the loss is recorded; a
-        later call copies the log again. The reader is closed.
+        If the copy fails or is canceled, or if there is no reader, the lines so far and `last_lines`
+        are kept, and the loss is recorded; a later call copies the log again. The reader is closed.
         """
 
     async def record_loss(self, origin: LogOrigin, reason: LossReason) -> None:

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from skep.domain.base import TaskId
 from skep.domain.log_patterns import LineMatcher
 from skep.domain.logs import LogFilter, LogOrigin, LogRetention
+from skep.domain.messages.logs import LogLine
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.protocol import LogChunk, LogReader
@@ -56,8 +57,10 @@ class FileLogStore:
         self._abandoned: set[TaskId] = set()
         self._matchers = weakref.WeakValueDictionary[str, LineMatcher]()
 
-    async def retain(self, origin: LogOrigin, reader: LogReader) -> None:
-        with contextlib.closing(reader):
+    async def retain(
+        self, origin: LogOrigin, reader: LogReader | None, last_lines: Sequence[LogLine] = ()
+    ) -> None:
+        with contextlib.nullcontext() if reader is None else contextlib.closing(reader):
             await self._catalog.load()
             limits = self._retention or LogRetention()
             if not limits.max_age_ns or not limits.max_size_bytes:
@@ -71,10 +74,10 @@ class FileLogStore:
             entry = Entry(
                 origin=origin, retained_at_ns=now_ns, first_line_at_ns=at_ns, last_line_at_ns=at_ns
             )
-            writer = LogWriter(self._files, entry, limits.max_size_bytes)
+            writer = LogWriter(self._files, entry, limits.max_size_bytes, last_lines)
             is_complete, failure = False, None
             try:
-                is_complete = await self._copy(reader, writer)
+                is_complete = reader is not None and await self._copy(reader, writer)
             except OSError as error:
                 failure = error
             finally:
@@ -210,12 +213,10 @@ class FileLogStore:
         """Make a copy durable, and return True. An incomplete copy does not replace another."""
         if not is_complete and writer.entry.origin.task_id in self._catalog.entries:
             return False
+        if not is_complete and not await self._files.run(writer.skip_to_end):
+            return False
         await self._files.run(partial(writer.flush, await self._files.room_bytes()))
         entry = writer.entry
-        if not is_complete:
-            if not entry.text_bytes:
-                return False
-            entry = entry.with_gap(LossReason.NOT_COPIED, entry.last_line_at_ns, self._env.wall())
         others = self._catalog.select([entry.origin.owner_id])
         entry = await self._files.run(lambda: writer.finish(eviction.classify(entry, others)))
         assert writer.draft is not None

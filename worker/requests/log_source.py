@@ -234,7 +234,7 @@ class LogSource:
         page = self._accept(lines, is_last=chunk.is_end)
         if not chunk.lost_bytes:
             return page
-        problem = f"{chunk.lost_bytes} bytes of the log are no longer retained"
+        problem = "some lines of its log are not retained"
         return replace(page, problem=problem, problem_kind=LogNoticeKind.NOT_COPIED)
 
     def _accept(self, lines: tuple[LogLine, ...], *, is_last: bool) -> LogPage:

@@ -146,7 +146,6 @@ async def _replace_during_hanging_copy(scene: _Scene, client: Cluster) -> None:
     losses = await scene.store.list_losses((task.service_id,))
     if [(loss.reason, loss.task_count) for loss in losses] != [(LossReason.NOT_COPIED, 1)]:
         raise Violation(f"the failed copy is not recorded exactly once: {losses}")
-    del scene.started[task.id]
     await client.services.update("solo", _build_service("solo", 1))
     await wait_for_services(scene.cluster)
 

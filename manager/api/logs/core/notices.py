@@ -21,7 +21,7 @@ LOSS_TEXTS = {
     LogNoticeKind.SIZE_LIMIT: "were dropped or trimmed at the size limit of retained logs",
     LogNoticeKind.DISK_PRESSURE: "were dropped to free disk space",
     LogNoticeKind.ROTATED: "lost their oldest lines to rotation",
-    LogNoticeKind.NOT_COPIED: "were not retained",
+    LogNoticeKind.NOT_COPIED: "could not be copied in full",
     LogNoticeKind.CORRUPT: "are corrupt",
 }
 _NAMES_SHOWN = 3

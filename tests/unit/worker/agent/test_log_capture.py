@@ -144,7 +144,7 @@ def test_hanging_copies_do_not_delay_another_user() -> None:
         await node.env.clock.within(1.0, node.capture.save(B1))
         await node.env.clock.within(COPY_DEADLINE_S, saves)
         retained, losses = await node.inspect()
-        assert (len(retained), B1 in retained, losses) == (3, True, [(LossReason.NOT_COPIED, 1)])
+        assert (len(retained), B1 in retained, losses) == (4, True, [(LossReason.NOT_COPIED, 1)])
 
     on_node(body)
 
@@ -156,7 +156,8 @@ def test_an_engine_waits_briefly_for_running_and_queued_copies() -> None:
         await node.env.clock.sleep(1.0)
         await node.env.clock.within(URGENT_DEADLINE_S + 0.6, node.capture.save_now((A1, A2, A3)))
         await node.env.clock.within(1.0, saves)
-        assert await node.inspect() == ([], [(LossReason.NOT_COPIED, 3)])
+        # Each keeps its last lines.
+        assert await node.inspect() == ([A1, A2, A3], [(LossReason.NOT_COPIED, 3)])
 
     on_node(body)
 

@@ -279,6 +279,17 @@ async def test_an_interrupted_copy_is_kept_until_it_is_replaced(node: Node) -> N
     assert await node.list_losses() == []
 
 
+@pytest.mark.parametrize("copied", [0, 10, len(LINES) - 2, len(LINES)])
+@in_loop
+async def test_an_interrupted_copy_keeps_its_end_and_shows_its_gap(node: Node, copied: int) -> None:
+    await node.store.retain(origin("a"), Source(LINES[:copied], Retryable("slow")), LINES[-5:])
+    node.restart()
+    assert await node.read("a") == LINES[:copied] + LINES[max(copied, len(LINES) - 5) :]
+    assert await node.read("a", tail=1) == LINES[-1:]
+    assert any(chunk.lost_bytes for chunk in await node.read_chunks("a"))
+    assert await node.list_losses() == [(LossReason.NOT_COPIED, 1, True)]
+
+
 @in_loop
 async def test_a_canceled_copy_is_a_loss(node: Node) -> None:
     with pytest.raises(asyncio.CancelledError):
