@@ -1051,8 +1051,6 @@ def test_default_log_driver_of_the_engine_is_used(tmp_path: Path, mortal_docker:
         log = await bench.engine.logs(T1, LogQuery())
         assert [line.text for line in (await log.read()).lines] == [b"hello"]
         log.close()
-        config = mortal_docker.inspect("web.3.t1")["HostConfig"]["LogConfig"]["Config"]
-        assert config["cache-max-size"] == "1m"
         assert bench.container_names() == ["web.3.t1"]
 
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as syslog:

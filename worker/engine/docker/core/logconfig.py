@@ -13,8 +13,6 @@ from skep.domain.base import Pairs, Struct, pairs
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import LogPolicy, RunSpec
 
-_LIMITS = ("max-size", "max-file")
-
 
 class LogDefaults(Struct, frozen=True, kw_only=True):
     """The `log-driver` and `log-opts` settings of an engine."""
@@ -37,27 +35,16 @@ def build_log_config(run: RunSpec, defaults: LogDefaults) -> dict[str, Any]:
     driver = run.container.log_driver or defaults.driver
     options = dict(run.container.log_options)
     limits = {"max-size": str(run.log.max_bytes), "max-file": str(run.log.max_files)}
-    has_policy = run.log != LogPolicy()
     if driver in FILE_LOG_DRIVERS:
         engine = dict(defaults.options) if driver == defaults.driver else {}
-        if has_policy:
+        if run.log != LogPolicy():
             options = limits | options
         elif "max-size" not in engine:
             options = {name: limits[name] for name in limits if name not in engine} | options
-        if driver == "local" or "compress" in engine:
-            options = _without_compression(options, "")
+        if (driver == "local" or "compress" in engine) and options.get("max-file") == "1":
+            # Docker rejects compression for a single file.
+            options = {"compress": "false"} | options
     elif not run.container.log_driver:
-        # The engine's driver would reject these limits. They apply to the local cache that Docker
-        # keeps for such drivers, and that `skep logs` reads.
-        options = {
-            f"cache-{name}" if name in _LIMITS else name: value
-            for name, value in ((limits if has_policy else {}) | options).items()
-        }
-        options = _without_compression(options, "cache-")
+        # The engine's driver would reject these limits, and Docker ignores those for its cache.
+        options = {name: value for name, value in options.items() if name not in limits}
     return {"Type": driver, "Config": options}
-
-
-def _without_compression(options: dict[str, str], prefix: str) -> dict[str, str]:
-    """Turn off compression by default for a single log file, because Docker rejects the pair."""
-    is_single = options.get(f"{prefix}max-file") == "1"
-    return {f"{prefix}compress": "false"} | options if is_single else options

@@ -34,15 +34,15 @@ def logging(driver: str = "", size: str = "") -> RunSpec:
         (logging("local"), ROTATED, "local", SKEP_LIMITS),
         (POLICY, ROTATED, "json-file", {"max-size": "1000", "max-file": "5"}),
         (logging(), SYSLOG, "syslog", {}),
-        (logging(size="1m"), SYSLOG, "syslog", {"cache-max-size": "1m"}),
-        (POLICY, SYSLOG, "syslog", {"cache-max-size": "1000", "cache-max-file": "5"}),
+        (logging(size="1m"), SYSLOG, "syslog", {}),
+        (POLICY, SYSLOG, "syslog", {}),
         (logging("json-file"), SYSLOG, "json-file", SKEP_LIMITS),
         (logging("gelf"), ROTATED, "gelf", {}),
         (logging(), LogDefaults(options=(("max-file", "9"),)), "json-file", SKEP_SIZE),
         (SINGLE, LogDefaults(), "json-file", {"max-file": "1"} | SKEP_SIZE),
         (SINGLE, LogDefaults(driver="local"), "local", UNCOMPRESSED | SKEP_SIZE),
         (SINGLE, COMPRESSED, "json-file", UNCOMPRESSED),
-        (SINGLE, SYSLOG, "syslog", {"cache-max-file": "1", "cache-compress": "false"}),
+        (SINGLE, SYSLOG, "syslog", {}),
     ],
 )
 def test_precedence(
