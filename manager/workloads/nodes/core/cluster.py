@@ -23,7 +23,8 @@ from skep.manager.orchestration.allocator.core.networks import find_ingress_netw
 
 _FIELD = "ingress_subnet"
 MAX_LOG_AGE_DAYS = 3650
-# Catches a size without a unit, which would delete every retained log.
+# These catch a limit without a unit, which would delete every retained log.
+MIN_LOG_AGE_NS = 3600 * SECOND_NS
 MIN_LOG_SIZE_BYTES = 1024**2
 MAX_LOG_SIZE_BYTES = 1024**4
 
@@ -54,8 +55,9 @@ def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
 
 def _update_log_retention(retention: LogRetention, request: UpdateClusterRequest) -> LogRetention:
     if (age_ns := request.log_max_age_ns) is not None:
-        if not 0 <= age_ns <= MAX_LOG_AGE_DAYS * 24 * 3600 * SECOND_NS:
-            raise invalid_field("log_max_age_ns", f"must be between 0 and {MAX_LOG_AGE_DAYS}d")
+        if age_ns and not MIN_LOG_AGE_NS <= age_ns <= MAX_LOG_AGE_DAYS * 24 * 3600 * SECOND_NS:
+            message = f"must be 0, or between 1h and {MAX_LOG_AGE_DAYS}d"
+            raise invalid_field("log_max_age_ns", message)
         retention = replace(retention, max_age_ns=age_ns)
     if (size_bytes := request.log_max_size_bytes) is not None:
         if size_bytes and not MIN_LOG_SIZE_BYTES <= size_bytes <= MAX_LOG_SIZE_BYTES:

@@ -35,7 +35,12 @@ def test_new_limits_are_sent_once_and_only_to_nodes_with_logs() -> None:
 
 @pytest.mark.parametrize(
     ("field", "value"),
-    [("log_max_age_ns", -1), ("log_max_age_ns", 1 << 62), ("log_max_size_bytes", 500)],
+    [
+        ("log_max_age_ns", -1),
+        ("log_max_age_ns", 30 * 10**9),
+        ("log_max_age_ns", 1 << 62),
+        ("log_max_size_bytes", 500),
+    ],
 )
 def test_limits_out_of_range_are_rejected(field: str, value: int) -> None:
     with pytest.raises(Rejected, match=field):
