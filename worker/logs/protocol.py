@@ -67,7 +67,7 @@ class LogStore(Protocol):
     ) -> None:
         """Copy a finished task's log, and delete others if the limits require it. Idempotent.
 
-        If the copy fails or is canceled, or if there is no reader, the lines so far and `last_lines`
+        If the copy fails or is canceled, or `reader` is None, the lines so far and `last_lines`
         are kept, and the loss is recorded; a later call copies the log again. The reader is closed.
         """
 
