@@ -156,13 +156,19 @@ def _describe_policy(policy: BackupPolicy) -> str:
 
 
 def _describe_key_step(view: BackupPolicyView) -> dict[str, object]:
-    label = "Show the recovery key" if view.is_key_saved else "Save the recovery key"
-    unsaved = ("bad", "not saved") if view.has_key else ("", "created with the policy")
+    offers = [Offer("Show the recovery key", "show-recovery-key")]
+    if not view.is_key_saved:
+        # Skep cannot know whether a key that the CLI has printed was saved.
+        offers = [
+            Offer("Save the recovery key", "show-recovery-key"),
+            Offer("I have already saved it", "confirm-recovery-key"),
+        ]
+    unsaved = ("warning", "not confirmed") if view.has_key else ("", "created with the policy")
     return {
         "title": "Recovery key",
         "status": ("good", "saved") if view.is_key_saved else unsaved,
         "text": KEY_ADVICE,
-        "offers": [Offer(label, "show-recovery-key")] if view.has_key else [],
+        "offers": offers if view.has_key else [],
     }
 
 
@@ -294,7 +300,10 @@ async def show_key(cluster: Cluster, params: Params) -> Plan:
 async def confirm_key(cluster: Cluster, params: Params) -> Plan:
     """Plan to record that the recovery key has been saved."""
     return Plan(
-        effects=("the recovery key will be recorded as saved",),
+        effects=(
+            "the recovery key will be recorded as saved outside the cluster",
+            "it starts with SKEP-RECOVERY; without it, a lost cluster's backups cannot be read",
+        ),
         apply=cluster.backup_policy.confirm_key,
     )
 

@@ -120,7 +120,7 @@ def set_policy_and_save_key(shop: Shop) -> str:
     window.type("Schedule", "0 3 1 1 *")
     shop.confirm("Set the policy", "skep backup policy --destination offsite")
     window.click("Later")
-    window.sees("Setup is not complete", "not saved")
+    window.sees("Setup is not complete", "not confirmed")
     window.click("Save the recovery key")
     window.click("Save the recovery key", "dialog .main")
     window.click("I have stored the key outside the cluster", "label")
