@@ -13,6 +13,7 @@ from urllib.parse import quote
 from skep.client import Cluster
 from skep.client.volume_data import use_old_files
 from skep.domain.messages.restores import RecoveryChoice, RecoveryPlan
+from skep.domain.rows.backups import CLUSTER_SERIES
 from skep.domain.rows.restores import RestoreTarget
 from skep.domain.rows.users import UserRole
 from skep.explain.restores import ask_to_replace, describe_choice, describe_source, list_doubts
@@ -32,6 +33,7 @@ _NO_RETAIN = Field(
     label="Delete the replaced data instead of retaining it",
     kind="checkbox",
     help="Only if the disk has no space for both. This cannot be undone.",
+    shown_if=("into", ("same",)),
 )
 _RESTORE_FIELDS = (
     Field(
@@ -105,9 +107,8 @@ async def back_up(cluster: Cluster, params: Params) -> Plan:
         for view in await cluster.services.list()
         if view.service.name in users and view.service.spec.backup and view.service.spec.backup.stop
     )
-    subject = (
-        (ref if views else "the cluster's database") if ref else "your volumes that are in use"
-    )
+    subjects = {"": "your volumes that are in use", CLUSTER_SERIES: "the cluster's database"}
+    subject = subjects.get(ref, ref)
     effects = [f"{subject} will be backed up now; each backup is read back before it is listed"]
     if stopped:
         effects.append(
@@ -178,8 +179,25 @@ async def restore(cluster: Cluster, params: Params) -> Plan:
         command=command,
         apply=_then_show(to or volume, start),
         is_dangerous=bool(question),
-        identity=(command, plan.target, plan.services, list_doubts(part)),
+        identity=(
+            (command, plan.target, plan.services, list_doubts(part)),
+            await _find_last_restore(cluster, part.volume),
+        ),
     )
+
+
+async def _find_last_restore(cluster: Cluster, volume: str) -> str:
+    """Return the ID of the latest operation that replaced a volume's data, or "".
+
+    With it, a confirmation that is sent again cannot replace the data a second time.
+    """
+    restores = (
+        (row.created_at_ns, row.id)
+        for row in await cluster.operations.list(include_finished=True)
+        if row.restore is not None and row.restore.target is not RestoreTarget.SCRATCH
+        if any(part.volume == volume for part in row.restore.parts)
+    )
+    return max(restores, default=(0, ""))[1]
 
 
 async def remove_retained(cluster: Cluster, params: Params) -> Plan:

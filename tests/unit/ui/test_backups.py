@@ -54,6 +54,21 @@ def test_a_restore_can_be_undone_and_its_command_works(shell: Shell) -> None:
     assert sorted(row.parts[0].retained is None for row in list_restores(shell)) == [False, True]
 
 
+def test_a_confirmation_restores_only_once(shell: Shell) -> None:
+    offer = read_offers(shell)["Restore backup files of shop_data"]
+    confirmed = {**offer["params"], "is_confirmed": True, "digest": use(shell, offer)["digest"]}
+    wait_for(shell, OperationPhase.COMPLETED)
+    call(shell, lambda sdk: plan_or_apply(sdk, offer["change"], confirmed))
+    assert len(list_restores(shell)) == 1
+
+
+def test_a_key_that_the_cli_has_printed_is_confirmed_without_showing_it(shell: Shell) -> None:
+    step = call(shell, lambda sdk: read_page(sdk, "backups"))["setup"]["steps"][-1]
+    assert step["status"] == ["warning", "not confirmed"]
+    assert not use(shell, step["offers"][-1])["result"]["text"]
+    assert call(shell, lambda sdk: sdk.backup_policy.get()).is_key_saved
+
+
 def test_a_recovery_uses_the_selected_backup(shell: Shell) -> None:
     kill_database_node(shell)
     page = call(shell, lambda sdk: read_page(sdk, "volume", ref="shop_data"))
