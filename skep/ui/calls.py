@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.client import Cluster
 from skep.domain.base import Struct
+from skep.domain.rows.objects import Service
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import ServiceSpec
 from skep.ui.forms import Field
@@ -126,6 +127,8 @@ class Plan:
     """The names or IDs of the stacks that are redefined, which pauses their deploys from Git."""
     overrides: Override | tuple[Override, ...] | None = None
     """Set if the next deploy of a stack file may undo the change. Adds the warning."""
+    starts: Sequence[Service] = ()
+    """The services that the change starts if they are stopped, as any update does."""
     confirmation: str = ""
     """Text that the user must type to confirm, such as the name of what will be deleted."""
     identity: object = None

@@ -32,6 +32,7 @@ from skep.domain.rows.git import GitState, GitView
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import StackSpec
 from skep.explain.following import list_messages
+from skep.explain.text import join_names
 from skep.ui.actions import SESSION_ACTIONS, Action
 from skep.ui.calls import NO_BODY_BYTES, BadRequest, Change, Override, Params, Plan, Read, Result
 from skep.ui.offers import encode_for
@@ -99,6 +100,7 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> dict[str
         return {
             "effects": (
                 *(await _warn_of_pause(cluster, plan) or await _warn_of_undo(cluster, plan)),
+                *_warn_of_start(plan),
                 *plan.effects,
             ),
             "command": plan.command and plan.command + str(params.get("at", "")),
@@ -118,8 +120,13 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> dict[str
 
 def _digest(plan: Plan) -> str:
     content = (plan.effects, plan.details) if plan.identity is None else plan.identity
-    encoded = msgspec.json.encode((content, plan.is_dangerous, plan.confirmation), order="sorted")
-    return hashlib.sha256(encoded).hexdigest()
+    parts = content, _warn_of_start(plan), plan.is_dangerous, plan.confirmation
+    return hashlib.sha256(msgspec.json.encode(parts, order="sorted")).hexdigest()
+
+
+def _warn_of_start(plan: Plan) -> list[str]:
+    names = sorted(service.name for service in plan.starts if service.is_stopped)
+    return [f"warning: stopped services will be started: {join_names(names)}"] if names else []
 
 
 async def _read_sources(cluster: Cluster, plan: Plan) -> list[GitView]:

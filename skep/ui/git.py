@@ -24,9 +24,9 @@ from skep.ui.calls import (
     Result,
     require_str,
 )
+from skep.ui.deploy_effects import describe_plan, removes_services
 from skep.ui.forms import Field
 from skep.ui.offers import Offer
-from skep.ui.stacks import describe_plan, removes_services
 
 _RESUME_LABELS = {
     GitState.PAUSED: "Resume",

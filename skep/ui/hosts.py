@@ -253,6 +253,7 @@ async def _plan_update(
         command=shlex.join(("skep", "service", "update", service.name, *flags)),
         redefines=stack_id,
         overrides=Override(stack_id, service.name, edit),
+        starts=[service],
         apply=apply,
     )
 

@@ -139,7 +139,6 @@ async def update(cluster: Cluster, params: Params) -> Plan:
         effects=(
             *([image_checks.describe_storage_risk(name)] if has_storage else []),
             *(["warning: this is a new major version; read its release notes"] if is_major else []),
-            *([f"warning: {name} is stopped, and will be started"] if service.is_stopped else []),
             f"{name} will be updated to {goal}",
             *(
                 ["its pre_start steps and the jobs that share its image will follow"]
@@ -152,6 +151,7 @@ async def update(cluster: Cluster, params: Params) -> Plan:
         command=shlex.join(("skep", "service", "update", "--image", image, name)),
         is_dangerous=has_storage,
         redefines=service.stack_id,
+        starts=[service],
         overrides=None
         if image == old
         else Override(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from skep.client import Cluster
+from skep.domain.groups import find_groups, owners_of
 from skep.domain.messages.control import ServiceView, StackServicesResponse
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
@@ -111,6 +112,12 @@ def _is_stopped(view: ServiceView) -> bool:
     return view.service.is_stopped
 
 
+def _find_bound(views: Sequence[ServiceView], name: str) -> set[str]:
+    """Return a service and those that use its namespaces, which stop and start with it."""
+    groups = find_groups(view.service.spec for view in views)
+    return {name, *(row for g in groups for row in g.members if name in g.find_owners(row))}
+
+
 async def _report(
     request: Awaitable[StackServicesResponse], planned: Sequence[str], verb: str
 ) -> Result:
@@ -140,14 +147,22 @@ async def _describe_stop(cluster: Cluster, stack: Stack, views: Sequence[Service
 async def stop(cluster: Cluster, params: Params) -> Plan:
     """Plan to stop one service of a stack."""
     stack, view = await _find_member(cluster, params)
-    name, effects = view.service.name, await _describe_stop(cluster, stack, [view])
-    dependents = DependencyGraph(stack.spec.dependencies).find_dependents(name)
-    if running := await _list_related(cluster, stack, dependents, _can_stop):
-        effects.append(f"warning: {name} is a dependency of {join_names(running)}")
+    name, views = view.service.name, await cluster.services.list(stack=stack.id)
+    bound = _find_bound(views, name)
+    selected = [row for row in views if row.service.name in bound]
+    effects, names = (
+        await _describe_stop(cluster, stack, selected),
+        _list_names(selected, _can_stop),
+    )
+    graph = DependencyGraph(stack.spec.dependencies)
+    for member in names:
+        dependents = graph.find_dependents(member) - bound
+        if running := [other for other in _list_names(views, _can_stop) if other in dependents]:
+            effects.append(f"warning: {member} is a dependency of {join_names(running)}")
     return Plan(
         effects=tuple(effects),
         command=f"skep stop service/{name}",
-        apply=lambda: _report(cluster.stacks.stop(stack.id, [name]), [name], "stopped"),
+        apply=lambda: _report(cluster.stacks.stop(stack.id, [name]), names, "stopped"),
     )
 
 
@@ -168,12 +183,20 @@ async def start(cluster: Cluster, params: Params) -> Plan:
     name = view.service.name
     if not _can_start(view):
         raise BadRequest(f"{name} is not stopped")
+    views = await cluster.services.list(stack=stack.id)
+    bound = _find_bound(views, name) if view.service.is_stopped else {name}
     required = DependencyGraph(edge for edge in stack.spec.dependencies if edge.is_required)
-    first = await _list_related(cluster, stack, required.find_dependencies(name), _can_start)
+    needed, specs = [*bound], {row.service.name: row.service.spec for row in views}
+    for member in needed:
+        owners = owners_of(specs[member]) if member in specs else ()
+        needed += {*required.find_dependencies(member), *owners}.difference(needed)
+    starting = [other for other in _list_names(views, _can_start) if other in needed]
+    first = [other for other in starting if other not in bound]
+    effect = f"{join_names([other for other in starting if other in bound])} will be started"
     return Plan(
-        effects=(f"{name} will be started" + (f" after {join_names(first)}" if first else ""),),
+        effects=(effect + (f" after {join_names(first)}" if first else ""),),
         command=f"skep start service/{name}",
-        apply=lambda: _report(cluster.stacks.start(stack.id, [name]), [name, *first], "started"),
+        apply=lambda: _report(cluster.stacks.start(stack.id, [name]), starting, "started"),
     )
 
 
@@ -196,14 +219,17 @@ async def restart_stack(cluster: Cluster, params: Params) -> Plan:
         f"the tasks of {stack.name} will be replaced with rolling updates, in dependency order",
         "jobs, pre_start steps and completed services will not run again",
     ]
-    if stopped := _list_names(views, _is_stopped):
-        effects.append(f"stopped services will be started: {join_names(stopped)}")
 
     async def apply() -> Result:
         changed = (await cluster.stacks.restart(stack.id)).changed
         return Result(notes=() if changed else ("no service was restarted",))
 
-    return Plan(effects=tuple(effects), command=f"skep restart -p {stack.name}", apply=apply)
+    return Plan(
+        effects=tuple(effects),
+        command=f"skep restart -p {stack.name}",
+        starts=[view.service for view in views],
+        apply=apply,
+    )
 
 
 async def _find_job(cluster: Cluster, params: Params) -> Service:
@@ -230,6 +256,7 @@ async def run_job(cluster: Cluster, params: Params) -> Plan:
         effects=tuple(effects),
         command=f"skep run -d --no-deps service/{service.name}",
         apply=lambda: cluster.jobs.start(service.id),
+        identity=(effects, [run.number for run in service.job.runs[-1:]] if service.job else []),
     )
 
 

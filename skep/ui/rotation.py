@@ -29,9 +29,9 @@ from skep.ui.calls import (
     Result,
     require_str,
 )
+from skep.ui.deploy_effects import describe_plan
 from skep.ui.forms import Field
 from skep.ui.offers import Offer
-from skep.ui.stacks import describe_plan
 
 
 def list_offers(secret: SecretView) -> list[Offer]:
@@ -64,6 +64,7 @@ async def rotate(cluster: Cluster, params: Params) -> Plan:
         effects=tuple(effects),
         overrides=tuple(Override(g.stack.stack.id, remedy=remedy) for g in groups if g.stack),
         redefines=tuple({s.stack_id: None for g in groups for s in g.services if s.stack_id}),
+        starts=[service for group in groups for service in group.services],
         apply=lambda: _apply(cluster, groups, old, new),
     )
 
@@ -84,8 +85,6 @@ def _list_warnings(groups: Sequence[SecretUsers], new: SecretSpec) -> list[str]:
             f"this does not change a password that is saved in the storage of {join_names(names)}, "
             "such as that of a database user; change it there too"
         )
-    if names := [service.name for service in services if service.is_stopped]:
-        warnings.append(f"stopped services will be started: {join_names(names)}")
     if new.data != new.data.strip() and b"\n" not in new.data.strip():
         warnings.append("the value starts or ends with whitespace, which is part of the secret")
     return [f"warning: {warning}" for warning in warnings]

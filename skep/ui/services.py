@@ -42,7 +42,9 @@ async def scale(cluster: Cluster, params: Params) -> Plan:
         raise BadRequest("invalid replica count: must be 0 or greater")
     if error := scaling_error(view.service.spec, replicas):
         raise BadRequest(error)
-    current = view.service.spec.replicas
+    if view.service.is_stopped and replicas == view.service.spec.replicas:
+        raise BadRequest(f"{name} is stopped with this replica count; start it instead")
+    current = 0 if view.service.is_stopped else view.service.spec.replicas
     effect = f"{name} has {pluralize(current, 'replica')}; {_describe_scaling(replicas - current)}"
     notes = [MANUAL_SCALE_NOTE] if view.service.spec.autoscale else []
     notes += await storage_notes(cluster, [replace(view.service.spec, replicas=replicas)])
@@ -52,6 +54,7 @@ async def scale(cluster: Cluster, params: Params) -> Plan:
         overrides=Override(
             view.service.stack_id, name, lambda spec: replace(spec, replicas=replicas)
         ),
+        starts=[view.service],
         apply=lambda: cluster.services.scale(view.service.id, replicas),
     )
 
@@ -90,6 +93,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         command=f"skep service rollback {service.name}{option}",
         redefines=service.stack_id,
         overrides=Override(service.stack_id, service.name, restore),
+        starts=[service],
         apply=lambda: cluster.services.rollback(
             service.id, revision=revision, version=service.version
         ),
@@ -114,6 +118,7 @@ async def restart_all(cluster: Cluster, params: Params) -> Plan:
     return Plan(
         effects=(f"all {service.name} tasks will be replaced according to the update policy",),
         command=f"skep restart service/{service.name}",
+        starts=[service],
         apply=lambda: cluster.services.restart(service.id),
     )
 
@@ -170,6 +175,7 @@ async def edit(cluster: Cluster, params: Params) -> Plan:
             command=command,
             redefines=stack_id,
             overrides=Override(stack_id, service.name, change),
+            starts=[service],
             apply=lambda: cluster.stacks.release(stack_id, new),
         )
     return Plan(
@@ -177,6 +183,7 @@ async def edit(cluster: Cluster, params: Params) -> Plan:
         command=command,
         redefines=stack_id,
         overrides=Override(stack_id, service.name, change),
+        starts=[service],
         apply=lambda: cluster.services.change(service.id, change),
     )
 
@@ -202,6 +209,7 @@ async def resume(cluster: Cluster, params: Params) -> Plan:
     return Plan(
         effects=(f"the update of {name} will continue with the remaining slots",),
         command=f"skep service update {name}",
+        starts=[service],
         apply=lambda: cluster.services.change(service.id, lambda spec: spec),
     )
 

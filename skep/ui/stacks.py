@@ -6,7 +6,7 @@ import errno
 import posixpath
 import re
 from base64 import b64decode
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
 import msgspec
@@ -14,29 +14,22 @@ import yaml
 
 from skep import client, stackfile
 from skep.client import Cluster
-from skep.client.conflicts import route_warnings
 from skep.client.stack_errors import list_rejections
 from skep.domain.base import Struct
 from skep.domain.checks.service import check_stack
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.options.option import with_value
-from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
-from skep.explain.anonymous_volumes import anonymous_volume_notes
-from skep.explain.handovers import describe_handover
-from skep.explain.mounts import mount_notes
 from skep.explain.stacks import (
     downgrade_warning,
     missing_revision,
     no_rollback_target,
     rollback_command,
 )
-from skep.explain.storage import may_have_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.ui.accounts import compute, parse
@@ -50,6 +43,7 @@ from skep.ui.calls import (
     optional_int,
     require_str,
 )
+from skep.ui.deploy_effects import describe_plan, list_members, removes_services
 from skep.ui.uploads import scan_uploads
 
 T = TypeVar("T")
@@ -69,14 +63,6 @@ _KINDS = {
     PlannedChange.RESTART: "restarted",
     PlannedChange.RUN: "run",
     PlannedChange.REMOVE: "removed",
-}
-_EFFECTS = {
-    PlannedChange.CREATE: "{} will be created",
-    PlannedChange.RUN: "{} will run",
-    PlannedChange.REPLACE: "{} will be updated and its tasks replaced",
-    PlannedChange.ADJUST: "{} will be updated without replacing tasks",
-    PlannedChange.RESTART: "{} will be restarted because a dependency is updated",
-    PlannedChange.REMOVE: "{} will be removed and its tasks stopped",
 }
 
 
@@ -241,61 +227,6 @@ def _diff_lines(service: PlannedService) -> tuple[str, ...]:
     return tuple(differ.lines(differ.changes(service.old, service.new)))
 
 
-def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
-    for change, sentence in _EFFECTS.items():
-        if names := [service.name for service in plan.services if service.change is change]:
-            yield sentence.format(", ".join(names))
-    if plan.retained:
-        yield f"{', '.join(plan.retained)} will keep running although no longer in the file"
-    for name in plan.networks_created:
-        yield f"network {name} will be created"
-    for name in plan.files_created:
-        yield f"{name} will be created"
-    yield from mount_notes(plan.mounts)
-    yield from (*plan.path_notes, *plan.data_notes, *plan.spec_notes, *plan.evidence_notes)
-    yield from plan.image_notes
-    yield from (describe_handover(item, "will take") for item in plan.handovers)
-    for service in plan.services:
-        if service.budget_wait:
-            yield f"{service.name} will wait: {service.budget_wait}"
-        if service.unplaced:
-            count = f"{service.unplaced} of {service.tasks} tasks"
-            yield f"{service.name}: {count} cannot be scheduled: {service.problem}"
-    if not plan.retained and all(service.change is PlannedChange.NONE for service in plan.services):
-        yield "no service will change"
-
-
-def removes_services(plan: PlanStackResponse) -> bool:
-    """Return whether a deploy removes a service."""
-    return any(service.change is PlannedChange.REMOVE for service in plan.services)
-
-
-async def _read_storage_notes(cluster: Cluster, plan: PlanStackResponse) -> list[str]:
-    """Return notes on how a deploy affects the data of its services."""
-    specs = [service.new for service in plan.services if service.new is not None]
-    if not any(map(may_have_notes, specs)) and not any(s.task.run.mounts for s in specs):
-        return []
-    nodes = await cluster.nodes.list()
-    volumes = [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
-    return await compute(_describe_storage, specs, nodes, volumes)
-
-
-def _describe_storage(
-    specs: Sequence[ServiceSpec], nodes: Sequence[Node], volumes: Sequence[Volume]
-) -> list[str]:
-    return [*placement_notes(specs, specs, volumes, nodes), *anonymous_volume_notes(specs, ())]
-
-
-async def describe_plan(cluster: Cluster, plan: PlanStackResponse) -> list[str]:
-    """Return the effects of a deploy on services, data and routes."""
-    routes = await route_warnings(cluster, (item.new for item in plan.services if item.new))
-    return [
-        *_describe_effects(plan),
-        *await _read_storage_notes(cluster, plan),
-        *(line.removeprefix("skep: warning: ") for line in routes),
-    ]
-
-
 async def _check_permission(cluster: Cluster, stack: str) -> None:
     if refusal := (await cluster.users.permissions(stack=stack)).denial_reason:
         raise BadRequest(refusal)
@@ -330,6 +261,7 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
         redefines=stack.spec.name,
         is_dangerous=removes_services(plan),
+        starts=await list_members(cluster, stack.spec.name, plan.services),
         details={"stack": stack.spec.name, "services": services, "warnings": warnings},
         apply=lambda: send(cluster.stacks.deploy),
     )
@@ -357,13 +289,13 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     )
     services = await compute(_describe_services, plan)
     downgrades = await cluster.stacks.list_downgrades(stack.id, target)
+    changed = [service for service in plan.services if service.change is not PlannedChange.NONE]
     goal = f"revision {revision}" if target else f"revision {revision}, keeping any later changes"
     return Plan(
         effects=(
             *([downgrade_warning(downgrades)] if downgrades else []),
             f"{stack.name} will be rolled back to {goal}; volume data is not affected",
-            *_describe_effects(plan),
-            *await _read_storage_notes(cluster, plan),
+            *await describe_plan(cluster, plan),
             *(
                 line
                 for service in services
@@ -374,6 +306,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         command=rollback_command(stack.name, target or 0),
         redefines=stack.name,
         is_dangerous=removes_services(plan) or bool(downgrades),
+        starts=await list_members(cluster, stack.id, changed),
         # The user has confirmed the effects above, including the warning.
         apply=lambda: cluster.stacks.rollback(
             stack.id, target, force=bool(downgrades), undo_from=undo_from

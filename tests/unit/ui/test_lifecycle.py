@@ -64,12 +64,57 @@ def test_stack_is_stopped_and_started(cluster: InProcessCluster) -> None:
         assert await list_labels(sdk, "stack", "shop") == {"Edit", "Start", "Restart", "Remove"}
         with pytest.raises(BadRequest, match="nothing to stop"):
             await plan_or_apply(sdk, "stop", {"ref": "shop_web"})
+        with pytest.raises(BadRequest, match="start it instead"):
+            await plan_or_apply(sdk, "scale", {"ref": "shop_web", "replicas": 2})
         plan = await plan_and_apply(sdk, "start", ref="shop_web")
         assert plan["effects"] == ("shop_web will be started after shop_db",)
         assert await list_stopped(sdk) == {"shop_report"}
         plan = await plan_and_apply(sdk, "restart-stack", ref="shop")
-        assert plan["effects"][-1] == "stopped services will be started: shop_report"
+        assert plan["effects"][0] == "warning: stopped services will be started: shop_report"
         assert not await list_stopped(sdk)
+
+    run(cluster, script)
+
+
+@pytest.mark.parametrize(
+    ("change", "params"),
+    [
+        ("add-host", {"host": "shop.example.org"}),
+        ("deploy", {"file": FILE}),
+        ("edit", {"env": "A=3"}),
+        ("restart-service", {}),
+        ("rollback", {}),
+        ("rollback-stack", {"ref": "shop"}),
+        ("scale", {"replicas": 3}),
+    ],
+)
+def test_plan_names_the_stopped_services_that_it_starts(
+    cluster: InProcessCluster, change: str, params: Params
+) -> None:
+    async def script(sdk: Cluster) -> None:
+        await plan_and_apply(sdk, "deploy", file=FILE.replace('"1"', '"2"'))
+        await sdk.stacks.wait("shop", timeout_s=60)
+        request = {"ref": "shop_web", **params}
+        earlier = await plan_or_apply(sdk, change, request)
+        await plan_and_apply(sdk, "stop-stack", ref="shop")
+        stopped = await list_stopped(sdk)
+        confirmed = {**request, "is_confirmed": True, "digest": earlier["digest"]}
+        assert "is_applied" not in await plan_or_apply(sdk, change, confirmed)
+        plan = await plan_and_apply(sdk, change, **request)
+        await sdk.stacks.wait("shop", timeout_s=60)
+        started = ", ".join(sorted(stopped - await list_stopped(sdk)))
+        assert f"warning: stopped services will be started: {started}" in plan["effects"]
+
+    run(cluster, script)
+
+
+def test_a_confirmation_runs_a_job_only_once(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        plan = await plan_and_apply(sdk, "run-job", ref="shop_report")
+        await plan_and_apply(sdk, "stop", ref="shop_report")
+        await plan_and_apply(sdk, "start", ref="shop_report")
+        confirmed = {"ref": "shop_report", "is_confirmed": True, "digest": plan["digest"]}
+        assert "is_applied" not in await plan_or_apply(sdk, "run-job", confirmed)
 
     run(cluster, script)
 

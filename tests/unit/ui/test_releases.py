@@ -12,6 +12,7 @@ from skep import client
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.history import GetHistoryResponse, Series
 from skep.domain.rows.git import GitSource
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Secret
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import UserRole
@@ -22,6 +23,7 @@ from skep.ui.core import comparison
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 from tests.support.ui import list_offers, plan_and_apply, read_page
+from tests.unit.cli.test_networks import set_planes
 from tests.unit.manager.controllers.git.following import Following, compose
 
 HOST_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOPrttGD4AuRUfuyp0Y8MeN3gNYrV1+CX0Nn4u6ZObMM"
@@ -38,6 +40,12 @@ services:
     environment: {KEY: '{{secret "key"}}'}
   other: {image: app:1}
 secrets: {key: %s}
+"""
+GROUP = """
+services:
+  vpn: {image: vpn:1}
+  app: {image: app:1, network_mode: "service:vpn"}
+  web: {image: web:1, depends_on: [app]}
 """
 CANARY = """
 services:
@@ -100,6 +108,30 @@ def test_rotation_of_an_external_secret_reaches_all_users(shell: Shell) -> None:
     assert sorted(row.name for row in shell.cluster.all(Secret)) == ["key", "key-v2"]
     assert shell.skep("service rollback alone") == 0, shell.err
     assert read_secrets(shell, "alone") == {"key": b"old"}
+
+
+def test_rotation_announces_a_canary_and_an_interruption(shell: Shell) -> None:
+    shell.file("old", "key")
+    users = "    secrets: [key]\n  db: {image: db:1, secrets: [key], volumes: ['data:/data']}\n"
+    deploy(shell, CANARY % 1 + users + "secrets: {key: {file: key}}\nvolumes: {data: {}}\n")
+    effects = str(do("rotate-secret", ref="shop_key", data="new")["effects"])
+    assert "shop_web will keep its current tasks until the release is promoted" in effects
+    assert "this will interrupt shop_db" in effects
+
+
+def test_stop_and_start_name_the_members_of_a_group(shell: Shell) -> None:
+    set_planes(shell, **{node.name: "kernel" for node in shell.cluster.all(Node)})
+    deploy(shell, GROUP)
+    for change, ref, effect in (
+        ("stop", "shop_vpn", "shop_app, shop_vpn will be stopped"),
+        ("start", "shop_vpn", "shop_app, shop_vpn will be started"),
+        ("stop-stack", "shop", "shop_app, shop_vpn, shop_web will be stopped"),
+        ("start", "shop_web", "shop_web will be started after shop_app, shop_vpn"),
+    ):
+        plan = do(change, ref=ref)
+        shell.cluster.settle()
+        assert plan["effects"][0].startswith(effect)
+        assert not plan["result"]["notes"]
 
 
 def test_follow_confirms_the_commit_that_was_shown(

@@ -201,6 +201,7 @@ configs: {note: {content: a}}
             "shop_db will be created",
             "shop_web will be updated and its tasks replaced",
             "shop_api will be removed and its tasks stopped",
+            "warning: this will interrupt shop_web",
             "shop_web:",
             "- command: crash",
             "+ command: serve",
