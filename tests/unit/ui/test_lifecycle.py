@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -56,7 +57,7 @@ async def list_stopped(sdk: Cluster) -> set[str]:
 
 def test_stack_is_stopped_and_started(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        plan = await plan_or_apply(sdk, "stop", {"ref": "shop_db"})
+        plan: Any = await plan_or_apply(sdk, "stop", {"ref": "shop_db"})
         assert "shop_db is a dependency of shop_report, shop_web" in str(plan["effects"])
         plan = await plan_and_apply(sdk, "stop-stack", ref="shop")
         assert (plan["command"], plan["result"]["notes"]) == ("skep stop -p shop", [])
