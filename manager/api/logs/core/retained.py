@@ -246,7 +246,7 @@ def parse_positions(request: ReadLogsRequest) -> Mapping[NodeId, dict[str, str]]
 
 
 def _split_by_service(view: View, scope: LogScope) -> Sequence[LogScope]:
-    """Return a scope for each current service of a stack's scope."""
+    """Return a scope for each current service of a stack, or the whole scope if it is down."""
     if scope.service_name or scope.task_prefixes:
         return [scope]
     services = (view.get(Service, owner_id) for owner_id in scope.owner_ids)
@@ -254,4 +254,4 @@ def _split_by_service(view: View, scope: LogScope) -> Sequence[LogScope]:
         replace(scope, owner_ids=(service.stack_id, service.id), service_name=service.name)
         for service in services
         if service is not None and service.stack_id is not None
-    ]
+    ] or [scope]

@@ -212,6 +212,7 @@ def test_removed_services_and_tasks_are_found_until_their_stack_is_replaced() ->
         await harness.update(lambda tx: tx.remove(Service, "s2"))
         for fields in ({"stacks": ("shop",)}, {"services": ("shop_old",)}, {"tasks": ("a" * 12,)}):
             assert await read(harness, **fields) == ["old"]
+        assert await read(harness, stacks=("shop",), tail=1) == ["old"]
         assert await read(harness, services=("shop_old",), since_ns=6) == []
         with pytest.raises(NotFound, match="shop_typo"):
             await read(harness, services=("shop_typo",), follow=True)
