@@ -48,6 +48,7 @@ async def compare(cluster: Cluster, params: Params) -> dict[str, object]:
     return {
         "title": "Blue-green release" if service.spec.canary.is_blue_green else "Canary release",
         "progress": describe_release(service).partition("; paused: ")[0],
+        "alarm": comparison.describe_alarm(new, stable),
         "verdict": comparison.describe_verdict(service, canary),
         "gap": problem or comparison.describe_gap(service, new, stable, history),
         # The other steps are the buttons.
@@ -66,10 +67,13 @@ async def promote(cluster: Cluster, params: Params) -> Plan:
     effects = [f"revision {number} of {service.name} will get all traffic {pace}"]
     if service.canary is not None and service.canary.is_held:
         effects.append(f"its release is paused: {service.canary.verdict}")
+    if alarm := (await compare(cluster, params)).get("alarm"):
+        effects.append(f"warning: {alarm}")
     return Plan(
         effects=tuple(effects),
         command=f"skep service approve {service.name}",
         identity=(service.id, number, len(effects)),
+        is_dangerous=bool(alarm),
         apply=lambda: cluster.services.promote(service.id, revision=number),
     )
 

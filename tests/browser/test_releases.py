@@ -86,6 +86,10 @@ def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_p
     with background_traffic(str(cluster.workers()[0]["address"])):
         window.sees("(100.0%)", "0 (0.0%)", " ms", within=".canary table", within_s=WITHIN_S)
         eventually(lambda: "too little" not in window.text(".canary table"), WITHIN_S)
+    window.sees("100.0% of requests to revision 2 have failed", within=".canary .alarm")
+    window.click("Promote", ".canary button")
+    window.sees("warning: 100.0% of requests", within="dialog")
+    window.click("Cancel", "dialog button")
     window.sees("Resource usage", "Memory")
     # The charts cover the life of the service, not the last hour.
     window.sees("Last ", within="section:has(> .marks)")

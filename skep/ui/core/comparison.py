@@ -17,6 +17,8 @@ MIN_REQUESTS = {"errors": 20, "p50": 20, "p99": 100}
 """The number of requests below which a measure means nothing."""
 # Routers report every 5 seconds, even without requests.
 MAX_SILENCE_S = 30
+# Fewer errors than this raise no alarm.
+MIN_ERRORS = 5
 
 
 class Side(Struct, frozen=True, kw_only=True):
@@ -96,6 +98,16 @@ def _count(rates: Iterable[float], step_s: int) -> int:
 def has_more_errors(new: Side, stable: Side) -> bool:
     """Return whether the canary's errors deserve attention. This is not a statistical test."""
     return new.errors / max(new.requests, 1) > 2 * stable.errors / max(stable.requests, 1)
+
+
+def describe_alarm(new: Side, stable: Side) -> str:
+    """Warn of a canary that fails more often than the stable revision, or return ""."""
+    if new.error_ratio is None or new.errors < MIN_ERRORS or not has_more_errors(new, stable):
+        return ""
+    text = f"{new.error_ratio:.1%} of requests to revision {new.revision} have failed"
+    if stable.error_ratio is None:
+        return text
+    return f"{text}, compared with {stable.error_ratio:.1%} for revision {stable.revision}"
 
 
 def describe_gap(service: Service, new: Side, stable: Side, history: GetHistoryResponse) -> str:

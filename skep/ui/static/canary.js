@@ -27,7 +27,7 @@ export function canaryView(live, ref) {
   return { element, update, close: () => loader?.close() };
 }
 
-function render({ title, progress, verdict, gap, hints, has_more_errors: hasMoreErrors, sides, span, offers }) {
+function render({ title, progress, alarm, verdict, gap, hints, has_more_errors: hasMoreErrors, sides, span, offers }) {
   if (!sides) return null;
   const hasRequests = sides.some((side) => side.requests);
   const heads = ["Revision", "Share", ...(hasRequests ? ["Requests", "Server errors", "Latency (p50)", "Latency (p99)"] : [])];
@@ -44,6 +44,7 @@ function render({ title, progress, verdict, gap, hints, has_more_errors: hasMore
   return [
     el("div", { class: "heading" }, el("h2", {}, title), buttons(offers)),
     el("p", { class: "summary" }, [progress, ...hints].join("; ")),
+    alarm ? el("p", { class: "alarm" }, status(["bad", alarm])) : null,
     el("p", { class: "verdict" }, status(verdict)),
     gap ? el("p", { class: "warning-line" }, gap) : null,
     dataTable(heads, rows),

@@ -225,6 +225,10 @@ def test_too_little_data_is_not_a_rate(shell: Shell) -> None:
     assert (stable.share, stable.requests, stable.error_ratio) == (90, 200, 0.01)
     assert "Too little data" in comparison.describe_gap(service, new, stable, history)
     assert not comparison.describe_gap(service, replace(new, requests=300), stable, history)
+    failing = replace(new, requests=40, errors=40, error_ratio=1.0)
+    assert "100.0% of requests to revision 2" in comparison.describe_alarm(failing, stable)
+    assert not comparison.describe_alarm(failing, failing)
+    assert not comparison.describe_alarm(replace(failing, errors=1, error_ratio=0.025), stable)
 
 
 def test_image_update_warns_of_storage(shell: Shell) -> None:
