@@ -16,6 +16,7 @@ from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION, Backup
 from skep.errors import Rejected
 from skep.explain.backup_status import KEY_ADVICE, format_retention, parse_retention
 from skep.ui.calls import TEXT_BYTES, BadRequest, Change, Params, Plan, Result, require_str
+from skep.ui.core.schedules import describe_cron
 from skep.ui.forms import Field
 from skep.ui.offers import Offer
 
@@ -150,7 +151,7 @@ def _describe_policy_step(
 
 def _describe_policy(policy: BackupPolicy) -> str:
     return (
-        f"at '{policy.schedule}' ({policy.timezone}) to {policy.destination}, keeping "
+        f"{describe_cron(policy.schedule, policy.timezone)}, to {policy.destination}, keeping "
         f"{format_retention(policy.keep).replace(',', ', ')}"
     )
 

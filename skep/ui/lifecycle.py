@@ -16,6 +16,7 @@ from skep.explain.jobs import describe_last_run, describe_triggers, still_stoppe
 from skep.explain.stacks import not_in_stack_error
 from skep.explain.text import join_names, to_seconds
 from skep.ui.calls import BadRequest, Change, Params, Plan, Result, require_str
+from skep.ui.core.schedules import describe_cron
 from skep.ui.offers import Offer
 
 
@@ -76,8 +77,11 @@ def describe_job(view: ServiceView) -> dict[str, object] | None:
     if job is None:
         return None
     halt = "stopped" if service.is_stopped else "paused" if job.is_paused else ""
+    schedule, triggers = service.spec.schedule, describe_triggers(view)
+    if schedule is not None and schedule.cron:
+        triggers = describe_cron(schedule.cron, schedule.zone)
     return {
-        "schedule": describe_triggers(view),
+        "schedule": triggers,
         "last": describe_last_run(view),
         "next": halt or to_seconds(job.next_at_ns) or "not scheduled",
     }

@@ -315,6 +315,9 @@ def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) 
     """Build the document for a service from its status and its non-terminal tasks."""
     service, image = view.service, view.image_status
     look, words = state.status_line(view)
+    count = "done" if view.phase is Phase.COMPLETED else state.count_text(view)
+    if view.phase is Phase.WAITING and service.spec.schedule is not None:
+        count = "idle"
     ports = tuple(
         PortModel(
             target=port.target,
@@ -339,7 +342,7 @@ def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) 
         image_checked=to_seconds(image.checked_at_ns) if image else 0,
         running=view.running,
         desired=view.desired,
-        count="done" if view.phase is Phase.COMPLETED else state.count_text(view),
+        count=count,
         revision=service.revision,
         task_revision=service.task_revision,
         ports=ports,
