@@ -53,6 +53,7 @@ const MENU = {
   "/stacks": "Stacks",
   "/logs": "Logs",
   "/hosts": "Hosts",
+  "/nodes": "Nodes",
   "/networks": "Networks",
   "/files": "Configs & secrets",
   "/volumes": "Volumes",
@@ -62,6 +63,8 @@ const MENU = {
   "/notifications": "Notifications",
   "/users": "Users",
 };
+// The menu entries of the views that have none of their own.
+const PARENTS = new Map(Object.entries({ service: "/", stack: "/stacks", deploy: "/stacks", node: "/nodes", network: "/networks", file: "/files", volume: "/volumes" }));
 
 const live = new Live();
 const bar = document.getElementById("bar");
@@ -93,7 +96,8 @@ function show() {
   dismiss();
   document.getElementById("menu").ariaExpanded = "false";
   for (const link of bar.querySelectorAll("nav a")) {
-    if (link.getAttribute("href") === `/${kind}`) link.setAttribute("aria-current", "page");
+    if (link.pathname === `/${kind}`) link.setAttribute("aria-current", "page");
+    else if (link.pathname === PARENTS.get(kind)) link.setAttribute("aria-current", "true");
     else link.removeAttribute("aria-current");
   }
   document.title = [rest[0], live.named("cluster", "cluster")?.name, "Skep"].filter(Boolean).join(" · ");

@@ -23,11 +23,12 @@ export function home(main, live) {
   const services = serviceTable(live, nodes.focus);
   const events = timeline(live);
   const offers = offerBar("offers", { page: "nodes" });
+  const deployOffers = offerBar("offers", { page: "stacks" });
   const git = gitOverview(live);
   const setup = setupChecklist(live);
   fill(
     main,
-    el("section", { class: "headline" }, headline, summary),
+    el("section", { class: "headline" }, headline, summary, deployOffers.element),
     setup.element,
     git.element,
     el(
@@ -61,6 +62,7 @@ export function home(main, live) {
     services.close();
     events.close();
     offers.close();
+    deployOffers.close();
   };
   return update;
 }

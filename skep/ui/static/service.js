@@ -34,8 +34,10 @@ export function service(main, live, ref) {
   const parts = el("nav", { "aria-label": "On this page", class: "parts" });
   const usage = charts([["services", ref], ["hosts", ref], ["protocols", ref], ["ports", ref]]);
   const canary = canaryView(live, ref);
+  const stack = live.named("service", ref)?.stack;
   fill(
     main,
+    el("nav", { "aria-label": "Breadcrumb" }, el("a", { href: "/" }, "Overview"), stack ? [" / ", linkTo("stack", stack)] : null),
     el("section", { class: "headline" }, title, status, actions, problem, parts),
     canary.element,
     findings,

@@ -4,7 +4,7 @@ import { finding } from "./advice.js";
 import { query, createLoader } from "./api.js";
 import { button, rowButtons } from "./forms.js";
 import { age, byName, el, fill, setText, table } from "./dom.js";
-import { dataTable, linkTo, nextRun } from "./page.js";
+import { dataTable, linkTo, nextRun, status as renderStatus } from "./page.js";
 import { charts } from "./charts.js";
 import { gitDetails } from "./git.js";
 import { revisionLogsLink } from "./logfilters.js";
@@ -52,7 +52,7 @@ export function stack(main, live, ref) {
     setText(expiry, doc?.expires ? `This preview expires in ${age(Date.now() / 1000, doc.expires)}` : "");
     const members = [...live.all("service").values()].filter((service) => service.stack === ref).sort((a, b) => byName(a.name, b.name));
     const rows = members.map((service) => ({ ...service, ...fetched.get(service.name) }));
-    const serviceRows = rows.filter((row) => !row.job).map((row) => [linkTo("service", row.name), row.count, row.words, rowButtons(row.offers)]);
+    const serviceRows = rows.filter((row) => !row.job).map((row) => [linkTo("service", row.name), row.count, renderStatus([row.look, row.words]), rowButtons(row.offers)]);
     const jobRows = rows.filter((row) => row.job).map(({ name, job, offers }) => [linkTo("service", name), job.schedule, job.last, nextRun(job.next), rowButtons(offers)]);
     fill(services, serviceRows.length ? [el("h2", {}, "Services"), dataTable(["Service", "Tasks", "State", ""], serviceRows)] : null);
     fill(jobs, jobRows.length ? [el("h2", {}, "Jobs"), dataTable(["Job", "Schedule", "Last run", "Next run", ""], jobRows)] : null);
