@@ -11,12 +11,17 @@ function link({ name, ref }, logsOf) {
 
 /** Renders a finding. `logsOf` is the service whose logs are on this page, if any. */
 export function finding({ subject, message, advice, offers, links }, logsOf = "") {
+  const controls = [...offers.map((offer) => button(offer)), ...links.map((item) => link(item, logsOf))].filter(Boolean);
+  // Advice that only lists commands is collapsed if each of them has a control.
+  const steps = advice ? advice.split("; ") : [];
+  const isCollapsed = advice && steps.length <= controls.length && steps.every((step) => /(^|: )skep /.test(step));
   return el(
     "div",
     { class: "finding" },
     el("strong", {}, subject),
     el("p", {}, message),
-    advice ? el("p", { class: "advice" }, advice) : null,
-    el("div", { class: "buttons" }, offers.map((offer) => button(offer)), links.map((item) => link(item, logsOf))),
+    advice && !isCollapsed ? el("p", { class: "advice" }, advice) : null,
+    el("div", { class: "buttons" }, controls),
+    isCollapsed ? el("details", { class: "advice" }, el("summary", {}, "In a terminal"), advice) : null,
   );
 }

@@ -104,7 +104,7 @@ export function charts(sources) {
     fill(grid, [...chartsByKey.values()].map((chart) => chart.element));
     for (const chart of chartsByKey.values()) chart.paint();
     setText(problem, visibleKeys.size ? `Last ${age(start)}` : "No data in this time range. Metrics appear about 10 seconds after a task starts.");
-    fill(marks, primary.annotations.slice(-MAX_ANNOTATIONS).map(annotationItem));
+    fill(marks, groupRepeats(primary.annotations).slice(-MAX_ANNOTATIONS).map(annotationItem));
     loader.refresh(PERIOD_MS);
   }
 
@@ -120,13 +120,26 @@ export function charts(sources) {
   return { element, close: () => loader.close() };
 }
 
+/** Groups identical crashes, and other events that are identical and simultaneous, ordered by their latest. */
+function groupRepeats(marks) {
+  const groups = new Map();
+  for (const mark of marks) {
+    const key = JSON.stringify([mark.kind, mark.text, mark.node, mark.kind === "crash" || mark.at_s]);
+    const count = (groups.get(key)?.count ?? 0) + 1;
+    groups.delete(key);
+    groups.set(key, { ...mark, count });
+  }
+  return [...groups.values()];
+}
+
 function annotationItem(mark) {
   const isBad = ["crash", "lost", "rollback"].includes(mark.kind);
+  const repeats = mark.kind === "crash" && mark.count > 1 ? " (repeatedly)" : "";
   return el(
     "li",
     { class: isBad ? "bad" : null },
     el("time", {}, clock(mark.at_s)),
-    el("span", { class: "what" }, `${mark.kind}${mark.node ? ` on ${mark.node}` : ""}: ${mark.text}`),
+    el("span", { class: "what" }, `${mark.kind}${mark.node ? ` on ${mark.node}` : ""}: ${mark.text}${repeats}`),
   );
 }
 

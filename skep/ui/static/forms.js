@@ -125,7 +125,7 @@ function showPlan(offer, params, plan, goBack, hasChanged = false) {
   const content = [
     hasChanged ? el("p", { class: "problem", role: "alert" }, PLAN_CHANGED) : null,
     el("div", { class: "effects" }, plan.effects.map(planLine)),
-    plan.command ? el("div", { class: "command" }, el("code", {}, plan.command), copyButton(plan.command)) : null,
+    plan.command ? el("div", { class: "command" }, el("small", {}, "Equivalent command (you do not need to run it)"), el("code", {}, plan.command), copyButton(plan.command)) : null,
     typed?.element,
   ];
   const form = step(title, content, [goBack && plainButton("Back", goBack), cancel, confirm], async () => {

@@ -43,9 +43,9 @@ export function service(main, live, ref) {
     findings,
     el("section", { "aria-label": "Details" }, attributes),
     autoscaling,
-    usage.element,
-    el("section", { id: "tasks" }, el("h2", {}, "Tasks"), table(TASK_HEADS, tasks), older),
     logContainer,
+    el("section", { id: "tasks" }, el("h2", {}, "Tasks"), table(TASK_HEADS, tasks), older),
+    usage.element,
     el("section", { id: "revisions" }, el("h2", {}, "Revisions"), table(["Revision", "Created", "Image", "Outcome", "Changes", ""], revisions)),
     el("section", { id: "settings" }, el("h2", {}, "Settings (stack file format)"), settings),
   );
@@ -73,7 +73,7 @@ export function service(main, live, ref) {
     setText(older.firstChild, pluralize(collapsed.length, "earlier task"));
     fill(older.lastChild, table(TASK_HEADS, el("tbody", {}, collapsed.map(taskRow))));
     fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision, details.can_read_logs)));
-    const shownParts = { tasks: "Tasks", output: details.can_read_logs && "Logs", revisions: "Revisions", settings: "Settings" };
+    const shownParts = { output: details.can_read_logs && "Logs", tasks: "Tasks", revisions: "Revisions", settings: "Settings" };
     fill(parts, Object.entries(shownParts).map(([id, text]) => text && el("a", { href: `#${id}` }, text)));
     if (!logs && details.can_read_logs) {
       logs = logView(live, { service: ref });

@@ -36,8 +36,8 @@ export function stack(main, live, ref) {
     findings,
     services,
     jobs,
-    usage.element,
     logContainer,
+    usage.element,
     el("section", {}, el("h2", {}, "Revisions"), table(["Revision", "Deployed", "Commit", "Outcome", "Changes", ""], revisions)),
     el("details", {}, fileTitle, file),
   );
