@@ -27,7 +27,8 @@ export const rowButtons = (offers) => buttons(offers, "small");
 export function button(offer, look = null) {
   if (!offer) return null;
   if (offer.href) return el("a", { href: offer.href, class: ["button", look].join(" ").trim() }, offer.label);
-  return el("button", { type: "button", class: look, "aria-label": offer.title, on: { click: () => openOffer(offer) } }, offer.label);
+  const classes = [look, offer.change.startsWith("remove") && "removes"].filter(Boolean).join(" ");
+  return el("button", { type: "button", class: classes || null, "aria-label": offer.title, on: { click: () => openOffer(offer) } }, offer.label);
 }
 
 /** Closes the dialog, unless it has a result that the user has yet to save. */
@@ -59,7 +60,7 @@ const plainButton = (text, click) => el("button", { type: "button", on: { click 
 /** Creates one step of a dialog. An error that `submit` throws is shown, and the inputs keep their values. */
 function step(title, content, controls, submit) {
   const problem = el("p", { class: "problem", role: "alert" });
-  const form = el("form", {}, el("h2", { id: "dialog-title" }, title), content, problem, el("div", { class: "buttons" }, controls));
+  const form = el("form", {}, el("h2", { id: "dialog-title" }, title), content, el("div", { class: "footer" }, problem, el("div", { class: "buttons" }, controls)));
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
     const main = controls.at(-1);
@@ -88,7 +89,7 @@ function renderField({ name, label, kind = "text", help, placeholder, value, is_
   else input = el("input", { ...common, type: kind, step: kind === "number" && "any", autocomplete: kind === "password" ? "new-password" : "off" });
   const property = kind === "checkbox" ? "checked" : "value";
   if (value !== undefined && value !== null) input[property] = value;
-  const parts = kind === "checkbox" ? [input, label] : [label, input];
+  const parts = kind === "checkbox" ? [input, label] : [el("span", {}, label), input];
   const element = el("div", { class: `field ${kind}` }, el("label", {}, parts), help ? el("small", { id: `help-${name}` }, help) : null);
   return { element, input, read: () => input[property] };
 }
