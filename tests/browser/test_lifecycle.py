@@ -41,7 +41,7 @@ def confirm(page: Browser, title: str, command: str) -> None:
 
 
 def test_stack_and_job_are_operated(stack: Browser, shared: LocalCluster, tmp_path: Path) -> None:
-    stack.sees("At 03:00 every day", "Next run", "(in ", within="main")
+    stack.sees("at 03:00 every day", "Next run", "(in ", within="main")
     stack.screenshot(tmp_path / "stack.png")
     confirm(stack, "Run now: day_report", "skep run -d --no-deps service/day_report")
     stack.sees("1 complete", within="main")

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from cronsim import CronSim
+from cronsim import CronSim, CronSimError
 
 from skep.domain.spec.cronline import parse_cron
 from skep.domain.spec.schedules import REFERENCE
+from skep.errors import Rejected
 
 
 def describe_cron(cron: str, zone: str) -> str:
-    """Describe a valid schedule, as in "At 03:00 every day (UTC)"."""
-    return f"{CronSim(parse_cron(cron), REFERENCE).explain()} ({zone})"
+    """Describe a schedule, as in "at 03:00 every day (UTC)". Anything else is quoted."""
+    try:
+        text = CronSim(parse_cron(cron), REFERENCE).explain()
+    except (Rejected, CronSimError):
+        text = f"at '{cron}'"
+    return f"{text[0].lower()}{text[1:]} ({zone})"
