@@ -38,6 +38,7 @@ export function logView(live, selector) {
   let timer = 0;
   // Counts calls to `close`, so that a late response can be dropped.
   let generation = 0;
+  let frame = 0;
   let isShowingResults = false;
   const backoff = new Backoff(RETRY_FIRST_MS, RETRY_LIMIT_MS);
 
@@ -118,10 +119,19 @@ export function logView(live, selector) {
   function receive(batch) {
     setText(problem, batch.problem ?? "");
     if (batch.notices) fill(notices, batch.notices.map((text) => el("p", { class: "warning-line" }, text)));
-    const isAtEnd = lines.scrollHeight - lines.scrollTop - lines.clientHeight < 40;
+    keepAtEnd();
     add(batch);
     while (lines.childElementCount > MAX_LINES) lines.firstChild.remove();
-    if (isAtEnd && !isShowingResults) lines.scrollTop = lines.scrollHeight;
+  }
+
+  /** Follows new lines if the view is at the end. Measuring lays out all lines, so this is done once per frame. */
+  function keepAtEnd() {
+    if (frame || isShowingResults) return;
+    const isAtEnd = lines.scrollHeight - lines.scrollTop - lines.clientHeight < 40;
+    frame = requestAnimationFrame(() => {
+      frame = 0;
+      if (isAtEnd && !isShowingResults) lines.scrollTop = lines.scrollHeight;
+    });
   }
 
   /** Shows a linked line with its surrounding lines. */
