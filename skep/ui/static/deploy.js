@@ -72,7 +72,9 @@ export function deploy(main, live, ref) {
   function showErrors(error) {
     const problems = error.problems?.length ? error.problems : [{ text: error.message }];
     file.show(problems);
-    fill(plan, el("p", { class: "problem" }, `Fix ${pluralize(problems.length, "error")} before deploying`));
+    // Other errors, such as a busy manager or a leader election, are not caused by the file.
+    if ([400, 403].includes(error.status)) fill(plan, el("p", { class: "problem" }, `Fix ${pluralize(problems.length, "error")} before deploying`));
+    else fill(plan, el("div", { class: "buttons" }, el("button", { on: { click: () => (fill(plan), check()) } }, "Check again")));
   }
 
   function changed() {
