@@ -39,7 +39,7 @@ async def backups(cluster: Cluster, params: Params) -> dict[str, object]:
     is_admin = params["role"] is UserRole.ADMIN
     catalog, views = await cluster.backups.list(), await cluster.volumes.list()
     operations = await cluster.operations.list(include_finished=True)
-    can_run = any(view.services for view in views) and not catalog.is_paused
+    can_run = not catalog.is_paused and await _has_own_volume(cluster, views)
     return {
         "offers": [Offer("Back up everything", "back-up")] if can_run else [],
         "warnings": list_concerns(catalog),
@@ -51,6 +51,14 @@ async def backups(cluster: Cluster, params: Params) -> dict[str, object]:
         ],
         **list_backups(catalog),
     }
+
+
+async def _has_own_volume(cluster: Cluster, views: Sequence[VolumeView]) -> bool:
+    """Return whether the user may back up any of the volumes that are in use."""
+    for stack in sorted({view.volume.stack for view in views if view.services}):
+        if not (await cluster.users.permissions(stack=stack)).denial_reason:
+            return True
+    return False
 
 
 def list_concerns(catalog: ListBackupsResponse) -> list[str]:
