@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from skep.client import Cluster
+from skep.client import Cluster, PermissionDenied
 from skep.domain.base import Struct
 from skep.domain.rows.objects import Service
 from skep.domain.rows.users import UserRole
@@ -71,6 +71,18 @@ def optional_int(params: Params, name: str) -> int | None:
         return int(str(value))
     except ValueError:
         raise BadRequest(f"invalid '{name}': must be an integer, got {str(value)[:20]!r}") from None
+
+
+async def require_permission(
+    cluster: Cluster, *, stack: str = "", service: str = "", context: str = ""
+) -> None:
+    """Check that the user may change a stack or a service.
+
+    Raises:
+        PermissionDenied: The user may not. The message starts with `context`.
+    """
+    if reason := (await cluster.users.permissions(service=service, stack=stack)).denial_reason:
+        raise PermissionDenied(context + reason)
 
 
 class Result(Struct, frozen=True, kw_only=True):

@@ -24,7 +24,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from skep.client import ClientError, Cluster
+from skep.client import ClientError, Cluster, PermissionDenied
 from skep.domain.base import replace
 from skep.domain.options.option import with_value
 from skep.domain.releases import with_preserved_fields
@@ -80,6 +80,16 @@ async def answer(cluster: Cluster, role: UserRole, name: str, params: Params) ->
     """Perform a read, and return its JSON with only the offers that the user may use."""
     result = await READS[name].handle(cluster, {**params, "role": role})
     return msgspec.Raw(await encode_for(cluster, role, CHANGES, result))
+
+
+async def change_as(cluster: Cluster, role: UserRole, name: str, params: Params) -> object:
+    """Call `plan_or_apply` if a role may make this change.
+
+    The manager decides in any case, but often only once the user has confirmed a plan.
+    """
+    if name in CHANGES and not role.includes(needed := CHANGES[name].role):
+        raise PermissionDenied(f"this requires the {needed.value} role; your role is {role.value}")
+    return await plan_or_apply(cluster, name, params)
 
 
 async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> dict[str, object]:

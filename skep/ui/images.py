@@ -20,7 +20,17 @@ from skep.explain import image_checks, interruptions
 from skep.explain.canary import describe_strategy
 from skep.explain.images import warnings as list_image_warnings
 from skep.explain.text import pluralize
-from skep.ui.calls import BadRequest, Change, Override, Params, Plan, Read, Result, require_str
+from skep.ui.calls import (
+    BadRequest,
+    Change,
+    Override,
+    Params,
+    Plan,
+    Read,
+    Result,
+    require_permission,
+    require_str,
+)
 from skep.ui.offers import Offer
 
 
@@ -106,6 +116,7 @@ async def update(cluster: Cluster, params: Params) -> Plan:
     """Plan the update of a service to one of the newer images that the last check has found."""
     view, image = await cluster.services.get(require_str(params, "ref")), params.get("image")
     service, status = view.service, view.image_status
+    await require_permission(cluster, service=service.id)
     if status is None or not isinstance(image, str) or image not in _list_updates(service, status):
         raise BadRequest(f"that image is no longer an update for {service.name}; check again")
     old, name = service.spec.task.run.image, service.name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.client import Cluster
 from skep.domain.messages.history import HistoryScope
+from skep.domain.rows.users import UserRole
 from skep.explain import diagnosis
 from skep.explain.series import has_other_protocols
 from skep.ui import backfill, operations, output, rotation
@@ -121,7 +122,26 @@ async def list_log_sources(cluster: Cluster, params: Params) -> list[dict[str, s
     return sorted(sources, key=lambda source: source["name"])
 
 
+async def check_access(cluster: Cluster, params: Params) -> dict[str, str]:
+    """Return why the user may not use the deploy page or the terminal of `ref`, if there is a
+    reason. These pages consist of a control, and can be opened by their address.
+    """
+    ref, role = str(params.get("ref") or ""), params["role"]
+    if role is UserRole.ADMIN:
+        return {}
+    if params.get("page") == "terminal":
+        task = await cluster.tasks.get(ref)
+        allowed = await cluster.users.permissions(service=task.service_id)
+        if task.revision in allowed.exec_revisions:
+            return {}
+        return {"problem": allowed.denial_reason or "only admins can run commands in this task"}
+    if ref or role is UserRole.VIEWER:
+        return {"problem": (await cluster.users.permissions(stack=ref)).denial_reason}
+    return {}
+
+
 READS = (
+    Read("access", "Control/GetCluster", check_access),
     Read("log-sources", "Control/ListStacks", list_log_sources),
     Read("offers", "Control/GetCluster", offer_on_page),
     Read("history", "Control/GetHistory", history),

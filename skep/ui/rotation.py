@@ -27,6 +27,7 @@ from skep.ui.calls import (
     Params,
     Plan,
     Result,
+    require_permission,
     require_str,
 )
 from skep.ui.deploy_effects import describe_plan
@@ -45,8 +46,8 @@ async def rotate(cluster: Cluster, params: Params) -> Plan:
     """Plan to give the services that use a secret the value in `data`."""
     old = await cluster.secrets.get(require_str(params, "ref"))
     for name in old.services:
-        if reason := (await cluster.users.permissions(service=name)).denial_reason:
-            raise BadRequest(f"cannot update {name}, which uses this secret: {reason}")
+        context = f"cannot update {name}, which uses this secret: "
+        await require_permission(cluster, service=name, context=context)
     groups = await group_secret_users(cluster, old)
     new = SecretSpec(
         name=old.family or _choose_name(old.name, [s.name for s in await cluster.secrets.list()]),

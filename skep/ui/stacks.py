@@ -41,6 +41,7 @@ from skep.ui.calls import (
     Plan,
     Problem,
     optional_int,
+    require_permission,
     require_str,
 )
 from skep.ui.deploy_effects import describe_plan, list_members, removes_services
@@ -227,20 +228,15 @@ def _diff_lines(service: PlannedService) -> tuple[str, ...]:
     return tuple(differ.lines(differ.changes(service.old, service.new)))
 
 
-async def _check_permission(cluster: Cluster, stack: str) -> None:
-    if refusal := (await cluster.users.permissions(stack=stack)).denial_reason:
-        raise BadRequest(refusal)
-
-
 async def deploy(cluster: Cluster, params: Params) -> Plan:
     """Plan the deployment of a stack file."""
     engine = (await cluster.info()).cluster.default_engine
     has_containers = engine == DOCKER or DOCKER in await cluster.nodes.engines()
     # Without this parameter, the stack's name comes from the file.
     if name := str(params.get("name") or ""):
-        await _check_permission(cluster, name)
+        await require_permission(cluster, stack=name)
     stack, warnings = await parse(read, params, engine, has_containers)
-    await _check_permission(cluster, stack.spec.name)
+    await require_permission(cluster, stack=stack.spec.name)
     should_prune = bool(params.get("prune"))
 
     async def send(method: Callable[..., Awaitable[T]]) -> T:
@@ -270,7 +266,7 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
 async def rollback(cluster: Cluster, params: Params) -> Plan:
     """Plan a stack rollback to an earlier revision."""
     stack = await cluster.stacks.get(require_str(params, "ref"))
-    await _check_permission(cluster, stack.name)
+    await require_permission(cluster, stack=stack.name)
     history = await cluster.stacks.history(stack.id)
     specs = {row.number: row.spec for row in history}
     target = optional_int(params, "revision") or None

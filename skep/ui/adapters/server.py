@@ -330,9 +330,9 @@ class Server:
     async def _handle_change(self, request: web.Request) -> web.StreamResponse:
         """Plan or apply a change."""
         params = {**_decode(await request.read()), "at": self._authenticator.at}
-        cluster = self._authenticator.cluster_for(request[USER])
+        cluster, name = self._authenticator.cluster_for(request[USER]), request.match_info["what"]
         changes = await _import_changes()
-        return await _respond(changes.plan_or_apply(cluster, request.match_info["what"], params))
+        return await _respond(changes.change_as(cluster, request[USER].role, name, params))
 
 
 _STATUS: dict[type[Exception], int] = {

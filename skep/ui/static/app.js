@@ -14,6 +14,7 @@ import { file, list, network } from "./lists.js";
 import { service } from "./service.js";
 import { node } from "./node.js";
 import { operations } from "./operations.js";
+import { restricted } from "./page.js";
 import { search } from "./search.js";
 import { stack } from "./stack.js";
 import { terminal } from "./terminal.js";
@@ -40,8 +41,8 @@ const VIEWS = {
   logs,
   notifications,
   users,
-  terminal,
-  deploy,
+  terminal: restricted("terminal", "Terminal", terminal),
+  deploy: restricted("deploy", "Deploy", deploy),
   wall,
   nodes: list("nodes"),
   stacks: list("stacks"),

@@ -1,7 +1,7 @@
 // The parts that pages share: polling, sections, tables and their cells.
 
 import { createLoader, query } from "./api.js";
-import { age, el, fill, table } from "./dom.js";
+import { age, el, fill, focusHeading, table } from "./dom.js";
 import { buttons } from "./forms.js";
 
 const POLL_INTERVAL_MS = 5000;
@@ -75,6 +75,29 @@ export function polledPage(title, endpoint, render, { intervalMs, params = () =>
     fill(main, el("h1", {}, title), body);
     const renderAll = (data) => [buttons(data.offers), (data.warnings ?? []).map(warning), render(data, live, ...segments)];
     return Object.assign(() => {}, { close: poll(body, endpoint, params(...segments), renderAll, intervalMs).close });
+  };
+}
+
+/** Returns a view that shows `view` if the user may use this page, and otherwise the reason why not. */
+export function restricted(page, title, view) {
+  return (main, live, ref) => {
+    let [inner, isClosed] = [null, false];
+    fill(main, el("h1", {}, title));
+    query("access", { page, ref: ref ?? "" })
+      .catch((error) => ({ problem: error.message }))
+      .then(({ problem }) => {
+        if (isClosed) return;
+        if (problem) return main.append(el("p", { class: "problem", role: "alert" }, problem));
+        const hadFocus = main.contains(document.activeElement);
+        main.replaceChildren();
+        inner = view(main, live, ref);
+        if (hadFocus) focusHeading(main);
+      });
+    const close = () => {
+      isClosed = true;
+      inner?.close?.();
+    };
+    return Object.assign((changes) => inner?.(changes), { close });
   };
 }
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from skep import client
-from skep.client import Cluster
+from skep.client import Cluster, PermissionDenied
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.users import Permissions, UserRole
@@ -222,7 +222,7 @@ def test_available_actions_follow_manager_permissions(cluster: InProcessCluster)
         )
         assert await list_changes() == set()
         file = "name: bank\nservices: {web: {command: sleep 9}}"
-        with pytest.raises(BadRequest, match="anna is limited"):
+        with pytest.raises(PermissionDenied, match="anna is limited"):
             await plan_or_apply(sdk, "deploy", {"file": file})
 
     run(cluster, script)
