@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.browser.conftest import running_ui
-from tests.browser.test_page import create_user
+from tests.browser.steps import confirm, create_user, fill
 from tests.browser.webdriver import Browser
 from tests.support import pebble
 from tests.support.commands import Commands
@@ -42,23 +42,6 @@ def admin(window: Browser, cluster: LocalCluster) -> Iterator[Browser]:
         window.open(address)
         yield window
         window.open("about:blank")
-
-
-def fill(window: Browser, **values: str) -> None:
-    """Set the fields of the open form, by name."""
-    window.sees("Review changes", within="dialog")
-    script = """
-        const input = document.querySelector(`dialog [name=${arguments[0]}]`);
-        input.value = arguments[1];
-        input.dispatchEvent(new Event("change", { bubbles: true }));"""
-    for name, value in values.items():
-        window.run(script, name, value)
-
-
-def confirm(window: Browser, label: str, *effects: str) -> None:
-    """Wait for a plan with these effects, and confirm it."""
-    window.sees(*effects, within="dialog")
-    window.click(label, "dialog button")
 
 
 def capture(window: Browser, path: Path) -> None:

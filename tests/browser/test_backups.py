@@ -10,7 +10,14 @@ from pathlib import Path
 import pytest
 
 from tests.browser.conftest import running_ui
-from tests.browser.test_page import buttons, create_user
+from tests.browser.steps import (
+    buttons,
+    create_user,
+    download_recovery_key,
+    fill,
+    find_volume,
+    submit,
+)
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.s3 import S3Server, s3_server
@@ -36,19 +43,7 @@ class Shop:
 
     def orders(self) -> Path:
         """Return the file in the copy of the volume that the running task uses."""
-        node = self.node()
-        paths = self.cluster.home.rglob("volumes/shop_data")
-        return next(path for path in paths if node in path.parts) / "orders"
-
-    def confirm(self, label: str, *texts: str) -> None:
-        """Submit the form, check the plan, and confirm it."""
-        self.window.click("Review changes")
-        self.window.sees(*texts, within="dialog")
-        self.window.click(label, "dialog button")
-
-    def select(self, name: str, value: str) -> None:
-        self.window.sees("Review changes")
-        self.window.run(f"document.querySelector('dialog [name={name}]').value = '{value}'")
+        return find_volume(self.cluster, "shop_db", "shop_data") / "orders"
 
     def wait_for(self, *texts: str) -> None:
         """Wait until the page shows these texts and no operation is in progress."""
@@ -101,14 +96,14 @@ def add_destination(shop: Shop, s3: S3Server) -> None:
     window.type("Access key ID", s3.manager.access_key)
     window.type("Secret access key", "wrong-secret")
     shop.screenshot("destination")
-    shop.confirm("Add a destination", "skep backup destination set offsite", "full access")
+    submit(shop.window, "Add a destination", "skep backup destination set offsite", "full access")
     eventually(lambda: window.text("dialog .problem"), WITHIN_S)
     assert "wrong-secret" not in window.text()
     assert len(shop.cluster.sdk.backup_destinations.list()) == 1
     window.errors()
     window.click("Back")
     window.type("Secret access key", s3.manager.secret_key)
-    shop.confirm("Add a destination", "--shared-credentials")
+    submit(shop.window, "Add a destination", "--shared-credentials")
     window.sees("passed the test", within="dialog")
     window.click("Close")
 
@@ -118,7 +113,7 @@ def set_policy_and_save_key(shop: Shop) -> str:
     window.sees("added", within="main")
     window.click("Set the policy")
     window.type("Schedule", "0 3 1 1 *")
-    shop.confirm("Set the policy", "skep backup policy --destination offsite")
+    submit(shop.window, "Set the policy", "skep backup policy --destination offsite")
     window.click("Later")
     window.sees("Setup is not complete", "not confirmed")
     window.click("Save the recovery key")
@@ -128,10 +123,7 @@ def set_policy_and_save_key(shop: Shop) -> str:
     window.sees("Download or copy it first")
     assert not policy.get().is_key_saved
     shop.screenshot("key")
-    window.download_to(shop.directory)
-    window.click("Download")
-    file = shop.directory / "skep-recovery-key.txt"
-    key = eventually(lambda: file.read_text() if file.exists() else "", WITHIN_S)
+    key = download_recovery_key(window, shop.directory)
     window.click("Confirm")
     window.sees("Show the recovery key")
     assert "Setup is not complete" not in window.text()
@@ -158,7 +150,7 @@ def verify(shop: Shop, backup: str) -> None:
     for check, result in (("echo no $((6*7)); false", "no 42"), ("true", "passed the check")):
         shop.window.click(f"Verify {backup}")
         shop.window.type("Shell command that checks the data", check)
-        shop.confirm("Verify", "skep backup verify shop_data")
+        submit(shop.window, "Verify", "skep backup verify shop_data")
         shop.wait_for(result)
         assert "failed" in shop.window.text("main")
 
@@ -166,12 +158,12 @@ def verify(shop: Shop, backup: str) -> None:
 def restore_and_undo(shop: Shop, backup: str) -> None:
     shop.orders().write_text("written later")
     shop.window.click(f"Restore {backup}")
-    shop.confirm("Restore", "possibly inconsistent", "Replace all data", "restart shop_db")
+    submit(shop.window, "Restore", "possibly inconsistent", "Replace all data", "restart shop_db")
     shop.wait_for("restored shop_data from backup")
     assert shop.orders().read_text() == "backed up"
     shop.screenshot("restored")
     shop.window.click("Undo")
-    shop.confirm("Undo", "the copy retained at", "--retained")
+    submit(shop.window, "Undo", "the copy retained at", "--retained")
     shop.wait_for("restored shop_data from the copy retained")
     assert shop.orders().read_text() == "written later"
 
@@ -183,8 +175,8 @@ def move(shop: Shop) -> None:
     shop.window.sees("shop_db", "KiB", source, "possibly inconsistent", within="main")
     shop.screenshot("volumes")
     shop.window.click("Move shop_data")
-    shop.select("node", target)
-    shop.confirm("Move", f"skep volume move shop_data {target}", "shop_db")
+    fill(shop.window, node=target)
+    submit(shop.window, "Move", f"skep volume move shop_data {target}", "shop_db")
     shop.wait_for(f"old copy on {source}")
     assert (shop.node(), shop.orders().read_text()) == (target, "written later")
     shop.window.click(f"Delete the retained copy {source}")
@@ -202,7 +194,7 @@ def recover(shop: Shop) -> None:
     shop.window.sees("all changes since then", "start empty")
     shop.screenshot("lost")
     shop.window.click("Recover shop_db from a backup")
-    shop.confirm("Recover", "skep service recover shop_db --backup", "possibly inconsistent")
+    submit(shop.window, "Recover", "skep service recover shop_db --backup", "possibly inconsistent")
     eventually(lambda: shop.node() != lost, WITHIN_S)
     assert shop.orders().read_text() == "backed up"
     assert shop.window.errors() == []
@@ -215,8 +207,7 @@ def check_other_users(shop: Shop) -> None:
         ("vera", "--role", "viewer"): set(),
     }
     for (name, *options), labels in expected.items():
-        (directory := shop.directory / name).mkdir()
-        user = create_user(shop.cluster, directory, name, *options)
+        user = create_user(shop.cluster, shop.directory, name, *options)
         assert "admins" in user.run("backup", "restore", "shop_data", "--yes").stderr or not labels
         with running_ui(user) as address:
             shop.window.open(address)

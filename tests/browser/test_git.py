@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.browser.conftest import running_ui
+from tests.browser.steps import go_to
 from tests.browser.webdriver import Browser
 from tests.support.git_server import git_server
 from tests.support.local_cluster import local_cluster
@@ -37,7 +38,7 @@ def test_commit_error_and_pause(window: Browser, tmp_path: Path) -> None:
         window.screenshot(tmp_path / "warning.png")
         window.click("Roll back", "dialog button")
         window.sees("paused after a manual rollback", "skep stack follow shop", within=".git")
-        window.run("dispatchEvent(new CustomEvent('goto', { detail: '/stacks' }))")
+        go_to(window, "/stacks")
         window.sees("main at ", "Paused", within="main table")
         window.screenshot(tmp_path / "stacks.png")
         assert window.errors() == []

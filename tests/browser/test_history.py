@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import http.client
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from skep.domain.messages.history import HistoryScope
+from tests.browser.steps import background_traffic
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.traefik import find_traefik
@@ -31,38 +27,13 @@ http.server.ThreadingHTTPServer((sys.argv[1], 8080), Answer).serve_forever()
 """
 
 
-@contextmanager
-def background_traffic(address: str) -> Iterator[None]:
-    """Send requests to the hostname continuously."""
-    stop = threading.Event()
-
-    def visit() -> None:
-        while not stop.wait(0.05):
-            connection = http.client.HTTPConnection(address, HTTP_PORT, timeout=10)
-            try:
-                connection.request("GET", "/", headers={"Host": HOST})
-                connection.getresponse().read()
-            except OSError:
-                pass
-            finally:
-                connection.close()
-
-    thread = threading.Thread(target=visit)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
-
-
 def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalCluster) -> None:
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
     shared.skep("ingress", "enable", "--program", find_traefik(), *ports, within_s=WITHIN_S)
     route = ("--http", f"host={HOST},port=8080", "--env", "WORK_S=0", "--replicas", "3")
     command = ("python3", "-c", SERVER, "{{.Task.Address}}", "{{.Node.Hostname}}")
     shared.skep("service", "create", "--name", "slow", *route, "--", *command, within_s=WITHIN_S)
-    with background_traffic(str(shared.workers()[0]["address"])):
+    with background_traffic(str(shared.workers()[0]["address"]), HTTP_PORT, HOST):
         page.sees(HOST, within=".list")
         page.click("slow")
         page.sees("Latency (p99)", within_s=WITHIN_S)

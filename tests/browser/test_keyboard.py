@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from tests.browser.steps import ENTER, ESCAPE, TAB, UP
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 
-TAB, ENTER, ESCAPE, UP = "\ue004", "\ue007", "\ue00c", "\ue013"
 # More Tab presses than any element needs.
 TABS_LIMIT = 80
 # Returns the label of the focused element, or "" unless its focus outline is visible.

@@ -10,7 +10,6 @@ import pytest
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 
-ESCAPE = "\ue00c"
 FILE = """
 services:
   db: {command: sleep 1000}

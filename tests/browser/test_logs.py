@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.browser.steps import ENTER
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 
-ENTER = "\ue007"
 RELEASES = range(1, 9)
 # The lines have different timestamps, so that a truncated search can continue.
 NOISE = 'for i in 1 2 3; do seq -f "noise $$i-%g." 1000; sleep 1; done; exec sleep 86400'

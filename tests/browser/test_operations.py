@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.browser.conftest import running_ui
-from tests.browser.test_page import create_user
+from tests.browser.steps import create_user, go_to
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import local_cluster
 from tests.support.moves import StatefulService
@@ -50,7 +50,7 @@ def test_backups_and_notifications(window: Browser, tmp_path: Path) -> None:
             window.sees("shop_data")
             assert "bank" not in window.text("main")
             assert "Notifications" not in window.text("#bar")
-            window.run("dispatchEvent(new CustomEvent('goto', { detail: '/notifications' }))")
+            go_to(window, "/notifications")
             window.sees("restricted to admins")
             window.open("about:blank")
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.spec.service import FailureAction, RunSpec, ServiceSpec, TaskSpec
 from tests.browser.conftest import running_ui
+from tests.browser.steps import buttons, create_user, go_to
 from tests.browser.webdriver import Browser
-from tests.support.commands import Commands
 from tests.support.local_cluster import ROOT, LocalCluster, eventually
 
 PICTURE = ROOT / "docs/ui.webp"
@@ -136,24 +136,6 @@ def test_ui_survives_leader_failure(page: Browser, shared: LocalCluster) -> None
     page.errors()
 
 
-def create_user(shared: LocalCluster, directory: Path, name: str, *options: str) -> Commands:
-    """Create a user and return a CLI that is logged in as that user."""
-    shared.skep("user", "create", name, *options, "--file", str(directory / name))
-    commands = Commands({**shared.environ, "SKEP_CONFIG": str(directory / "config.json")})
-    commands.skep("context", "import", str(directory / name))
-    return commands
-
-
-def buttons(window: Browser) -> set[str]:
-    """Return the labels of the buttons that change something."""
-    # Exclude read-only buttons: revision comparison, chart ranges and log controls.
-    script = """
-        const others = "[aria-pressed], .output button";
-        const found = document.querySelectorAll(`main button:not(${others})`);
-        return [...found].map((button) => button.innerText)"""
-    return set(window.run(script)) - {"Compare"}
-
-
 def test_viewers_have_no_buttons(window: Browser, shared: LocalCluster, tmp_path: Path) -> None:
     with running_ui(create_user(shared, tmp_path, "vera", "--role", "viewer")) as address:
         window.open("about:blank")
@@ -225,9 +207,8 @@ def test_ui_follows_color_scheme(page: Browser) -> None:
 
 
 def test_unknown_path_shows_not_found(page: Browser) -> None:
-    go = "history.pushState(null, '', arguments[0]); dispatchEvent(new PopStateEvent('popstate'))"
     for address in ("/100%", "/constructor"):
-        page.run(go, address)
+        go_to(page, address)
         page.sees("Page not found", within="main")
         page.click("Go to the overview")
         page.sees("demo_web", within="main")

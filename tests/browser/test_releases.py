@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.browser.conftest import running_ui
-from tests.browser.test_history import HOST, HTTP_PORT, HTTPS_PORT, background_traffic
+from tests.browser.steps import background_traffic, fill, go_to
 from tests.browser.webdriver import Browser
 from tests.support.distribution import distribution
 from tests.support.dockerd import dockerd
@@ -18,6 +18,7 @@ from tests.support.images import make_image
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.traefik import find_traefik
 
+HOST, HTTP_PORT, HTTPS_PORT = "web.example.org", 8380, 8743
 WITHIN_S = 120.0
 SERVER = """
 import http.server, os, sys
@@ -49,20 +50,6 @@ def cluster(site: tuple[LocalCluster, str], window: Browser) -> Iterator[LocalCl
     assert errors == []
 
 
-def go_to(window: Browser, path: str) -> None:
-    window.run("dispatchEvent(new CustomEvent('goto', { detail: arguments[0] }))", path)
-
-
-def fill_in(window: Browser, **values: object) -> None:
-    script = """
-    const input = document.querySelector("dialog form").elements[arguments[0]];
-    input[input.type === "checkbox" ? "checked" : "value"] = arguments[1];
-    input.dispatchEvent(new Event("change", { bubbles: true }));
-    """
-    for name, value in values.items():
-        window.run(script, name, value)
-
-
 def take_screenshots(window: Browser, path: Path) -> None:
     window.screenshot(path.with_suffix(".png"))
     window.resize(375, 1100, is_dark=True)
@@ -83,7 +70,7 @@ def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_p
     go_to(window, "/service/web")
     window.sees("Too little data", "No verdict", within=".canary")
     assert "0.0%" not in window.text(".canary")
-    with background_traffic(str(cluster.workers()[0]["address"])):
+    with background_traffic(str(cluster.workers()[0]["address"]), HTTP_PORT, HOST):
         window.sees("(100.0%)", "0 (0.0%)", " ms", within=".canary table", within_s=WITHIN_S)
         eventually(lambda: "too little" not in window.text(".canary table"), WITHIN_S)
     window.sees("100.0% of requests to revision 2 have failed", within=".canary .alarm")
@@ -122,9 +109,9 @@ def test_follow_rotate_and_resume(window: Browser, cluster: LocalCluster, tmp_pa
         commit = git.commit({"compose.yaml": stack, "key": "first"})
         go_to(window, "/stacks")
         window.click("Follow a repository")
-        fill_in(window, name="shop", url=f"{git.url}/shop", access="token", password="hunter2")
+        fill(window, name="shop", url=f"{git.url}/shop", access="token", password="hunter2")
         certificate = (tmp_path / "git.pem").read_text()
-        fill_in(window, privileged=True, is_custom=True, ca_certificate=certificate)
+        fill(window, privileged=True, is_custom=True, ca_certificate=certificate)
         take_screenshots(window, tmp_path / "form")
         window.click("Review changes")
         window.sees(commit[:12], "shop_web will be created", "admin permissions", within="dialog")
@@ -138,7 +125,7 @@ def test_follow_rotate_and_resume(window: Browser, cluster: LocalCluster, tmp_pa
 
         go_to(window, "/file/shop_key")
         window.click("Rotate")
-        fill_in(window, data="second")
+        fill(window, data="second")
         window.click("Review changes")
         window.sees("this will pause deploys from Git", "shop_web will be updated", within="dialog")
         take_screenshots(window, tmp_path / "rotate")

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import yaml
 
+from tests.browser.steps import ENTER
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
-
-ENTER = "\ue007"
 
 
 def test_stack_file_is_validated_and_deployed(page: Browser, shared: LocalCluster) -> None:
