@@ -39,8 +39,8 @@ class Bank:
 
 
 def _write_stack(release: str) -> str:
-    def with_volume(name: str, node: str) -> dict[str, object]:
-        placement = {"constraints": [f"node.hostname == {node}"]}
+    def with_volume(name: str, condition: str) -> dict[str, object]:
+        placement = {"constraints": [f"node.hostname {condition}"]}
         return {**_SLEEP, "volumes": [f"{name}:/data"], "deploy": {"placement": placement}}
 
     environment = {"PASSWORD": f"{MARK}-env", "KEY": '{{secret "bank_key"}}'}
@@ -51,12 +51,11 @@ def _write_stack(release: str) -> str:
             "environment": {**environment, "RELEASE": release},
             "x-http": "bank.example.org",
         },
-        "db": {**_SLEEP, "volumes": ["data:/data"]},
-        "archive": with_volume("old", "w1"),
-        "lost": with_volume("gone", LOST_NODE),
+        "db": with_volume("data", f"!= {LOST_NODE}"),
+        "archive": with_volume("old", "== w1"),
+        "lost": with_volume("gone", f"== {LOST_NODE}"),
         "idle": _SLEEP,
     }
-    services["db"]["deploy"] = {"placement": {"constraints": [f"node.hostname != {LOST_NODE}"]}}
     return json.dumps(
         {
             "services": services,
