@@ -88,7 +88,7 @@ def test_drain_plan_lists_global_services_separately(cluster: InProcessCluster) 
         agent = replace(SPEC, name="agent", replicas=1, mode=ServiceMode.GLOBAL)
         await sdk.services.create(agent)
         plan = await plan_or_apply(sdk, "availability", {"ref": "w1", "availability": "drain"})
-        assert isinstance(plan, dict)
+        assert isinstance(plan["effects"], tuple)
         moved, bound = plan["effects"]
         assert moved == "1 task on w1 will be rescheduled to other nodes"
         assert bound == "global services will not run on the node while it is drained: agent"
