@@ -25,6 +25,7 @@ REMEDIES = {
     ),
     "backups/test_mixed_dumps.py::test_several_dumps": ("cluster resume",),
     "backups/test_nodes.py::test_full_store": ("backup rm",),
+    "backups/test_policy.py::test_key_is_printed_audited_and_not_leaked": ("backup key",),
     "backups/test_recovery.py::test_recovery_survives_the_client_and_the_leader": (
         "cluster restore",
     ),
