@@ -50,7 +50,8 @@ def measure(effort: Effort) -> Iterable[Row]:
         yield from seconds(f"skep {word}", times, 0.25)
         yield against(f"skep {word}, ratio", "s", statistics.median(times), bare, OFFLINE_LIMIT)
     with tempfile.TemporaryDirectory() as home, local_cluster(Path(home), *effort.cluster_flags()):
-        environ = {**os.environ, "SKEP_HOME": home, "XDG_CACHE_HOME": home, "XDG_CONFIG_HOME": home}
+        environ = {**os.environ, "SKEP_HOME": home, "XDG_CACHE_HOME": home}
+        environ["SKEP_CONFIG"] = f"{home}/config.json"
         for args in READ_COMMANDS:
             times = _time_command((SKEP, *args), environ, trials)
             name = f"skep {' '.join(args)}"
