@@ -44,6 +44,7 @@ PAGES = (
 )
 # A deployer may start a stack with an allowed name.
 DEPLOYER_CONTROLS = {
+    "/": {"Deploy a stack file", "Follow a repository"},
     "/stacks": {"Deploy a stack file", "Follow a repository"},
     "/deploy": {"Stack file"},
 }
