@@ -100,6 +100,9 @@ def _cause_trouble(cluster: LocalCluster) -> None:
         return False
 
     eventually(can_recover, WITHIN_S, "a volume on a node that is down")
+    # The lost node may have stored their earlier backups.
+    for volume in ("bank_data", "bank_old"):
+        cluster.skep("backup", "run", volume, within_s=WITHIN_S)
 
 
 @contextmanager
