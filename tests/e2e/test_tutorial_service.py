@@ -40,7 +40,7 @@ REPLACED_S = 30.0
 
 ID = r"[0-9a-z]{12}"
 LINE = re.compile(
-    rf"(?P<at>\S+) {NAME}\.1\.(?P<task>{ID})@(?P<node>w[123])(?: \(rev \d+\))?    \| "
+    rf"(?P<at>\S+) {NAME}\.1\.(?P<task>{ID})@(?P<node>w[123])(?: \(rev \d+\))? {{4,}}\| "
     r"App version: (?P<version>\S+); time check: \d\d:\d\d\.\d\d"
 )
 
