@@ -195,7 +195,7 @@ DATA = {
         "scale up and down", EMPTY_STORAGE, _keep_any_slot
     ),
     "anonymous volumes outlive their containers": _during_replacement(
-        "scale down and up", LAST_COPY, _discard_anonymous_volumes
+        "scale down and up", EMPTY_STORAGE, _discard_anonymous_volumes
     ),
     "a reader waits for the disk that another service writes to": Ablation(
         _ignore_read_paths, "late-reader", range(1), (EMPTY_STORAGE,)
