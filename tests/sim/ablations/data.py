@@ -31,7 +31,7 @@ from skep.worker.copies.strays import StrayTasks
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation
-from tests.sim.checkers.data import EMPTY_STORAGE, LAST_COPY, SECOND_WRITER
+from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
 from tests.sim.scenarios.outside import State, survive_event
 from tests.sim.scenarios.replacements import replace_safely
 
