@@ -9,9 +9,9 @@ A read handler puts an `Offer` wherever its result should have a button, whoever
 
     Offer("Scale", "scale", {"ref": name}, values={"replicas": 2}, service=name)
 
-`answer` replaces the offers that the user may not use with null. The browser shows an offer's form
-and then its `Plan`, with the effects and the equivalent command. When the user confirms, the change
-is planned again, and is applied only if the plan is still the one that was shown.
+`perform_read` replaces the offers that the user may not use with null. The browser shows an offer's
+form and then its `Plan`, with the effects and the equivalent command. When the user confirms, the
+change is planned again, and is applied only if the plan is still the one that was shown.
 
 The types are in `skep.ui.calls`, `skep.ui.forms` and `skep.ui.offers`.
 """
@@ -76,7 +76,7 @@ ACTIONS: Mapping[str, Action] = {
 """The required permission and size limit of every endpoint, by request path."""
 
 
-async def answer(cluster: Cluster, role: UserRole, name: str, params: Params) -> msgspec.Raw:
+async def perform_read(cluster: Cluster, role: UserRole, name: str, params: Params) -> msgspec.Raw:
     """Perform a read, and return its JSON with only the offers that the user may use."""
     result = await READS[name].handle(cluster, {**params, "role": role})
     return msgspec.Raw(await encode_for(cluster, role, CHANGES, result))

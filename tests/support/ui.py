@@ -7,7 +7,7 @@ from typing import Any
 
 from skep.client import Cluster
 from skep.domain.rows.users import UserRole
-from skep.ui.changes import answer, plan_or_apply
+from skep.ui.changes import perform_read, plan_or_apply
 
 
 async def plan_and_apply(sdk: Cluster, name: str, /, **params: object) -> dict[str, Any]:
@@ -23,7 +23,7 @@ async def read_page(
     sdk: Cluster, name: str, role: UserRole = UserRole.ADMIN, /, **params: object
 ) -> Any:
     """Return the data of a read, as a user with this role receives it."""
-    return json.loads(bytes(await answer(sdk, role, name, params)))
+    return json.loads(bytes(await perform_read(sdk, role, name, params)))
 
 
 def list_offers(data: object) -> list[dict[str, Any]]:

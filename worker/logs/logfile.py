@@ -210,13 +210,13 @@ def trim(
     draft.append(record)
     written_bytes = len(record)
     half_bytes = size_bytes // 2 - len(record) - _GAP_BYTES
-    found = [(offset, header) for offset, header in blocks.walk_blocks(file, 0) if header]
-    head_count, head_spare_bytes = _count_fitting(found, half_bytes)
-    tail_count, tail_spare_bytes = _count_fitting(reversed(found[head_count:]), half_bytes)
-    middle = found[head_count : len(found) - tail_count]
+    places = [(offset, header) for offset, header in blocks.walk_blocks(file, 0) if header]
+    head_count, head_spare_bytes = _count_fitting(places, half_bytes)
+    tail_count, tail_spare_bytes = _count_fitting(reversed(places[head_count:]), half_bytes)
+    middle = places[head_count : len(places) - tail_count]
 
     def select() -> Iterator[Block | None]:
-        yield from (blocks.read_block(file, *place) for place in found[:head_count])
+        yield from (blocks.read_block(file, *place) for place in places[:head_count])
         if middle:
             first = blocks.shrink_block(
                 blocks.read_block(file, *middle[0]), head_spare_bytes, keep_start=True
@@ -226,7 +226,7 @@ def trim(
             )
             # If both parts come from one block and overlap, readers skip the repeated lines.
             yield from (first, last)
-        yield from (blocks.read_block(file, *place) for place in found[len(found) - tail_count :])
+        yield from (blocks.read_block(file, *place) for place in places[len(places) - tail_count :])
 
     for block in filter(None, select()):
         draft.append(block.data)
@@ -242,10 +242,10 @@ def trim(
     yield entry.with_file_size(written_bytes + len(record))
 
 
-def _count_fitting(found: Iterable[tuple[int, Header]], room_bytes: int) -> tuple[int, int]:
+def _count_fitting(places: Iterable[tuple[int, Header]], room_bytes: int) -> tuple[int, int]:
     """Return how many of the first blocks fit, and the room that they leave."""
     count = 0
-    for _, header in found:
+    for _, header in places:
         if header.size_bytes > room_bytes:
             break
         count, room_bytes = count + 1, room_bytes - header.size_bytes

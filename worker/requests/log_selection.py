@@ -37,11 +37,11 @@ class LogSelector:
         latest: dict[str, RetainedLog] = {}
         for log in sorted(logs, key=lambda log: log.last_line_at_ns):
             origin = log.origin
-            found = [
+            indexes = [
                 index for index, scope in self._list(origin.service_name) if scope.includes(origin)
             ]
-            self._found.update(found)
-            if not found or not self._overlaps(log.first_line_at_ns, log.last_line_at_ns):
+            self._found.update(indexes)
+            if not indexes or not self._overlaps(log.first_line_at_ns, log.last_line_at_ns):
                 continue
             if self._request.is_latest_only and not self.is_named(origin):
                 latest[origin.task_name] = log
@@ -63,17 +63,17 @@ class LogSelector:
         """Return the report for the leader, after `select`."""
         missing = []
         for loss in losses:
-            found = [
+            indexes = [
                 index
                 for index, scope in self._list(loss.service_name)
                 if not scope.task_prefixes
                 and loss.owner_id in scope.owner_ids
                 and scope.has_version(loss.service_name, loss.first_revision, loss.last_revision)
             ]
-            self._found.update(found)
+            self._found.update(indexes)
             is_replaced = self._request.is_latest_only and loss.service_name in self._shown_services
             is_in_range = self._overlaps(loss.first_line_at_ns, loss.last_line_at_ns)
-            if found and is_in_range and not is_replaced:
+            if indexes and is_in_range and not is_replaced:
                 missing.append(
                     MissingLogs(
                         owner_id=loss.owner_id,

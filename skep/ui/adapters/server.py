@@ -325,7 +325,7 @@ class Server:
         cluster, name = self._authenticator.cluster_for(user), request.match_info["what"]
         changes = await _import_changes()
         async with current_account.get().build_response():
-            return await _respond(changes.answer(cluster, user.role, name, params))
+            return await _respond(changes.perform_read(cluster, user.role, name, params))
 
     async def _handle_change(self, request: web.Request) -> web.StreamResponse:
         """Plan or apply a change."""

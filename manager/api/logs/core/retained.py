@@ -194,8 +194,8 @@ class RetainedSearch:
             kind = LogNoticeKind.UNREADABLE
             self._events.append(notices.report_node(request.node_name, kind, reason))
         indexes = {index for index in report.found_scopes if 0 <= index < len(self._scopes)}
-        found = {self._scopes[index] for index in indexes}
-        self._expected = [entry for entry in self._expected if entry.scope not in found]
+        scopes = {self._scopes[index] for index in indexes}
+        self._expected = [entry for entry in self._expected if entry.scope not in scopes]
         for loss in report.losses:
             is_known = loss.kind in notices.LOSS_TEXTS and loss.owner_id in self._owner_ids
             if is_known and _NAME.fullmatch(loss.service_name):
