@@ -31,7 +31,7 @@ from skep.worker.copies.strays import StrayTasks
 from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation
-from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
+from tests.sim.checkers.data import EMPTY_STORAGE, LAST_COPY, SECOND_WRITER
 from tests.sim.scenarios.outside import State, survive_event
 from tests.sim.scenarios.replacements import replace_safely
 
@@ -194,8 +194,12 @@ DATA = {
     "a scale-down keeps the slot with the data": _during_replacement(
         "scale up and down", EMPTY_STORAGE, _keep_any_slot
     ),
-    "anonymous volumes outlive their containers": _during_replacement(
-        "scale down and up", EMPTY_STORAGE, _discard_anonymous_volumes
+    "anonymous volumes outlive their containers": Ablation(
+        _discard_anonymous_volumes,
+        partial(replace_safely, way="scale down and up"),
+        # With most seeds, the replacement starts empty but the old volume is not deleted.
+        (7,),
+        (LAST_COPY,),
     ),
     "a reader waits for the disk that another service writes to": Ablation(
         _ignore_read_paths, "late-reader", range(1), (EMPTY_STORAGE,)
