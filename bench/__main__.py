@@ -82,7 +82,7 @@ def save_results(name: str, rows: Sequence[Row]) -> None:
     RESULTS_FILE.write_bytes(
         msgspec.json.format(msgspec.json.encode(results, order="sorted"), indent=1)
     )
-    for page in (ROOT / "docs").glob("*.md"):
+    for page in (ROOT / "docs").rglob("*.md"):
         page.write_text(replace_table(page.read_text(), name, results[name]))
 
 

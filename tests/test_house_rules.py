@@ -230,7 +230,7 @@ def test_no_text_recommends_installing_skep_by_name() -> None:
     )
     texts = [
         ROOT / "README.md",
-        *(ROOT / "docs").glob("*.md"),
+        *(ROOT / "docs").rglob("*.md"),
         *(ROOT / "skep/ui/static").glob("*"),
     ]
     paths = [*texts, *(ROOT / path for path in sources("skep", *OURS[1:]))]

@@ -81,7 +81,7 @@ def problems(version: str) -> Iterator[str]:
             yield f"CHANGELOG.md: section {earlier} is missing the line 'Commit `ID`.'"
     if wheels.LICENSE.exists() and _NO_LICENSE in (ROOT / "README.md").read_text():
         yield f"README.md says '{_NO_LICENSE}', but LICENSE exists; update README.md"
-    for path in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"), ROOT / "deploy/site/index.md"):
+    for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), ROOT / "deploy/site/index.md"):
         for match in _NAMED.finditer(path.read_text()):
             yield f"{path.relative_to(ROOT)}: {match[0]}: use skep_*, which matches any version"
 
@@ -175,7 +175,7 @@ def main() -> None:
     if not args.trial:
         make("check", "test", "SUITE=all")
         # The ui suite re-records this file, but a release must contain the committed version.
-        git("checkout", "--", "docs/ui.webp")
+        git("checkout", "--", "docs/images/ui.webp")
     epoch = os.environ.setdefault("SOURCE_DATE_EPOCH", git("log", "-1", "--format=%ct").strip())
     directory = (args.directory or ROOT / "dist" / args.version).resolve()
     shutil.rmtree(directory, ignore_errors=True)

@@ -26,9 +26,9 @@ import sphinx  # noqa: E402
 from sections import Section, add_urls, read_sections  # noqa: E402
 
 REFERENCES = {
-    "reference-commands.md": references.commands,
-    "reference-keys.md": references.stack_keys,
-    "reference-client.md": references.python_client,
+    "reference/all-commands.md": references.commands,
+    "reference/all-keys.md": references.stack_keys,
+    "reference/python-api.md": references.python_client,
 }
 # Sphinx's built-in search only finds pages that contain every word of the query.
 SEARCH = "minisearch@7.2.0"
@@ -38,7 +38,7 @@ STEMMER = [
     Path(sphinx.__file__).parent / f"search/minified-js/{name}-stemmer.js"
     for name in ("base", "english")
 ]
-_LINK = re.compile(r"\[([^]]*)\]\(\.\./([^)]*)\)")
+_LINK = re.compile(r"\[([^]]*)\]\(\.\./\.\./([^)]*)\)")
 
 
 def write_sources(directory: Path) -> None:
@@ -47,7 +47,7 @@ def write_sources(directory: Path) -> None:
     shutil.copy2(ROOT / "deploy/site/index.md", directory)
     for name, render in REFERENCES.items():
         (directory / name).write_text(render())
-    for page in directory.glob("*.md"):
+    for page in directory.glob("*/*.md"):
         text = _LINK.sub(lambda link: _copy_linked_file(link, directory), page.read_text())
         page.write_text(text)
 
@@ -60,7 +60,7 @@ def _copy_linked_file(link: re.Match[str], directory: Path) -> str:
     target = directory / "files" / name
     target.parent.mkdir(parents=True, exist_ok=True)
     shutil.copy2(ROOT / name, target)
-    return f"[{text}](files/{name})"
+    return f"[{text}](../files/{name})"
 
 
 def build(target: Path) -> None:

@@ -125,9 +125,10 @@ def stack_keys() -> str:
     return f"""\
 # Stack file key index
 
-This page lists every supported key. For an introduction, see [Stack files](stack-files.md). Keys
-restricted to containers do not apply to the `process` engine, and keys restricted to admins cannot
-be set by [deployers](user-rights.md#admin-only-options). Default values are in parentheses.
+This page lists every supported key. For an introduction, see [Stack
+files](../guides/stack-files.md). Keys restricted to containers do not apply to the `process`
+engine, and keys restricted to admins cannot be set by
+[deployers](permissions.md#admin-only-options). Default values are in parentheses.
 
 ## Service keys
 
@@ -199,8 +200,8 @@ def python_client() -> str:
     return "\n\n".join(
         [
             "# Python client reference",
-            "For examples, see [Python client](client.md). `skep.client.sync` provides the same "
-            "classes with blocking methods.",
+            "For examples, see [Python client](../guides/python-client.md). "
+            "`skep.client.sync` provides the same classes with blocking methods.",
             "## Connecting",
             _render_function("function", "skep.client.connect", client.connect),
             _render_class(client.Cluster, "skep.client.Cluster"),

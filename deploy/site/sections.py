@@ -12,16 +12,16 @@ from markdown_it import MarkdownIt
 KEYWORDS = Path(__file__).with_name("keywords.toml")
 # Rank the guides above internals and references, which mention every topic.
 WEIGHTS = {
-    "architecture": 0.4,
+    "internals": 0.4,
     "benchmarks": 0.5,
-    "client": 0.6,
+    "python-client": 0.6,
     "dependencies": 0.4,
-    "releases": 0.5,
+    "releasing": 0.5,
     "simulator": 0.3,
     "testing": 0.3,
-    "reference-client": 0.4,
-    "reference-commands": 0.6,
-    "reference-keys": 0.6,
+    "python-api": 0.4,
+    "all-commands": 0.6,
+    "all-keys": 0.6,
 }
 
 
@@ -30,7 +30,7 @@ class Section:
     """A heading and the text up to the next heading.
 
     Attributes:
-        page: The page's file name, without a suffix.
+        page: The page's path in the site, without a suffix.
         title: The heading.
         parents: The enclosing headings, starting with the page's title.
         keywords: Words that readers search for, from `KEYWORDS`.
@@ -53,8 +53,10 @@ def read_sections(sources: Path) -> list[Section]:
     Raises:
         SystemExit: `KEYWORDS` names a section that does not exist.
     """
-    sections = [section for path in sorted(sources.glob("*.md")) for section in _split(path)]
-    by_title = {(section.page, section.title): section for section in reversed(sections)}
+    paths = (sources / "index.md", *sorted(sources.glob("*/*.md")))
+    pages = (path for path in paths if path.parent.name != "files")
+    sections = [section for path in pages for section in _split(path, sources)]
+    by_title = {(Path(section.page).name, section.title): section for section in reversed(sections)}
     for page, titles in tomllib.loads(KEYWORDS.read_text()).items():
         for title, phrases in titles.items():
             if (page, title) not in by_title:
@@ -74,7 +76,8 @@ def add_urls(sections: list[Section], site: Path) -> None:
             section.url = f"{page}.html#{anchor}"
 
 
-def _split(path: Path) -> list[Section]:
+def _split(path: Path, sources: Path) -> list[Section]:
+    page = str(path.relative_to(sources).with_suffix(""))
     headings: list[str] = []
     sections: list[Section] = []
     level = 0
@@ -86,7 +89,7 @@ def _split(path: Path) -> list[Section]:
         elif level:
             headings[level - 1 :] = [text]
             weight = WEIGHTS.get(path.stem, 1.0)
-            sections.append(Section(path.stem, text, headings[:-1], weight=weight))
+            sections.append(Section(page, text, headings[:-1], weight=weight))
             level = 0
         elif text and sections and token.info != "{toctree}":
             sections[-1].text += " ".join(text.split()) + "\n"

@@ -9,7 +9,7 @@ Example:
 
 Calls have a deadline, fail over to another manager if one does not respond, and raise a subclass of
 `ClientError` on failure (see `skep.client.errors`). For blocking code, use `skep.client.sync`. See
-docs/client.md for a guide.
+docs/guides/python-client.md for a guide.
 """
 
 from skep.client.cluster import Cluster, connect

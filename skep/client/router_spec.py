@@ -29,7 +29,7 @@ CONTAINER_ROUTER_DIR = "/run/skep-router"
 GRACE_NS = 15 * SECOND_NS
 # Service metrics cost about 7% of the router's throughput, and Traefik cannot limit them to the
 # services in a canary release. These settings of Go's garbage collector recover some of it, at
-# the cost of memory under load. See docs/history.md.
+# the cost of memory under load. See docs/guides/metrics.md.
 GO_SETTINGS = (("GODEBUG", "gcshrinkstackoff=1"), ("GOGC", "200"))
 # The user's settings follow this argument.
 _LAST_FLAG = "--global.sendAnonymousUsage=false"

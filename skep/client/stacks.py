@@ -283,7 +283,8 @@ class Stacks(StackLifecycle):
                 directory, and see `env` instead of the process environment.
             lifetime_s: How long a preview is retained after its last deploy.
             allow: External resources that the preview may use, such as "network:proxy"; see
-                docs/previews.md. The production stack's allowances apply only if `name` is set.
+                docs/guides/previews.md. The production stack's allowances apply only if `name` is
+                set.
             build: If false, use the last pushed images, like `skep deploy --no-build`.
             message: Describes the release in the stack's history, which also records the Git commit
                 of the first file's directory.

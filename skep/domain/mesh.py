@@ -2,7 +2,7 @@
 
 Every node derives the same paths from the same locations, so both ends of a path agree on it.
 A location affects only the paths to its own node: peers are identified by their keys, and their
-tunnel addresses are assigned by the managers. See docs/mesh.md.
+tunnel addresses are assigned by the managers. See docs/guides/mesh.md.
 """
 
 from __future__ import annotations

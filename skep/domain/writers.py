@@ -30,7 +30,9 @@ AS_MEMBERS = "as members on separate nodes (x-members with 'max_replicas_per_nod
 # The number of records that a service keeps for storage that it no longer mounts.
 _FORMER_RECORDS_LIMIT = 16
 # The setting that allows this is not named, because it would corrupt a database.
-CONCURRENT_WRITERS = "see docs/storage.md if the application is designed for concurrent writers"
+CONCURRENT_WRITERS = (
+    "see docs/guides/volumes.md if the application is designed for concurrent writers"
+)
 
 
 def count_writers(spec: ServiceSpec) -> int:

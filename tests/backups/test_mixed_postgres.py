@@ -9,7 +9,7 @@ from tests.backups.test_restore_postgres import DATABASE, load_image
 from tests.compose.cluster import Cluster
 from tests.support.documented_dumps import read_commands
 
-COMMANDS = read_commands("restore.md")
+COMMANDS = read_commands("restore-backups.md")
 
 
 def test_merged_relative_mounts_with_the_documented_commands(machines: Cluster) -> None:

@@ -12,7 +12,7 @@ from tests.support.local_cluster import ROOT, LocalCluster, eventually
 
 MIB = 1 << 20
 WAIT_S = 300.0
-PAGE = ROOT / "docs/backup-destinations.md"
+PAGE = ROOT / "docs/guides/backup-destinations.md"
 STACK = """
 services:
   db:

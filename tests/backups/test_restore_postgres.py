@@ -29,7 +29,7 @@ DATABASE = {
     "environment": {"POSTGRES_PASSWORD": "secret"},
     "healthcheck": {"test": "pg_isready -U postgres", "interval": "1s", "retries": 120},
     "deploy": {"placement": {"constraints": ["node.role == worker"]}},
-    "x-backup": read_commands("restore.md"),
+    "x-backup": read_commands("restore-backups.md"),
 }
 
 

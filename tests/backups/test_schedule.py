@@ -19,7 +19,7 @@ from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.operations import Operation
 from tests.backups.conftest import MakeCluster
 from tests.pages import text
-from tests.pages.scenes import get_page_path
+from tests.support.docs import PAGE_PATHS
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.s3 import S3Server, s3_server
 
@@ -280,7 +280,7 @@ def test_scheduled_backup_is_readable_without_the_cluster(
 def test_documented_commands(make_cluster: MakeCluster, s3: S3Server) -> None:
     shop = Shop(make_cluster(), s3)
     shop.deploy(destination="nodes")
-    for step in text.read(get_page_path("backups.md")):
+    for step in text.read(PAGE_PATHS["backups.md"]):
         if step.text.startswith("skep backup "):
             shop.skep(*shlex.split(step.text)[1:])
     statuses = {row["volume"]: row["status"] for row in shop.cluster.rows("backup", "status")}

@@ -14,7 +14,7 @@ from tests.browser.steps import buttons, create_user, go_to
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import ROOT, LocalCluster, eventually
 
-PICTURE = ROOT / "docs/ui.webp"
+PICTURE = ROOT / "docs/images/ui.webp"
 FRAME_S = 0.6
 SNEAKY = "<img src=x onerror=alert(1)>"
 

@@ -1,6 +1,7 @@
 """Official Compose files of self-hosted applications run unchanged, with stand-in images.
 
-Select applications with `-k`. The files are not part of this repository: see docs/testing.md.
+Select applications with `-k`. The files are not part of this repository: see
+docs/contributing/testing.md.
 """
 
 from __future__ import annotations

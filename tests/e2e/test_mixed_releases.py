@@ -2,7 +2,8 @@
 
 The cluster is upgraded one process at a time, and then one manager is downgraded. This
 compatibility starts with the current wire format. Earlier builds send protobuf, which newer nodes
-treat as a third-party client; docs/machines.md describes how to migrate from them.
+treat as a third-party client; docs/guides/install-and-upgrade.md describes how to migrate from
+them.
 """
 
 from __future__ import annotations

@@ -393,13 +393,13 @@ def managers() -> list[dict[str, Any]]:
 
 
 def example(first_line: str, cluster: LocalCluster) -> str:
-    """Return the example in docs/client.md that starts with this line, adapted to a cluster.
+    """Return the client guide's example that starts with this line, adapted to a cluster.
 
     Also creates the service that the example reads.
     """
     run = RunSpec(command=tuple(COMMAND))
     cluster.sdk.services.create(ServiceSpec(name="guide", task=TaskSpec(run=run)))
-    page = (ROOT / "docs" / "client.md").read_text().splitlines()
+    page = (ROOT / "docs/guides/python-client.md").read_text().splitlines()
     lines = itertools.takewhile(
         lambda line: not line or line.startswith("    "), page[page.index(f"    {first_line}") :]
     )

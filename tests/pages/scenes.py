@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 from tests.pages import cliscene
 from tests.pages.player import Scene
@@ -48,14 +47,14 @@ SCRAPED = (
 
 ONE_MACHINE = {
     "index.md": Scene(),
-    "first-steps.md": Scene(),
+    "quick-start.md": Scene(),
     "exit-codes.md": Scene(first=PROCESSES, files={"compose.yaml": PROGRAM}),
-    "history.md": Scene(first=f"{PROCESSES}\nskep deploy", files={"compose.yaml": PROGRAM}),
-    "ui.md": Scene(
+    "metrics.md": Scene(first=f"{PROCESSES}\nskep deploy", files={"compose.yaml": PROGRAM}),
+    "web-ui.md": Scene(
         first=f"{PROCESSES}\nskep context create lab --managers-address 127.32.0.1:7410",
         before={"cat key.pem *": CERTIFICATE},
     ),
-    "users.md": Scene(
+    "users-and-roles.md": Scene(
         first=PROCESSES,
         files={"compose.yaml": f"{PROGRAM}    user: nobody\n"},
         before={
@@ -63,7 +62,7 @@ ONE_MACHINE = {
             "skep audit --follow *": "skep deploy --context anna",
         },
     ),
-    "from-compose.md": Scene(
+    "migrate-from-compose.md": Scene(
         first=CONTAINERS, files={"compose.yaml": SHOP}, codes={"skep plan": 8}
     ),
     "stack-files.md": Scene(
@@ -75,7 +74,7 @@ ONE_MACHINE = {
         names={"update NODE": "update w1"},
         has_independent_stacks=True,
     ),
-    "updates.md": Scene(
+    "updates-and-rollbacks.md": Scene(
         first=CONTAINERS,
         before={
             "skep rollback -p shop": """
@@ -125,7 +124,7 @@ ONE_MACHINE = {
     "cli.md": cliscene.USER,
     # deploy/package/check.py covers the unsupported Python versions.
     "requirements.md": Scene(),
-    "logs.md": Scene(
+    "daemon-logs.md": Scene(
         first="""
             skep init
             skep service create --name web nginx:1.27
@@ -170,13 +169,13 @@ ONE_MACHINE = {
         names={"192.0.2.10": MANAGER, "DIR": "/root/.local/share/skep/default/identity"},
         before={"skep user create *": "unset DOCKER_HOST DOCKER_TLS_VERIFY DOCKER_CERT_PATH"},
     ),
-    "images.md": Scene(
+    "building-images.md": Scene(
         first=CONTAINERS,
         files={"Dockerfile": "FROM nginx:1.27\nRUN date >/usr/share/nginx/html/index.html\n"},
         before={"skep deploy": "skep deploy\necho RUN date >>Dockerfile"},
         has_independent_stacks=True,
     ),
-    "storage.md": Scene(
+    "volumes.md": Scene(
         first=CONTAINERS,
         before={"skep volume rm media": "skep volume create --driver shared media"},
         has_independent_stacks=True,
@@ -236,7 +235,7 @@ ONE_MACHINE = {
             """,
         },
     ),
-    "containers.md": Scene(inputs={"skep exec -it web sh": (KeyInput("#", "exit\n"),)}),
+    "container-engines.md": Scene(inputs={"skep exec -it web sh": (KeyInput("#", "exit\n"),)}),
 }
 # Pages that require several machines and have a dedicated test.
 SEVERAL = (
@@ -247,12 +246,3 @@ SEVERAL = (
     "uninstall.md",
     "dns.md",
 )
-
-
-def get_page_path(page: str) -> Path:
-    """Return the path of a page."""
-    directories = {"README.md": ROOT, "index.md": ROOT / "deploy/site"}
-    return directories.get(page, ROOT / "docs") / page
-
-
-PAGES = ("README.md", "index.md", *(path.name for path in sorted((ROOT / "docs").glob("*.md"))))

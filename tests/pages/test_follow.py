@@ -7,8 +7,9 @@ import pytest
 from tests.pages import text
 from tests.pages.leftout import reason
 from tests.pages.player import Player
-from tests.pages.scenes import HOST, ONE_MACHINE, get_page_path
+from tests.pages.scenes import HOST, ONE_MACHINE
 from tests.pages.shell import Shell
+from tests.support.docs import PAGE_PATHS
 from tests.support.testmachines import PAGES_DIR, PROGRAM, clean
 
 
@@ -24,7 +25,7 @@ def test_single_machine_page(page: str) -> None:
     shell = shell_on(HOST)
     player = Player(ONE_MACHINE[page], shell, lambda command: bool(reason(page, command)))
     try:
-        player.play(text.read(get_page_path(page)))
+        player.play(text.read(PAGE_PATHS[page]))
     finally:
         shell.close()
     assert not player.problems, "\n".join(player.problems)

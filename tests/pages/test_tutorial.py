@@ -122,8 +122,8 @@ def s3(machines: None, tmp_path: Path) -> Iterator[S3Server]:
 @pytest.mark.skipif(not IS_INSTALLED, reason=SKIP_REASON)
 @pytest.mark.timeout(3000)
 def test_tutorial_and_disaster_recovery(s3: S3Server, tmp_path: Path) -> None:
-    tutorial = text.read(ROOT / "docs/tutorial.md")
-    recovery = text.read(ROOT / "docs/disaster-recovery.md")
+    tutorial = text.read(ROOT / "docs/getting-started/tutorial.md")
+    recovery = text.read(ROOT / "docs/guides/disaster-recovery.md")
     with pebble(tmp_path, ADDRESSES["m1"], host=HOST_ADDRESS) as authority:
         root = tmp_path / "root.pem"
         root.write_text(authority.root)

@@ -48,7 +48,7 @@ def cluster(machines: None) -> Iterator[None]:
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.timeout(1200)
 def test_uninstall() -> None:
-    steps, reader = text.read(ROOT / "docs/uninstall.md"), Reader(SCENE)
+    steps, reader = text.read(ROOT / "docs/guides/uninstall.md"), Reader(SCENE)
     for name in ("m1", "m2"):
         create_service_with_volume(name)
     inside("m1", "docker", "run", "--detach", "--name=unrelated", "busybox", "sleep", "100000")

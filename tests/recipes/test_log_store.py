@@ -1,4 +1,4 @@
-"""The rsyslog recipe in docs/service-logs.md. The client machine is the log server."""
+"""The rsyslog recipe in docs/guides/service-logs.md. The client machine is the log server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ COMMAND = ["sh", "-c", "echo timeout in $$RELEASE >&2; exec sleep 86400"]
 
 def find_block(content: str) -> str:
     """Return the page's only code block that contains this text."""
-    steps = text.read(ROOT / "docs/service-logs.md")
+    steps = text.read(ROOT / "docs/guides/service-logs.md")
     [block] = [step.text for step in steps if content in step.text]
     return block
 

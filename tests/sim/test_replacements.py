@@ -16,7 +16,7 @@ from tests.sim.scenarios.replacements import WAYS, replace_tasks
 
 pytestmark = pytest.mark.sim
 
-STORAGE_PAGE = Path(__file__).parents[2] / "docs" / "storage.md"
+STORAGE_PAGE = Path(__file__).parents[2] / "docs/guides/volumes.md"
 
 SAME, ANY = Outcome.SAME_NODE, Outcome.ANY_NODE
 NODE, FENCING, DECISION = Outcome.AFTER_RETURN, Outcome.AFTER_FENCING, Outcome.AFTER_DECISION

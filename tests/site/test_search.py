@@ -14,22 +14,22 @@ SITE = Path(__file__).parents[2] / "build/site"
 TOP_RESULTS = 3
 # Written by an engineer who knew Docker Compose, but had not read Skep's documentation.
 QUESTIONS = {
-    "how do I install skep on a fresh ubuntu server": "machines",
-    "add a second machine to the cluster": "machines",
+    "how do I install skep on a fresh ubuntu server": "install-and-upgrade",
+    "add a second machine to the cluster": "install-and-upgrade",
     "which ports need to be open in the firewall between servers": "firewalls#ports",
-    "can I use my existing docker-compose.yml or do I have to change it": "from-compose",
-    "migrate from docker swarm": "from-swarm",
-    "deploy from a private registry with login": "images",
-    "update to a new image version without downtime": "updates",
-    "new version is broken, how do I go back to the previous one": "updates",
+    "can I use my existing docker-compose.yml or do I have to change it": "migrate-from-compose",
+    "migrate from docker swarm": "migrate-from-swarm",
+    "deploy from a private registry with login": "building-images",
+    "update to a new image version without downtime": "updates-and-rollbacks",
+    "new version is broken, how do I go back to the previous one": "updates-and-rollbacks",
     "automatic https certificate for my domain": "ingress",
     "container can't reach another container by name": "networks",
-    "where is my database data kept if the container moves to another server": "storage",
+    "where is my database data kept if the container moves to another server": "volumes",
     "how to pass passwords to a container without putting them in the compose file": "stack-files",
     "change nginx config file without rebuilding the image": "stack-files",
     "run a service only on certain machines": "operations",
     "limit memory and cpu": "stack-files",
-    "give a coworker read-only access": "users",
+    "give a coworker read-only access": "users-and-roles",
     "backup and restore the whole cluster": "managers",
     "service keeps restarting, how to see the logs": "service-logs",
     "what happens when a server dies in the middle of the night": "operations",
@@ -37,20 +37,20 @@ QUESTIONS = {
     # Operators' questions, which must find a particular section.
     "what are the minimum specs for a node": "requirements#hardware",
     "where do I point my A record": "dns#which-ip-address",
-    "where does skep write its log files": "logs#where-to-find",
+    "where does skep write its log files": "daemon-logs#where-to-find",
     "how to get rid of skep completely": "uninstall#remove-a-server",
     "how do I safely reboot a server for kernel updates": "maintenance#reboot-nodes",
     "one of my three managers died, what now": "managers#replace-a-manager",
     "how can I be told when something breaks": "notifications#send-alerts",
-    "the provider changed the IP of my server": "machines#change-a-node",
+    "the provider changed the IP of my server": "install-and-upgrade#change-a-node",
     "my worker is at home behind a router, can it join": "mesh#",
     "can I use tailscale between nodes": "mesh#use-your-own-vpn",
     "does ufw block published ports": "firewalls#which-chains",
-    "half of my requests time out": "data-paths#find-the-cause",
+    "half of my requests time out": "data-path-health#find-the-cause",
     "rasberry support": "requirements#arm",
 }
 LIST_RESULTS_SCRIPT = """return [...document.querySelectorAll("#search-results li > a")]
-    .map((link) => link.getAttribute("href").replace(".html", ""))"""
+    .map((link) => link.getAttribute("href").split("/").pop().replace(".html", ""))"""
 
 
 @pytest.fixture(scope="module")

@@ -52,7 +52,7 @@ def list_instances() -> str:
 @pytest.mark.timeout(1800)
 def test_ten_releases_fit(tmp_path: Path) -> None:
     [package] = (ROOT / "dist").glob("skep_*_amd64.deb")
-    steps = text.read(ROOT / "docs/tutorial.md")
+    steps = text.read(ROOT / "docs/getting-started/tutorial.md")
     [stack] = (step.text for step in steps if isinstance(step, text.StackFile))
     earlier_kills = list_oom_kills("m1")
     with (

@@ -51,4 +51,6 @@ def both(
         # An older engine has different fields, but Skep must still accept every call that it does.
         if not matching and (difference.is_rejection or not comparison.is_older):
             unexpected.append(str(difference))
-    assert not unexpected, "\n".join(("differences not listed in docs/docker-api.md:", *unexpected))
+    assert not unexpected, "\n".join(
+        ("differences not listed in docs/guides/docker-api.md:", *unexpected)
+    )

@@ -1,4 +1,4 @@
-"""Follows docs/dns.md from a client on the internet, and checks what it says about failures."""
+"""Follows docs/guides/dns.md from a client on the internet, including the failures it describes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_dns_page(topology: Topology) -> None:
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
     m1.skep("init")
     w1.join(m1)
-    steps = text.read(ROOT / "docs/dns.md")
+    steps = text.read(ROOT / "docs/guides/dns.md")
     listing, first, second, both = (
         step.text.replace("192.0.2.10", w1.address).replace("192.0.2.11", m1.address)
         for step in steps

@@ -1,4 +1,4 @@
-"""Follows docs/firewalls.md with the real ufw and firewalld, which were enabled too early."""
+"""Follows docs/guides/firewalls.md with the real ufw and firewalld, both enabled too early."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ START = {
 
 def read_blocks(heading: str) -> list[str]:
     """Return the code blocks of a section."""
-    page = (ROOT / "docs/firewalls.md").read_text()
+    page = (ROOT / "docs/guides/firewalls.md").read_text()
     section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return [textwrap.dedent(block) for block in re.findall(r"\n\n((?:    .*\n)+)", section)]
 
@@ -68,7 +68,7 @@ def test_procedure(topology: Topology, firewall: str) -> None:
     m1.shell(START[firewall])
     assert serves(m1, "m1") == (firewall == "firewalld")
     assert not has_egress(m1, client)
-    assert "docs/firewalls.md" in m1.run(*doctor).stdout
+    assert "docs/guides/firewalls.md" in m1.run(*doctor).stdout
 
     # The reader forgets the second node.
     m1.shell(f"NODES={m1.address}\n{allow_nodes}{allow_tasks}")
@@ -86,7 +86,7 @@ def test_procedure(topology: Topology, firewall: str) -> None:
     assert not can_connect(client, m1.address, 7410)
     assert can_connect(client, m1.address, PRIVATE_PORT)
     eventually(lambda: m1.run(*doctor).returncode == 0, WITHIN_S)
-    assert "docs/firewalls.md" not in m1.skep(*doctor)
+    assert "docs/guides/firewalls.md" not in m1.skep(*doctor)
 
     m1.shell(restrict)
     assert serves(m1, "m1", "w1")

@@ -1,4 +1,4 @@
-"""Follows docs/maintenance.md on real machines, including a node that does not return."""
+"""Follows docs/guides/maintenance.md on real machines, including a node that does not return."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CONTAINER = {
 
 
 def read_commands() -> list[str]:
-    steps = text.read(ROOT / "docs/maintenance.md")
+    steps = text.read(ROOT / "docs/guides/maintenance.md")
     return [step.text for step in steps if isinstance(step, text.Command)]
 
 

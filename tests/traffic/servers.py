@@ -21,7 +21,7 @@ from tests.support import conda
 from tests.support.local_cluster import eventually
 from tests.support.suite import suite_root, with_suite
 
-PAGE = Path(__file__).parents[2] / "docs/graceful-shutdown.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/graceful-shutdown.md"
 SERVERS: dict[str, Any] = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text())
 WAIT_S = 120.0
 _JARS = (

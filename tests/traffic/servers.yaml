@@ -1,4 +1,4 @@
-# The servers in the tables of docs/graceful-shutdown.md, by the name in their first column.
+# The servers in the tables of docs/guides/graceful-shutdown.md, by the name in their first column.
 #
 # Each has the settings that its table recommends, one per line. To get the defaults, `servers.py` removes the lines that
 # contain a setting from the table. A request for /held waits for a response from @GATE@; /ok returns at once.

@@ -1,4 +1,4 @@
-"""The tables of docs/graceful-shutdown.md describe the real servers, and their settings work."""
+"""Checks the tables and settings of docs/guides/graceful-shutdown.md against the real servers."""
 
 from __future__ import annotations
 

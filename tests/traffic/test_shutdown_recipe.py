@@ -1,4 +1,4 @@
-"""With the recipe of docs/graceful-shutdown.md, a Node.js front end loses no call to its API."""
+"""With the recipe of docs/guides/graceful-shutdown.md, a Node.js front end loses no API call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/clustered.md shows the files in examples/clustered/, which the recipes suite deploys."""
+"""docs/guides/clustered-databases.md shows the files in examples/clustered/, which tests deploy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.pages import text
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/clustered.md"
+PAGE = ROOT / "docs/guides/clustered-databases.md"
 EXAMPLES = ROOT / "examples/clustered"
 FILES = sorted(path for path in EXAMPLES.glob("*/*"))
 

@@ -15,10 +15,11 @@ from skep.domain.checks.service import check_stack
 from skep.domain.spec.service import DOCKER, PROCESS
 from tests.pages.text import is_stack_file
 from tests.support.command_lines import find_problem, list_mentions
+from tests.support.docs import PAGE_PATHS
 
 ROOT = Path(__file__).parents[2]
 TOP_PAGES = ("README.md", "CONTRIBUTING.md", "SECURITY.md")
-DOCUMENTS = sorted([*(ROOT / name for name in TOP_PAGES), *(ROOT / "docs").glob("*.md")])
+DOCUMENTS = sorted([*(ROOT / name for name in TOP_PAGES), *(ROOT / "docs").rglob("*.md")])
 TOP = "bench|deploy|docs|examples|findings|manager|netproxy|proto|skep|tests|worker"
 # Other texts that follow the word "skep".
 NOT_COMMANDS = re.compile("manager( file)?|web page|(is a|command is|for|to) .*")
@@ -43,7 +44,7 @@ def test_links_resolve(document: Path) -> None:
 def test_search_keywords_name_existing_headings() -> None:
     keywords = tomllib.loads((ROOT / "deploy/site/keywords.toml").read_text())
     for page, titles in keywords.items():
-        text = (ROOT / f"docs/{page}.md").read_text().replace("`", "")
+        text = PAGE_PATHS[f"{page}.md"].read_text().replace("`", "")
         assert titles.keys() <= {*re.findall(r"^#+ (.*)$", text, re.MULTILINE)}, page
 
 

@@ -1,7 +1,7 @@
 """Checks that no code makes a decision by parsing one of Skep's human-readable messages.
 
-Add a typed field instead; see "Conditions" in docs/architecture.md. The check recognizes messages
-by the names of the fields and variables that hold them.
+Add a typed field instead; see "Conditions" in docs/contributing/internals.md. The check recognizes
+messages by the names of the fields and variables that hold them.
 """
 
 from __future__ import annotations

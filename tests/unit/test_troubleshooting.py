@@ -11,7 +11,7 @@ import pytest
 from skep.cli.parser import command_line
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs/troubleshooting.md").read_text()
+GUIDE = (ROOT / "docs/guides/troubleshooting.md").read_text()
 MESSAGES = re.findall(r"^\| `([^`]+)`", GUIDE, re.MULTILINE)
 
 

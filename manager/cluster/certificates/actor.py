@@ -198,7 +198,7 @@ class CertificateReconciler(Reconciler):
         if host.startswith("*."):
             raise Retryable(
                 "wildcard domains cannot be validated over HTTP and require your own certificate: "
-                "see docs/ingress.md"
+                "see docs/guides/ingress.md"
             )
         account = await self._ensure_account(settings)
         order = await self._authority.start_order(settings, account, host)

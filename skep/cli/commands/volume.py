@@ -29,7 +29,7 @@ from skep.listing.objects import labels_text, to_json_value
 
 SHARED_TRUST = (
     "note: root on any node can read, modify and delete all shared volumes, and can take over "
-    "nodes that run an unconfined GlusterFS; see docs/storage.md"
+    "nodes that run an unconfined GlusterFS; see docs/guides/volumes.md"
 )
 
 

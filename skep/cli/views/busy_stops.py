@@ -41,5 +41,5 @@ def _describe(stops: BusyStops) -> str:
     count = f"{stops.connections} connection{' was' if stops.connections == 1 else 's were'}"
     return printable(
         f"stopped {names}{f' and {more} more' if more else ''} while {count} still busy, so "
-        "requests may have failed; see docs/graceful-shutdown.md"
+        "requests may have failed; see docs/guides/graceful-shutdown.md"
     )

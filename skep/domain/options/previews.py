@@ -2,9 +2,9 @@
 
 A new field must be added to exactly one of the three sets, or
 tests/unit/manager/workloads/authorization/test_preview_options.py fails. If it can affect anything
-outside the stack, also add it to the table in docs/previews.md. A path such as "ports.published"
-refers to a field of each list item. A path that ends in ".*" covers all fields below it, including
-future fields.
+outside the stack, also add it to the table in docs/guides/previews.md. A path such as
+"ports.published" refers to a field of each list item. A path that ends in ".*" covers all fields
+below it, including future fields.
 """
 
 from __future__ import annotations

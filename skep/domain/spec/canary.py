@@ -1,4 +1,4 @@
-"""The settings of canary and blue-green releases. docs/canary.md describes their behavior."""
+"""The settings of canary and blue-green releases; see docs/guides/canary-releases.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Preview identity, and the allowances that grant a preview access to external resources.
 
 An allowance is a string of the form KIND:VALUE, such as "network:proxy". `KIND:*` covers every
-value of a kind, and "all" covers everything. docs/previews.md lists what each kind permits.
+value of a kind, and "all" covers everything. docs/guides/previews.md lists what each kind permits.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Checks that claims never conflict, that they are granted in order, and that operations end.
 
-The rules are restated here from docs/long-running-operations.md, without the manager's helpers. A
-command may combine several transactions, so a rule about order is reported only if it is violated
-in the states both before and after the command.
+The rules are restated here from docs/concepts/long-running-operations.md, without the manager's
+helpers. A command may combine several transactions, so a rule about order is reported only if it is
+violated in the states both before and after the command.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Checks that no service has more privileges than its author may grant, and that no user changes
 another user's stack.
 
-The rules are restated from docs/user-rights.md. This module must not import the production checks,
-or a bug there would go undetected. A command mixes the writes of several callers, so each
-transaction is inspected separately, together with the identity that the transport authenticated.
+The rules are restated from docs/reference/permissions.md. This module must not import the
+production checks, or a bug there would go undetected. A command mixes the writes of several
+callers, so each transaction is inspected separately, together with the identity that the transport
+authenticated.
 """
 
 from __future__ import annotations

@@ -177,7 +177,7 @@ WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "node removal": _remove_node,
     "cluster restore": _restore_cluster,
 }
-"""The rows of the table in docs/storage.md."""
+"""The rows of the table in docs/guides/volumes.md."""
 
 
 async def replace_tasks(

@@ -689,7 +689,7 @@ def test_why_requires_a_running_task_and_a_responsive_netproxy(shell: Shell) -> 
 
 
 def test_documented_network_examples_work(shell: Shell) -> None:
-    text = (Path(__file__).parents[3] / "docs/cli.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text()
     for name in ("front", "back", "more"):
         assert shell.skep(f"network create {name}") == 0, shell.err
     lines = re.findall(r"^ +skep (service (?:create --name|update) shop .*network.*)", text, re.M)

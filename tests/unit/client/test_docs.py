@@ -1,4 +1,4 @@
-"""Run the examples in docs/client.md unmodified, in one session, against an in-process manager.
+"""Run the examples in docs/guides/python-client.md unmodified, against an in-process manager.
 
 Set SKEP_DOCS_MANAGERS=HOST:PORT,... to run them against a real cluster instead.
 """
@@ -28,7 +28,7 @@ from skep.client.adapters import grpc as adapter
 from tests.support.inprocess import Exit, InProcessCluster, Run
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "client.md"
+PAGE = ROOT / "docs/guides/python-client.md"
 ADDRESSES = '["127.32.0.1:7410", "127.32.0.2:7410", "127.32.0.3:7410"]'
 MANAGERS = os.environ.get("SKEP_DOCS_MANAGERS", "")
 

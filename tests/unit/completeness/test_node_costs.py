@@ -2,7 +2,7 @@
 
 To classify a new field, ask what a node holds or runs because of it when a deployer sets it to the
 worst value in every task. If no existing bound covers that, add one to `skep.domain.node_limits`
-and to docs/user-rights.md.
+and to docs/reference/permissions.md.
 """
 
 from __future__ import annotations
@@ -343,7 +343,7 @@ def test_fields_of_a_quota_are_measured_by_it(bound: Bound) -> None:
 
 
 def test_documentation_has_the_limits() -> None:
-    page = (Path(__file__).parents[3] / "docs/user-rights.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/permissions.md").read_text()
     table = page.partition("## Node resources")[2].partition("\n## ")[0]
     memory = node_limits.USER_MEMORY_BYTES, node_limits.PREVIEW_MEMORY_BYTES
     for expected in (

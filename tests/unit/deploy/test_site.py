@@ -43,8 +43,8 @@ def test_navigation_lists_every_page_once() -> None:
         r"```{toctree}\n(?::[^\n]*\n)*\n(.*?)```", (SITE / "index.md").read_text(), re.S
     )
     listed = " ".join(toctrees).split()
-    pages = [page.stem for page in (ROOT / "docs").glob("*.md")]
-    generated = re.findall(r'"(reference-\w+)\.md"', (SITE / "build.py").read_text())
+    pages = [f"{page.parent.name}/{page.stem}" for page in (ROOT / "docs").rglob("*.md")]
+    generated = re.findall(r'"(reference/[\w-]+)\.md"', (SITE / "build.py").read_text())
     assert generated
     assert sorted(listed) == sorted([*pages, *generated])
 

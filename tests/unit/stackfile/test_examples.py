@@ -12,6 +12,7 @@ from skep.domain.options.items import CONFIGS, MOUNTS
 from skep.domain.options.ports import PORTS
 from skep.domain.spec.service import DOCKER, ENGINES, PROCESS
 from skep.stackfile import ReadOptions, StackText, keys, read
+from tests.support.docs import PAGE_PATHS
 from tests.unit.stackfile.files import append_text
 
 ROOT = Path(__file__).parents[3]
@@ -34,7 +35,9 @@ def test_example_loads_without_warnings(names: tuple[str, ...]) -> None:
 @pytest.mark.parametrize("engine", ENGINES)
 def test_first_steps_process_stack_works_with_every_engine(engine: str) -> None:
     (text,) = re.findall(
-        r"^    name: hello\n(?:    .*\n)+", (ROOT / "docs/first-steps.md").read_text(), re.M
+        r"^    name: hello\n(?:    .*\n)+",
+        (ROOT / "docs/getting-started/quick-start.md").read_text(),
+        re.M,
     )
     options = ReadOptions({}, default_engine=engine, has_containers=engine == DOCKER)
     stack = read([StackText("hello.yaml", textwrap.dedent(text))], options)
@@ -49,7 +52,7 @@ def test_every_example_is_covered() -> None:
 def documentation() -> str:
     """Return the text of the stack file guide and the key reference."""
     names = ("stack-files.md", "stack-file-keys.md")
-    return "".join((ROOT / "docs" / name).read_text("utf-8") for name in names)
+    return "".join(PAGE_PATHS[name].read_text("utf-8") for name in names)
 
 
 def test_every_key_is_documented() -> None:

@@ -154,7 +154,7 @@ class UnavailableSharedDriver(DirectoryDriver):
     """A placeholder for the shared driver on nodes without shared storage."""
 
     def ready(self) -> str:
-        return "this cluster has no shared storage; see docs/storage.md"
+        return "this cluster has no shared storage; see docs/guides/volumes.md"
 
     def create(self, volume: VolumeSpec) -> None:
         raise Retryable(f"volume {volume.name}: {self.ready()}")

@@ -1,4 +1,4 @@
-"""Turns a service's load over time into a replica count. docs/autoscaling.md explains the rules.
+"""Turns a service's load over time into a replica count; see docs/guides/autoscaling.md.
 
 The tolerance and the scale-down delay follow Kubernetes' Horizontal Pod Autoscaler. The surge rule
 resembles Knative's panic mode, with a threshold that a saturated task can reach.

@@ -35,7 +35,7 @@ MESSAGES_LIMIT = 20
 _CI_RECIPE = (
     "managers never build; let CI build and push the image, and replace 'build' with its tag in "
     "'image', or let CI run 'skep deploy' instead of following (see 'Build images in CI' in "
-    "docs/git.md)"
+    "docs/guides/deploy-from-git.md)"
 )
 
 

@@ -51,7 +51,9 @@ async def validate(kind: str, url: str) -> None:
     """
     try:
         if uses_apprise(kind, url) and await _run_child("validate", url, {}):
-            raise Rejected(f"url: not a valid {kind} URL; see docs/notifications.md", field="url")
+            raise Rejected(
+                f"url: not a valid {kind} URL; see docs/guides/notifications.md", field="url"
+            )
     except Retryable as error:
         raise Rejected(f"failed to validate the URL: {error}") from None
 

@@ -150,7 +150,7 @@ def _list_socket_users(specs: Iterable[ServiceSpec]) -> Iterator[str]:
         yield (
             f"{join_names(names)}: {what} {path[:_PATH_LIMIT]} shows only one node's containers, "
             "without Compose's labels or networks, so whatever finds or starts containers by them "
-            "will not work; see docs/from-compose.md"
+            "will not work; see docs/getting-started/migrate-from-compose.md"
         )
 
 

@@ -1,7 +1,7 @@
 """Decides where a service can run given one host path, and whether the path may be created.
 
 Tasks go to the nodes that have the path's files. An empty directory is created only if it cannot be
-taking the place of data. docs/storage.md describes the rules for users.
+taking the place of data. docs/guides/volumes.md describes the rules for users.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from skep.domain.messages.endpoints import NetworkEntry, NodeEntry
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, HOST_INGRESS
 from skep.netproxy.kernel.nft.core.reader import items_of
 
-GUIDE = "see docs/firewalls.md"
+GUIDE = "see docs/guides/firewalls.md"
 # The headers of VXLAN, and of IPv4 and UDP inside it.
 UDP_OVERHEAD = 50 + 20 + 8
 CONNTRACK_FULL_FRACTION = 0.9

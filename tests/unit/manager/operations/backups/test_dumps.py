@@ -178,7 +178,7 @@ async def test_database_without_a_task_delays_other_files_only_briefly(leader: L
 
 
 def test_all_pages_show_the_commands_that_are_tested_with_postgres() -> None:
-    tested = read_commands("restore.md")
+    tested = read_commands("restore-backups.md")
     for page in ("backups.md", "recipes.md", "tutorial.md"):
         pairs = {(example["dump"], example["restore"]) for example in list_commands(page)}
         assert pairs == {(tested["dump"], tested["restore"])}

@@ -1,4 +1,4 @@
-"""Tests for the table of accepted differences in docs/docker-api.md, used by the swarm suite."""
+"""Tests for the swarm suite's table of accepted differences in docs/guides/docker-api.md."""
 
 from __future__ import annotations
 
