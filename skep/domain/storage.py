@@ -1,7 +1,7 @@
 """The storage model: which of a task's data is persistent, and where it is stored.
 
 Every decision to start, move, replace or remove a task uses these functions, so that all code paths
-agree on what counts as storage. docs/guides/volumes.md describes the resulting behavior.
+agree on what counts as storage. docs/concepts/data-safety.md describes the resulting behavior.
 """
 
 from __future__ import annotations

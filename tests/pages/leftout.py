@@ -43,7 +43,6 @@ LEFT_OUT = {
     ("volumes.md", "skep volume rm shop_data *"): UNKNOWN_COPY,
     ("volumes.md", "systemctl *"): DATA_ROOT,
     ("volumes.md", "rsync *"): DATA_ROOT,
-    ("volumes.md", "skep volume recover shop_data *"): DATA_ROOT,
     ("service-logs.md", "name: shop*"): "requires rsyslog: tests/recipes/test_log_store.py has it",
     ("ingress.md", "file 2"): "an override file, which is valid only with the file that it changes",
     ("autoscaling.md", "*"): "requires load: tests/traffic/test_autoscaling.py provides it",
@@ -51,7 +50,6 @@ LEFT_OUT = {
     ("cli.md", "skep volume move *"): MOVES,
     ("rebalancing.md", "*"): "requires crowded nodes: tests/traffic/test_rebalance.py runs them",
     ("long-running-operations.md", "skep operation ls"): MOVES,
-    ("restore-backups.md", "skep operation ls --all"): MOVES,
     (
         "canary-releases.md",
         "*",

@@ -16,7 +16,15 @@ from tests.sim.scenarios.replacements import WAYS, replace_tasks
 
 pytestmark = pytest.mark.sim
 
-STORAGE_PAGE = Path(__file__).parents[2] / "docs/guides/volumes.md"
+STORAGE_PAGE = Path(__file__).parents[2] / "docs/concepts/data-safety.md"
+# The kinds of storage that each column of the page's tables stands for.
+COLUMNS = {
+    "Local storage": (Kind.LOCAL, Kind.ANONYMOUS, Kind.IMAGE, Kind.BIND),
+    "Local or anonymous volume": (Kind.LOCAL, Kind.ANONYMOUS, Kind.IMAGE),
+    "Bind mount": (Kind.BIND,),
+    "Shared storage": (Kind.SHARED, Kind.NETWORK),
+    "No storage, `stop-first`": (Kind.NONE,),
+}
 
 SAME, ANY = Outcome.SAME_NODE, Outcome.ANY_NODE
 NODE, FENCING, DECISION = Outcome.AFTER_RETURN, Outcome.AFTER_FENCING, Outcome.AFTER_DECISION
@@ -150,20 +158,26 @@ def read_table(heading: str) -> list[list[str]]:
     return [[text.strip() for text in line.strip("|").split("|")] for line in lines]
 
 
+def expand_columns(headings: list[str], cells: list[str]) -> dict[Kind, Outcome]:
+    return {
+        kind: Outcome(cell)
+        for heading, cell in zip(headings, cells, strict=True)
+        for kind in COLUMNS[heading]
+    }
+
+
 def test_documented_table_matches_tested_table() -> None:
     heading, *rows = read_table("What happens when a task is replaced")
-    assert heading[1:] == [kind.value[0].upper() + kind.value[1:] for kind in Kind]
-    assert rows == [[way, *(outcome.value for outcome in TABLE[way])] for way in WAYS]
+    documented = {
+        way: expand_columns(heading[1:], cells) for ways, *cells in rows for way in ways.split(", ")
+    }
+    assert documented == {way: dict(zip(Kind, TABLE[way], strict=True)) for way in WAYS}
 
 
 def test_documented_events_match_tested_events() -> None:
     heading, *rows = read_table("What happens after a change outside Skep")
-    assert heading[2:] == [kind.value[0].upper() + kind.value[1:] for kind in KINDS]
-    assert rows == [
-        [
-            event,
-            "any" if states == ANY_STATE else ", ".join(state.value for state in states),
-            *(outcome.value if outcome else "does not apply" for outcome in row),
-        ]
-        for event, states, row in EVENT_TABLE
-    ]
+    for (event, states, outcomes), row in zip(EVENT_TABLE, rows, strict=True):
+        state_names = "any" if states == ANY_STATE else ", ".join(state.value for state in states)
+        assert row[:2] == [event, state_names]
+        tested = {kind: outcome for kind, outcome in zip(KINDS, outcomes, strict=True) if outcome}
+        assert tested.items() <= expand_columns(heading[2:], row[2:]).items(), row

@@ -24,7 +24,7 @@ QUESTIONS = {
     "new version is broken, how do I go back to the previous one": "updates-and-rollbacks",
     "automatic https certificate for my domain": "ingress",
     "container can't reach another container by name": "networks",
-    "where is my database data kept if the container moves to another server": "volumes",
+    "where is my database data kept if the container moves to another server": "data-safety",
     "how to pass passwords to a container without putting them in the compose file": "stack-files",
     "change nginx config file without rebuilding the image": "stack-files",
     "run a service only on certain machines": "operations",

@@ -38,7 +38,7 @@ SETTLED_WITHIN_S = 60.0
 
 
 class Outcome(enum.Enum):
-    """What happens to the replacement. Values are the cells in docs/guides/volumes.md."""
+    """What happens to the replacement. Values are the cells in docs/concepts/data-safety.md."""
 
     SAME_NODE = "same node"
     ANY_NODE = "any node"

@@ -23,7 +23,7 @@ STOP_GRACE_S = 2
 
 
 class Kind(enum.Enum):
-    """Where a database keeps its data. Values are the column headings in docs/guides/volumes.md."""
+    """Where a database keeps its data."""
 
     LOCAL = "local volume"
     ANONYMOUS = "anonymous volume"

@@ -34,7 +34,7 @@ _SLEEPS = AutoscaleSpec(min_replicas=0, max_replicas=1, idle_timeout_ns=2 * SECO
 
 
 class State(enum.Enum):
-    """The state of a service during an event. Values are the words in docs/guides/volumes.md."""
+    """A service's state during an event. Values are the words in docs/concepts/data-safety.md."""
 
     RUNNING = "running"
     STOPPED = "stopped"
@@ -201,7 +201,7 @@ EVENTS: dict[str, Callable[[Scene], Awaitable[None]]] = {
     "moved data root": _move_data_root,
     "reverted managers": _revert_managers,
 }
-"""The rows of the second table in docs/guides/volumes.md."""
+"""The rows of the second table in docs/concepts/data-safety.md."""
 
 
 async def cause_event(world: World, event: str, state: State) -> dict[Kind, Cell]:

@@ -177,7 +177,7 @@ WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "node removal": _remove_node,
     "cluster restore": _restore_cluster,
 }
-"""The rows of the table in docs/guides/volumes.md."""
+"""The causes in the first table in docs/concepts/data-safety.md."""
 
 
 async def replace_tasks(
