@@ -8,7 +8,6 @@ GLUSTER = "requires GlusterFS on three machines: tests/e2e/test_storage.py cover
 INSTALLS = (
     "`make test SUITE=package` and `make test SUITE=release` install, upgrade and remove packages"
 )
-DUPLICATES = "requires a cloned node: tests/e2e/test_duplicate_node.py creates one"
 MOVES = "depends on where the volume is: tests/backups/test_moves.py runs these commands"
 JOINS = "the tutorial test does the same on three machines"
 KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and wg may be missing"
@@ -18,9 +17,6 @@ DATA_ROOT = "requires an engine on each node: tests/backups/test_missing_volumes
 GITOPS = "`make test SUITE=gitops` covers it"
 
 EXAMPLE = "an illustration that requires containers: tests/unit/test_documents.py validates it"
-
-MOMENT = "the output depends on timing"
-MACHINES = "requires machines, not a local cluster: the join and manager tests use it"
 
 # Keyed by page and command. A trailing asterisk matches a prefix.
 LEFT_OUT = {
@@ -47,7 +43,6 @@ LEFT_OUT = {
     ("ingress.md", "file 2"): "an override file, which is valid only with the file that it changes",
     ("autoscaling.md", "*"): "requires load: tests/traffic/test_autoscaling.py provides it",
     ("moving-volumes.md", "*"): MOVES,
-    ("cli.md", "skep volume move *"): MOVES,
     ("rebalancing.md", "*"): "requires crowded nodes: tests/traffic/test_rebalance.py runs them",
     ("long-running-operations.md", "skep operation ls"): MOVES,
     (
@@ -70,22 +65,6 @@ LEFT_OUT = {
     ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
     ("notifications.md", "*"): "requires receivers: tests/backups/test_notifications.py runs them",
     ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
-    ("cli.md", "skep why service/bad"): f"{MOMENT}: tests/unit/cli/test_why.py",
-    ("cli.md", "skep events"): f"{MOMENT}: tests/unit/cli/test_events.py",
-    ("cli.md", "pass *"): "requires the password manager pass, with an entry",
-    ("cli.md", "skep registry login -u shop *"): "requires credentials for ghcr.io",
-    ("cli.md", "skep cluster update --storage"): GLUSTER,
-    ("cli-cluster.md", "skep upgrade *"): INSTALLS,
-    ("cli-cluster.md", "skep node add *"): MACHINES,
-    ("cli-cluster.md", "skep cluster restore"): JOINS,
-    ("cli-cluster.md", "skep cluster resume"): JOINS,
-    ("cli-cluster.md", "skep init"): JOINS,
-    ("cli-cluster.md", "skep join *"): JOINS,
-    ("cli-cluster.md", "skep join-token *"): JOINS,
-    ("cli-cluster.md", "skep leave"): JOINS,
-    ("cli-cluster.md", "skep node promote *"): JOINS,
-    ("cli-cluster.md", "skep node resolve-duplicate *"): DUPLICATES,
-    ("cli-cluster.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("install-and-upgrade.md", "*"): INSTALLS,
     (
         "clustered-databases.md",

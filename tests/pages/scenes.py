@@ -49,7 +49,6 @@ ONE_MACHINE = {
     "index.md": Scene(),
     "quick-start.md": Scene(),
     "exit-codes.md": Scene(first=PROCESSES, files={"compose.yaml": PROGRAM}),
-    "metrics.md": Scene(first=f"{PROCESSES}\nskep deploy", files={"compose.yaml": PROGRAM}),
     "web-ui.md": Scene(
         first=f"{PROCESSES}\nskep context create lab --managers-address 127.32.0.1:7410",
         before={"cat key.pem *": CERTIFICATE},
@@ -104,8 +103,9 @@ ONE_MACHINE = {
         before={"cat key.pem *": CERTIFICATE},
         has_independent_stacks=True,
     ),
-    "grafana.md": Scene(
-        first="skep init\nopenssl rand -hex 16 >password.txt",
+    "metrics.md": Scene(
+        first="skep init\nskep stack deploy -c shop.yaml\nopenssl rand -hex 16 >password.txt",
+        files={"shop.yaml": SHOP},
         names={"192.0.2.10": ADDRESSES[HOST]},
         before={"skep exec *": f"until {SCRAPED} | grep -q '=> 3 '; do sleep 2; done"},
     ),
@@ -121,7 +121,7 @@ ONE_MACHINE = {
         },
         codes={"skep service update demo_web *": 6},
     ),
-    "cli.md": cliscene.USER,
+    "cli.md": cliscene.SCENE,
     # deploy/package/check.py covers the unsupported Python versions.
     "requirements.md": Scene(),
     "daemon-logs.md": Scene(
@@ -207,7 +207,6 @@ ONE_MACHINE = {
         },
     ),
     "update-settings.md": Scene(first=PROCESSES),
-    "cli-cluster.md": cliscene.OPERATOR,
     "recipes.md": Scene(
         first=f"""{CONTAINERS}
             openssl rand -hex 16 >password.txt

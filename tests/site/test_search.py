@@ -32,8 +32,8 @@ QUESTIONS = {
     "give a coworker read-only access": "users-and-roles",
     "backup and restore the whole cluster": "managers",
     "service keeps restarting, how to see the logs": "service-logs",
-    "what happens when a server dies in the middle of the night": "operations",
-    "prometheus grafana monitoring and alerts": "grafana",
+    "what happens when a server dies in the middle of the night": "architecture",
+    "prometheus grafana monitoring and alerts": "metrics",
     # Operators' questions, which must find a particular section.
     "what are the minimum specs for a node": "requirements#hardware",
     "where do I point my A record": "dns#which-ip-address",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shlex
 import threading
 from collections.abc import Iterator
@@ -153,7 +154,7 @@ def test_managers_reboot_in_turn_and_wait_to_be_unlocked(topology: Topology) -> 
 
 
 def test_docker_restarts_without_failed_requests(topology: Topology) -> None:
-    restart, setup = (command for command in read_commands() if "docker" in command)
+    restart, setup = (command for command in read_commands() if re.search("docker|setup", command))
     m1 = topology.add_server("m1")
     m1.start_docker()
     (m1.disk / "var/lib/root/busybox.tar").write_bytes(busybox_files())

@@ -1,4 +1,4 @@
-"""Follows the sections of docs/guides/operations.md on rebalancing and on power outages."""
+"""Follows the documentation on rebalancing and on power outages."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from skep.manager.server.node import ManagerNode
 from tests.sim.cluster.daemon import DaemonState
 from tests.sim.cluster.machine import Worker
 
-# These are the limits in "How long a failure can go unnoticed" in docs/guides/operations.md.
+# These are the limits in "Detection limits" in docs/contributing/internals.md.
 DEGRADED_WITHIN_S = 15.0
 """The longest limit that does not depend on a check, which is that of a failed data path."""
 UNKNOWN_WITHIN_S = 25.0
