@@ -56,8 +56,8 @@ up: setup  ## start a local cluster and deploy the example; ARGS="..." is passed
 down: setup  ## stop the local cluster and remove its data
 	@$(BIN)/skep local down $(ARGS)
 
-test: setup  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest
-	@$(BIN)/python -m $(if $(SUITE)$(if $(ARGS),,fast),tests.run $(SUITE) --,pytest) $(ARGS)
+test: setup  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest; RECORD=1 records the results
+	@$(BIN)/python -m tests.run $(if $(filter-out 0,$(RECORD)),--record) $(SUITE) -- $(ARGS)
 
 bench: setup  ## run the benchmarks on an idle machine and update their tables in docs/; ARGS="store net" selects some
 	@$(BIN)/python -m bench $(ARGS)
@@ -96,7 +96,7 @@ search: site-tools  ## print the site's first three search results for each line
 package: setup  ## build packages for amd64 and arm64 in dist/; ARGS="--arch amd64" builds one
 	@$(BIN)/python deploy/package/build.py $(ARGS)
 
-release: setup  ## build release VERSION=X in dist/X, signed with GPG key KEY=ID; ARGS=--trial skips the tests
+release: setup  ## build release VERSION=X in dist/X, signed with GPG key KEY=ID; ARGS=--trial needs no test record
 	@$(BIN)/python deploy/release/build.py "$(VERSION)" --key "$(KEY)" $(ARGS)
 
 # The dependencies of `make site` are pinned separately, because `make setup` installs all of constraints.txt.

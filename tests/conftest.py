@@ -16,7 +16,7 @@ TESTS = Path(__file__).parent
 CPU_BOUND_TIMEOUT_S = 1100
 
 # Deadlines are off because they fail correct code on a busy machine. Examples are deterministic so
-# that results depend only on the change; the fuzz-long suite tries many new examples.
+# that results depend only on the change; the soak suite tries many new examples.
 settings.register_profile("quick", deadline=None, derandomize=True, database=None, max_examples=40)
 settings.register_profile("long", deadline=None, max_examples=20_000, print_blob=True)
 settings.load_profile(os.environ.get("SKEP_FUZZ", "quick"))

@@ -1,7 +1,7 @@
 """`make test`: runs suites from `tests.suites`, and ends with one summary line.
 
 Each group's output is printed when it finishes. The output and a JUnit XML report with the test
-durations are saved in `build/tests/`.
+durations are saved in `build/tests/`. `tests.record` stores the results of a recording run.
 
 Groups are forked from this process after it has imported their dependencies, and they share one
 fork server (`tests/support/forked.py`). Importing separately in each group cost as much as 30 s of
@@ -14,13 +14,12 @@ import atexit
 import contextlib
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
@@ -28,8 +27,11 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests import packages
 from tests.groups import GROUPS, Group
-from tests.suites import ALIASES, DEFAULT, SUITES, Suite, select
+from tests.record import RECORD, Record, find_selectors
+from tests.results import NO_TESTS, Outcome, Result, format_summary, judge
+from tests.suites import ALL, DEFAULT, PARTS, PYTEST, SUITES, Part, qualify, select
 from tests.support import forked
 from tests.support.suite import UNAVAILABLE
 
@@ -39,6 +41,8 @@ MAX_CONCURRENT_GROUPS = 3
 SLOWEST = 15
 # A sixth of the normal CPU share. With a thirtieth, other processes starved these groups.
 LOW_PRIORITY_NICE = 8
+# The name of the part that `make test ARGS=...` runs if no suite is selected.
+AD_HOC = "pytest"
 DOTS = re.compile(r"[.sxX]+ +\[ *\d+%\]")
 
 
@@ -150,17 +154,20 @@ def run_fork_server() -> Iterator[None]:
         os.kill(pid, signal.SIGKILL)
 
 
-def run_groups(groups: Sequence[Group], arguments: Sequence[str]) -> list[GroupResult]:
+def run_groups(
+    groups: Sequence[Group], arguments: Sequence[str], on_result: Callable[[GroupResult], None]
+) -> None:
     """Run groups concurrently, and print their output, durations and failures."""
     forked.load()
-    shutil.rmtree(REPORTS, ignore_errors=True)
-    REPORTS.mkdir(parents=True)
+    for group in groups:
+        get_report_path(group).unlink(missing_ok=True)
     runner, results = GroupRunner(groups, arguments), []
     with run_fork_server():
         try:
             for result in runner.run_all():
                 results.append(result)
                 print_output(result)
+                on_result(result)
         except BaseException:
             runner.stop()
             raise
@@ -169,82 +176,145 @@ def run_groups(groups: Sequence[Group], arguments: Sequence[str]) -> list[GroupR
         if result.code:
             # Repeated here, because CI systems keep only the end of a long output.
             print(f"\nfailed: {result.group.name}", *list_failures(result.group), sep="\n")
-    return results
 
 
-def run_command(suite: Suite, arguments: Sequence[str]) -> int:
-    """Prepare and run the command of a suite, and return its exit status."""
-    commands = []
-    if packages := suite.list_missing_packages():
-        commands.append(["deploy/apt-install", *packages])
-    if suite.targets:
-        commands.append(["make", "--no-print-directory", *suite.targets, "ARGS="])
-    for command in (*commands, suite.build_command(arguments)):
-        with subprocess.Popen(command, env={**os.environ, **suite.environment}) as process:
-            try:
-                status = process.wait()
-            except KeyboardInterrupt:
-                # Let it remove its clusters. After Ctrl-C, it has already received the signal.
-                if not os.isatty(0):
-                    process.terminate()
-                process.wait()
-                raise
-        if status:
-            return status
-    return 0
+def run_process(command: Sequence[str], part: Part) -> int:
+    """Run a command in a part's environment, and return its exit status."""
+    with subprocess.Popen(command, env={**os.environ, **part.environment}) as process:
+        try:
+            return process.wait()
+        except KeyboardInterrupt:
+            # Let it remove its clusters. After Ctrl-C, it has already received the signal.
+            if not os.isatty(0):
+                process.terminate()
+            process.wait()
+            raise
 
 
-def run_suites(names: Sequence[str], arguments: Sequence[str]) -> int:
-    """Run suites, print a summary line, and return the exit status."""
+def run_command(name: str, part: Part, arguments: Sequence[str]) -> Result:
+    """Prepare and run the command of a part. Test paths in `arguments` replace its files."""
     started_at = time.monotonic()
-    selected = select(names)
-    not_run = {
-        name: reason for name, suite in selected.items() if (reason := suite.find_obstacle())
-    }
-    is_incomplete = any(name in not_run for name in names)
-    selected = {name: suite for name, suite in selected.items() if name not in not_run}
-    group_names = {group for suite in selected.values() for group in suite.groups}
-    groups = [group for group in GROUPS if group.name in group_names]
-    results = run_groups(groups, arguments) if groups else []
-    counts = count_tests(results)
-    failed_groups = {result.group.name for result in results if result.code}
-    failed = [name for name, suite in selected.items() if failed_groups & {*suite.groups}]
-    # One at a time, after the groups: their clusters need the CPUs to send heartbeats on time.
-    for name, suite in selected.items():
-        if suite.command:
-            print(f"\n== {name}: {suite.description}", flush=True)
-            status = run_command(suite, arguments)
-            if status == UNAVAILABLE:
-                not_run[name] = "packages could not be downloaded"
-            elif status:
-                failed.append(name)
-    outcomes = {
-        "passed": [name for name in selected if name not in (*failed, *not_run)],
-        "failed": failed,
-        "not run": [f"{name} ({reason})" for name, reason in not_run.items()],
-    }
-    parts = [f"{outcome}: {', '.join(suites)}" for outcome, suites in outcomes.items() if suites]
-    verdict = "FAILED" if failed or is_incomplete else "OK"
-    print(f"\n{verdict}{counts} in {time.monotonic() - started_at:.0f} s; {'; '.join(parts)}")
-    return int(verdict != "OK")
+    packages.install(part.tools)
+    if missing := packages.list_missing(part.tools):
+        return Result(Outcome.NOT_RUN, f"requires {' '.join(missing)}")
+    make = ("make", "--no-print-directory", *part.targets, "ARGS=")
+    if part.targets and run_process(make, part):
+        return Result(Outcome.FAILED, f"make {' '.join(part.targets)} failed")
+    command, report = [*part.command, *arguments], None
+    if part.paths or name == AD_HOC:
+        report = REPORTS / f"{name}.xml"
+        report.unlink(missing_ok=True)
+        command += [f"--junitxml={report}", *(() if list_paths(arguments) else part.list_files())]
+    status = run_process(command, part)
+    if status == UNAVAILABLE:
+        return Result(Outcome.NOT_RUN, "its packages could not be downloaded")
+    return judge(status, time.monotonic() - started_at, report)
 
 
-def count_tests(results: Sequence[GroupResult]) -> str:
-    """Return the numbers of tests for the summary line, or "" if no group ran."""
-    reports = [
-        get_report_path(result.group)
-        for result in results
-        if get_report_path(result.group).exists()
-    ]
-    tests = [test for report in reports for test in ElementTree.parse(report).iter("testcase")]
-    outcomes = [{child.tag for child in test} for test in tests]
-    failed = sum(bool(tags & {"failure", "error"}) for tags in outcomes)
-    skipped = sum("skipped" in tags for tags in outcomes)
-    return f" ({len(tests)} tests, {failed} failed, {skipped} skipped)" if results else ""
+def list_paths(arguments: Sequence[str]) -> list[str]:
+    """Return the test files and directories that the arguments name."""
+    return [argument.partition("::")[0] for argument in arguments if argument.startswith("tests/")]
+
+
+def is_selected_by(name: str, arguments: Sequence[str]) -> bool:
+    """Return whether a part has tests under the paths in `arguments`, if there are any."""
+    paths = list_paths(arguments)
+    if not paths or not PARTS[name].command:
+        return True
+    return any(
+        Path(file).is_relative_to(path) for file in PARTS[name].list_files() for path in paths
+    )
+
+
+class Run:
+    """Runs parts and collects their results. With a record, it also resumes and records."""
+
+    def __init__(self, arguments: Sequence[str], record: Record | None) -> None:
+        self.results: dict[str, Result] = {}
+        self.unrecorded: list[str] = []
+        self._arguments = arguments
+        self._record = record
+
+    def run_parts(self, names: Sequence[str]) -> None:
+        """Run the groups concurrently, and then the commands."""
+        runnable = []
+        for name in names:
+            entry = self._record.find(name) if self._record else None
+            if entry and entry.outcome is Outcome.PASSED:
+                print(f"== {qualify(name)}: already passed on {entry.date}", flush=True)
+                self.results[name] = entry
+            elif obstacle := PARTS[name].find_obstacle():
+                self._add(name, Result(Outcome.NOT_RUN, obstacle))
+            elif is_selected_by(name, self._arguments):
+                runnable.append(name)
+        if self._record and runnable:
+            packages.install((*packages.COMMON, *packages.OPTIONAL))
+        elif {*runnable} - {*SUITES[DEFAULT].parts}:
+            packages.install(packages.COMMON)
+        if groups := [group for group in GROUPS if group.name in runnable]:
+            run_groups(groups, self._arguments, self._add_group)
+        # One at a time, after the groups: their clusters need the CPUs to send heartbeats on time.
+        for name in runnable:
+            if PARTS[name].command:
+                print(f"\n== {qualify(name)}", flush=True)
+                self._add(name, run_command(name, PARTS[name], self._arguments))
+
+    def _add_group(self, result: GroupResult) -> None:
+        report = get_report_path(result.group)
+        self._add(result.group.name, judge(result.code, result.duration_s, report))
+
+    def _add(self, name: str, result: Result) -> None:
+        if self._arguments and result.reason == NO_TESTS:
+            return  # A filter such as -k need not match tests in every part.
+        self.results[name] = result
+        if self._record and (reason := self._record.add(name, result)):
+            print(f"== {qualify(name)}: not recorded, because {reason}", flush=True)
+            self.unrecorded.append(qualify(name))
+
+
+def run_suites(names: Sequence[str], arguments: Sequence[str], record: Record | None) -> int:
+    """Run suites and parts or, if there are none, pytest. Print a summary, and return the status.
+
+    Parts that cannot run make the run incomplete. It fails only if that leaves a name with nothing.
+    """
+    started_at = time.monotonic()
+    REPORTS.mkdir(parents=True, exist_ok=True)
+    selections = [select(name) for name in names] or [[AD_HOC]]
+    run = Run(arguments, record)
+    try:
+        if names:
+            run.run_parts([*dict.fromkeys(part for parts in selections for part in parts)])
+        else:
+            run.results[AD_HOC] = run_command(AD_HOC, Part(PYTEST), arguments)
+        passed = {name for name, result in run.results.items() if result.outcome is Outcome.PASSED}
+        if any(result.outcome is Outcome.FAILED for result in run.results.values()):
+            verdict, status = "FAILED", 1
+        elif not all(passed.intersection(parts) for parts in selections):
+            verdict, status = "INCOMPLETE", 1
+        elif run.unrecorded or len(passed) < len(run.results):
+            verdict, status = "INCOMPLETE", int(bool(run.unrecorded))
+        else:
+            verdict, status = "OK", 0
+    except KeyboardInterrupt:
+        verdict, status = "INTERRUPTED", 128 + signal.SIGINT
+    results = {qualify(name): result for name, result in run.results.items()}
+    summary = format_summary(verdict, results, time.monotonic() - started_at)
+    unrecorded = f"; not recorded: {', '.join(run.unrecorded)}" if run.unrecorded else ""
+    print(f"\n{summary}{unrecorded}")
+    return status
+
+
+def open_record(arguments: Sequence[str]) -> Record | None:
+    """Return the record, or None if the run is not the standard run of its parts."""
+    if selectors := find_selectors(arguments, os.environ):
+        print(f"== not recording, because of {', '.join(selectors)}", flush=True)
+        return None
+    print(f"== recording in {RECORD}; if interrupted, repeat the command to resume", flush=True)
+    return Record()
 
 
 def main() -> int:
-    """Run `python -m tests.run [SUITE...] [-- ARGUMENT...]`."""
+    """Run `python -m tests.run [--record] [SUITE[/PART]...] [-- ARGUMENT...]`."""
     if forked.ROOM not in sys.argv:
         # Write bytecode, so that the next run does not have to compile again.
         environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
@@ -252,11 +322,16 @@ def main() -> int:
         os.execve(sys.executable, command, environ)
     words = sys.argv[1:-1]
     separator = words.index("--") if "--" in words else len(words)
-    names, arguments = " ".join(words[:separator]).replace(",", " ").split(), words[separator + 1 :]
-    if unknown := [name for name in names if name not in (*SUITES, *ALIASES)]:
-        sys.exit(f"unknown suite: {', '.join(unknown)}; `make help` lists the suites")
+    words, arguments = " ".join(words[:separator]).replace(",", " ").split(), words[separator + 1 :]
+    names = [word for word in words if word != "--record"] or ([] if arguments else [DEFAULT])
+    try:
+        for name in names:
+            select(name)
+    except LookupError as error:
+        sys.exit(str(error))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    return run_suites(names or [DEFAULT], arguments)
+    record = open_record(arguments) if "--record" in words or ALL in names else None
+    return run_suites(names, arguments, record)
 
 
 def get_report_path(group: Group) -> Path:

@@ -1,73 +1,121 @@
 """The test suites that `make test SUITE=name` runs. `python3 -m tests.suites` lists them.
 
-This module only imports the standard library, so that `make help` works without `.venv`.
+A suite is a list of parts. A part is the unit that is run, recorded and resumed, so it should take
+less than an hour. This module does not import pytest, so that `make help` works without `.venv`.
 """
 
 from __future__ import annotations
 
 import os
 import platform
-import shutil
+import re
 import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from tests import packages
+
 ROOT = Path(__file__).resolve().parent.parent
-DEFAULT = "fast"
+DEFAULT, ALL, DOCS = "fast", "all", "docs"
 PYTHON = sys.executable
 PYTEST = (PYTHON, "-m", "pytest")
 DEBIAN = os.environ.get("DEBIAN") or "sid"
 """The Debian release that provides Docker and Podman."""
 SEED = os.environ.get("SEED") or "1"
+MINUTES = os.environ.get("MINUTES") or "20"
+"""The duration of each part that runs until its time is up."""
+
+
+@dataclass(frozen=True)
+class Part:
+    """A command or, if `command` is empty, the group of the same name in `tests.groups`."""
+
+    command: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+    """Glob patterns of the tests to pass to the command, relative to `tests/`. A command without
+    paths is not pytest, and is judged only by its exit status.
+    """
+    excluded: tuple[str, ...] = ()
+    """Glob patterns of the tests under `paths` that belong to another part."""
+    containing: str = ""
+    """A regular expression that the source of a test file must match."""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    targets: tuple[str, ...] = ()
+    """Make targets to build first."""
+    tools: tuple[str, ...] = ()
+    """Required executables, which `tests.packages` installs."""
+    needs_root: bool = True
+    """Whether it requires root on Debian."""
+    architecture: str = ""
+
+    def list_files(self) -> list[str]:
+        """Return the command's test files, relative to the repository's root."""
+        excluded = _expand(self.excluded)
+        return [
+            str(path.relative_to(ROOT))
+            for path in _expand(self.paths)
+            if path not in excluded and re.search(self.containing, path.read_text())
+        ]
+
+    def find_obstacle(self) -> str:
+        """Return why this machine cannot run the part, or "" if it can."""
+        if self.architecture not in ("", platform.machine()):
+            return f"requires {self.architecture}"
+        if self.needs_root and not packages.is_root_on_debian():
+            return "requires root on Debian"
+        return ""
 
 
 @dataclass(frozen=True)
 class Suite:
-    """A named set of tests: either groups from `tests.groups`, or a command."""
+    """The parts to run after a certain kind of change."""
 
     description: str
-    groups: tuple[str, ...] = ()
-    """The groups of all selected suites run concurrently, before any command."""
-    command: tuple[str, ...] = ()
-    paths: tuple[str, ...] = ()
-    """Glob patterns of the tests to pass to the command, relative to `tests/`."""
-    environment: Mapping[str, str] = field(default_factory=dict)
-    targets: tuple[str, ...] = ()
-    """Make targets to build first."""
-    needs_root: bool = False
-    """Whether it requires root on Debian."""
-    architecture: str = ""
-    packages: Mapping[str, str] = field(default_factory=dict)
-    """Required executables, and the Debian packages to install if they are missing."""
-
-    def list_paths(self) -> list[str]:
-        """Expand `paths`, relative to the repository's root."""
-        matches = (path for pattern in self.paths for path in sorted(ROOT.glob(f"tests/{pattern}")))
-        return [str(path.relative_to(ROOT)) for path in matches]
-
-    def build_command(self, arguments: Sequence[str]) -> list[str]:
-        """Return the command line. Test paths in `arguments` replace the suite's paths."""
-        has_paths = any(argument.startswith("tests/") for argument in arguments)
-        return [*self.command, *(() if has_paths else self.list_paths()), *arguments]
-
-    def list_missing_packages(self) -> list[str]:
-        """Return the Debian packages of the required executables that are not installed."""
-        missing = (names for name, names in self.packages.items() if not shutil.which(name))
-        return " ".join(missing).split()
-
-    def find_obstacle(self) -> str:
-        """Return why this machine cannot run the suite, or "" if it can."""
-        if self.architecture not in ("", platform.machine()):
-            return f"requires {self.architecture}"
-        if os.geteuid() == 0 and shutil.which("apt-get"):
-            return ""
-        if self.needs_root:
-            return "requires root on Debian"
-        missing = self.list_missing_packages()
-        return f"requires {' '.join(missing)}" if missing else ""
+    parts: Sequence[str]
 
 
+def _expand(patterns: Iterable[str]) -> list[Path]:
+    matches = [path for pattern in patterns for path in sorted(ROOT.glob(f"tests/{pattern}"))]
+    return [
+        file
+        for path in matches
+        for file in (sorted(path.rglob("test_*.py")) if path.is_dir() else [path])
+    ]
+
+
+def _split(name: str, part: Part, subsets: Mapping[str, tuple[str, ...]]) -> dict[str, Part]:
+    """Return a part for each subset of the paths, and the part `name` for the remaining tests."""
+    excluded = tuple(pattern for patterns in subsets.values() for pattern in patterns)
+    parts = {subset: replace(part, paths=patterns) for subset, patterns in subsets.items()}
+    return {name: replace(part, excluded=excluded), **parts}
+
+
+def _with_docker(directory: str, *tools: str, command: tuple[str, ...] = PYTEST) -> Part:
+    """Return the part for a directory of tests that `SKEP_TEST_<DIRECTORY>` enables."""
+    environment = {f"SKEP_TEST_{directory.upper()}": "1"}
+    return Part(command, (directory,), environment=environment, tools=("dockerd", *tools))
+
+
+def _simulate(*arguments: str) -> Part:
+    return Part((PYTHON, "-m", "tests.sim.long", *arguments), needs_root=False)
+
+
+def _test_data_plane(*selection: str) -> Part:
+    """Return the long network tests of a data plane, which takes at least 20 minutes."""
+    paths = ("e2e/test_networks*.py", "e2e/test_tutorial_*.py")
+    return Part((*_UNLIMITED, *selection), paths, environment={"SKEP_NET_LONG": "1"})
+
+
+def _fuzz(path: str, *excluded: str, containing: str = "hypothesis|SKEP_FUZZ") -> Part:
+    environment = {"SKEP_FUZZ": "long"}
+    return Part(PYTEST, (path,), excluded, containing, environment, needs_root=False)
+
+
+_UNCAPTURED = (*PYTEST, "-s")
+# For tests that take longer than the limit at which pytest normally exits.
+_UNLIMITED = (*_UNCAPTURED, "-o", "faulthandler_timeout=0")
 _WITH_PACKAGES = (PYTHON, "-m", "tests.support.suite")
 _DOCKER = (DEBIAN, "docker.io", "containerd", "runc", "--")
 _PODMAN = (DEBIAN, "podman", "conmon", "netavark", "catatonit", "runc", "--")
@@ -78,222 +126,130 @@ _CONTAINER_TESTS = (
     "e2e/test_digests.py",
     "unit/worker/engine/docker/adapters",
 )
-_CHROMIUM = {"chromedriver": "chromium chromium-driver"}
-_NSPAWN = {"systemd-nspawn": "systemd-container debootstrap"}
-_DOCKERD = {"dockerd": "docker.io"}
+_NSPAWN = ("systemd-nspawn", "debootstrap")
+# Matches the source of a test that reads the documentation, directly or through a helper.
+_READS_DOCUMENTATION = r"\.md\b|\bPAGE(_PATHS)?\b|documented_dumps|figures\.json"
 
-SUITES: Mapping[str, Suite] = {
-    "fast": Suite(
-        "the default: unit tests, traces, a short simulation, and a deploy on a local cluster",
-        groups=("core", "manager", "node", "short_sim", "deploy"),
-    ),
-    "integration": Suite(
-        "the worker and netproxy with real processes, container engines and the kernel",
-        groups=("netproxy", "worker"),
-    ),
-    "sim": Suite("the simulator with fixed seeds", groups=("short_sim", "storms", "raft")),
-    "e2e": Suite(
-        "local clusters; tests with containers are skipped without root",
-        groups=("deploy", "clusters", "machines", "shared", "engine", "containers", "relay"),
-    ),
-    "benchmarks": Suite("one short trial of every benchmark", groups=("benches",)),
-    "backups-smoke": Suite(
-        "one backup, restore and volume move", groups=("backup",), needs_root=True
-    ),
-    "recipes-smoke": Suite(
-        "the etcd scenarios of the recipes suite", groups=("etcd",), needs_root=True
-    ),
-    "mesh-smoke": Suite(
-        "two mesh topologies of the topologies suite", groups=("mesh",), needs_root=True
-    ),
-    "traffic": Suite(
-        "canaries, graceful shutdown, autoscaling, scale to zero, rebalancing and engine outages",
-        command=PYTEST,
-        paths=("traffic",),
-        needs_root=True,
-        packages={**_DOCKERD, "javac": "default-jdk-headless", "curl": "curl", "tini": "tini"},
-    ),
-    "cluster-smoke": Suite(
-        "the smoke tests of the cluster suite",
-        command=("deploy/test-cluster", "run", "-m", "smoke"),
-        needs_root=True,
-    ),
-    "cluster": Suite(
-        "six nodes in containers (docker-compose.test.yml)",
-        command=("deploy/test-cluster", "run"),
-        paths=("cluster",),
-        needs_root=True,
-    ),
-    "docker": Suite(
-        "the container tests with Docker from Debian sid, or from DEBIAN=trixie",
-        command=(*_WITH_PACKAGES, *_DOCKER, *PYTEST),
-        paths=(*_CONTAINER_TESTS, "e2e/test_deploy_from_source.py"),
+_ABLATIONS = {f"ablations-{number}": f"{number}/3" for number in (1, 2, 3)}
+_FAST_GROUPS = ("core", "manager", "node", "short_sim", "deploy")
+_ROOT_GROUPS = ("backup", "etcd", "mesh")
+_GROUPS = (
+    *_FAST_GROUPS,
+    *("netproxy", "worker", "storms", "raft", "benches"),
+    *("clusters", "machines", "shared", "engine", "containers", "relay"),
+    *_ROOT_GROUPS,
+)
+
+PARTS: Mapping[str, Part] = {
+    **{name: Part(needs_root=name in _ROOT_GROUPS) for name in _GROUPS},
+    "smoke": Part(("deploy/test-cluster", "run", "-m", "smoke"), ("cluster",)),
+    "faults": Part(("deploy/test-cluster", "run"), ("cluster",)),
+    "seeds": _simulate("--minutes", MINUTES),
+    **{name: _simulate("--ablations", shard) for name, shard in _ABLATIONS.items()},
+    "tables": _simulate("--tables"),
+    "docker": Part(
+        (*_WITH_PACKAGES, *_DOCKER, *PYTEST),
+        (*_CONTAINER_TESTS, "e2e/test_deploy_from_source.py"),
         environment={"SKEP_TEST_SWARM": "1"},
-        needs_root=True,
     ),
-    "podman": Suite(
-        "the container tests with Podman from Debian sid, or from DEBIAN=trixie",
-        command=(*_WITH_PACKAGES, *_PODMAN, *PYTEST),
-        paths=_CONTAINER_TESTS,
+    "podman": Part(
+        (*_WITH_PACKAGES, *_PODMAN, *PYTEST),
+        _CONTAINER_TESTS,
         environment={"SKEP_TEST_ENGINE": "podman"},
-        needs_root=True,
     ),
-    "engines": Suite(
-        "images, shared namespaces and devices with Docker 20.10, Docker 28 and Podman",
+    "interop": _with_docker(
+        "engines",
         # Each engine has its own mount namespace, and must see the mounts of its node.
         command=("unshare", "--mount", "--propagation", "shared", *PYTEST, "-v"),
-        paths=("engines",),
-        environment={"SKEP_TEST_ENGINES": "1"},
-        needs_root=True,
-        packages=_DOCKERD,
     ),
-    "compose": Suite(
-        "Compose applications on three nodes with separate Docker engines and file systems",
-        command=(*PYTEST, "-s"),
-        paths=("compose",),
-        environment={"SKEP_TEST_COMPOSE": "1"},
-        needs_root=True,
-        packages={**_DOCKERD, "wireguard-go": "wireguard-go", "wg-quick": "wireguard-tools"},
-    ),
-    "recipes": Suite(
-        "clustered databases and brokers lose no write in updates, drains and node failures",
-        command=(*PYTEST, "-s"),
-        paths=("recipes",),
-        environment={"SKEP_TEST_RECIPES": "1"},
-        needs_root=True,
-        packages=_DOCKERD,
-    ),
-    "backups": Suite(
-        "backups, restores, disaster recovery, volume moves and notifications, with real servers",
-        command=PYTEST,
-        paths=("backups",),
-        environment={"SKEP_TEST_BACKUPS": "1"},
-        needs_root=True,
-        packages={**_DOCKERD, "restic": "restic", "rsync": "rsync", "sshd": "openssh-server"},
-    ),
-    "gitops": Suite(
-        "encrypted secrets, image updates and deploys from Git, with sops, Gitea and a registry",
-        command=PYTEST,
-        paths=("gitops",),
-        environment={"SKEP_TEST_GITOPS": "1"},
-        needs_root=True,
-        packages={**_DOCKERD, **{name: name for name in ("docker-registry", "git", "restic")}},
-    ),
-    "topologies": Suite(
-        "real init and join behind NAT and firewalls, and with broken paths between nodes",
-        command=PYTEST,
-        paths=("topologies",),
-        environment={"SKEP_TEST_TOPOLOGIES": "1"},
-        needs_root=True,
-        packages={
-            **_DOCKERD,
-            "nft": "nftables",
-            **{name: name for name in ("tini", "wireguard-go", "ufw", "firewalld")},
+    **_split(
+        "topologies",
+        _with_docker("topologies", "nft", "tini", "wireguard-go", "ufw", "firewalld"),
+        {
+            "nat": ("topologies/test_mesh.py", "topologies/test_paths.py"),
+            "runbooks": ("topologies/test_*_page.py", "topologies/test_firewalls.py"),
         },
     ),
-    "durability": Suite(
-        "PostgreSQL loses no commit in 23 shuffled operations; SEED=2 selects another sequence",
-        # On a busy machine, the test takes longer than the limit at which pytest normally exits.
-        command=(*PYTEST, "-s", "-o", "faulthandler_timeout=0"),
-        paths=("durability",),
-        environment={"SKEP_TEST_DURABILITY": SEED},
-        needs_root=True,
-        packages={
-            **_DOCKERD,
-            "pg_lsclusters": "postgresql",
-            "docker-compose": "docker-compose",
-            "restic": "restic",
-            "rsync": "rsync",
-        },
-    ),
-    "kernel": Suite(
-        "published ports on Debian's kernel, in an emulated machine",
-        command=("deploy/test-kernel",),
-        paths=(
+    "kernel": Part(
+        ("deploy/test-kernel",),
+        (
             "unit/netproxy/kernel/test_fastpath_programs.py",
             "unit/netproxy/kernel/test_ingress_promises.py",
         ),
-        needs_root=True,
         architecture="x86_64",
     ),
-    "client": Suite(
-        'the docker CLI, Ansible, Traefik and other clients; ARGS="--against swarm" uses Swarm',
-        command=(*PYTEST, "--against", "skep"),
-        paths=("clients",),
-        needs_root=True,
-        packages=_DOCKERD,
+    "long-relay": _test_data_plane("-m", "not containers"),
+    "long-containers": _test_data_plane("-m", "containers", "-k", "not kernel"),
+    "long-kernel": _test_data_plane("-m", "containers", "-k", "kernel"),
+    **_split(
+        "backups",
+        _with_docker("backups", "restic", "rsync", "sshd"),
+        {"remedies": ("backups/test_remedies_*.py", "backups/test_m*.py")},
     ),
-    "swarm": Suite(
-        "compares the Docker Engine API responses of Swarm and Skep",
-        command=(*_WITH_PACKAGES, "--or-installed", *_DOCKER, *PYTEST),
-        paths=("swarm",),
+    "durability": Part(
+        _UNLIMITED,
+        ("durability",),
+        environment={"SKEP_TEST_DURABILITY": SEED},
+        tools=("dockerd", "pg_lsclusters", "docker-compose", "restic", "rsync"),
+    ),
+    **_split(
+        "recipes",
+        _with_docker("recipes", command=_UNCAPTURED),
+        {"sql-recipes": ("recipes/test_galera.py", "recipes/test_postgres.py")},
+    ),
+    **_split(
+        "traffic",
+        Part(PYTEST, ("traffic",), tools=("dockerd", "javac", "curl", "tini")),
+        {"canaries": ("traffic/test_canary*.py",)},
+    ),
+    "order": Part(
+        _UNCAPTURED, ("order",), environment={"SKEP_TEST_ORDER": "process"}, needs_root=False
+    ),
+    "order-docker": Part(
+        _UNCAPTURED, ("order",), environment={"SKEP_TEST_ORDER": "docker"}, tools=("dockerd",)
+    ),
+    "gitops": _with_docker("gitops", "docker-registry", "git", "restic"),
+    **_split(
+        "features",
+        _with_docker("compose", "wireguard-go", "wg", command=_UNCAPTURED),
+        {"applications": ("compose/test_*applications.py",)},
+    ),
+    "tools": Part((*PYTEST, "--against", "skep"), ("clients",), tools=("dockerd",)),
+    "swarm": Part(
+        (*_WITH_PACKAGES, "--or-installed", *_DOCKER, *PYTEST),
+        ("swarm",),
         environment={"SKEP_TEST_SWARM": "1"},
-        needs_root=True,
     ),
-    "order": Suite(
-        "stacks with dependencies between services, as processes",
-        command=(*PYTEST, "-s"),
-        paths=("order",),
-        environment={"SKEP_TEST_ORDER": "process"},
+    "browser": Part(
+        (*PYTEST, "--browser"),
+        ("browser",),
+        tools=("chromedriver", "img2webp", "restic"),
+        needs_root=False,
     ),
-    "order-docker": Suite(
-        "stacks with dependencies between services, as containers",
-        command=(*PYTEST, "-s"),
-        paths=("order",),
-        environment={"SKEP_TEST_ORDER": "docker"},
-        needs_root=True,
-        packages=_DOCKERD,
+    "checks": Part(
+        PYTEST,
+        ("unit", "trace", "sim", "test_*.py", "pages/test_complete.py", "e2e/test_quick_start.py"),
+        containing=_READS_DOCUMENTATION,
+        needs_root=False,
     ),
-    "ui": Suite(
-        "the web UI in Chromium; also records the README's animation",
-        command=(*PYTEST, "--browser"),
-        paths=("browser",),
-        packages={**_CHROMIUM, "img2webp": "webp", "restic": "restic"},
+    "site": Part((*PYTEST, "--site"), ("site",), targets=("site",), tools=("chromedriver",)),
+    **_split(
+        "pages",
+        Part((*PYTEST, "--pages"), ("pages",), targets=("package",), tools=(*_NSPAWN, "pebble")),
+        {"tutorial": ("pages/test_tutorial.py",)},
     ),
-    "docs": Suite(
-        "the documentation's commands on five Debian machines, and the site's search",
-        command=(*PYTEST, "--site", "--pages"),
-        paths=("site", "pages"),
-        targets=("site", "package"),
-        needs_root=True,
-        packages={**_CHROMIUM, **_NSPAWN, "pebble": "pebble"},
-    ),
-    "small-server": Suite(
-        "ten releases of the tutorial's application within 1 GB, and nodes that run out of memory",
-        command=(*PYTEST, "-s"),
-        paths=("smallserver",),
+    "install": Part((PYTHON, "deploy/package/check.py"), targets=("package",)),
+    "release": Part((*_UNCAPTURED, "--releases"), ("release",), tools=_NSPAWN),
+    "small-server": Part(
+        _UNCAPTURED,
+        ("smallserver",),
         environment={"SKEP_TEST_SMALL_SERVER": "1"},
         targets=("package",),
-        needs_root=True,
-        packages={**_NSPAWN, "pebble": "pebble"},
+        tools=(*_NSPAWN, "pebble"),
     ),
-    "package": Suite(
-        "installs, upgrades and removes the packages with Python 3.11, 3.12 and 3.13",
-        command=(PYTHON, "deploy/package/check.py"),
-        targets=("package",),
-        needs_root=True,
-    ),
-    "release": Suite(
-        "installs this release, upgrades to it under load, and checks that it is reproducible",
-        command=(*PYTEST, "-s", "--releases"),
-        paths=("release",),
-        needs_root=True,
-        packages=_NSPAWN,
-    ),
-    "sim-long": Suite(
-        'the simulator with new seeds; ARGS="--minutes 60" sets the duration',
-        command=(PYTHON, "-m", "tests.sim.long"),
-    ),
-    "fuzz-long": Suite(
-        "the property tests with many new examples",
-        command=PYTEST,
-        paths=("unit",),
-        environment={"SKEP_FUZZ": "long"},
-    ),
-    "load-long": Suite(
-        "updates and drains under load, 50 rounds of killed managers, and hostile connections",
-        command=(*PYTEST, "-s"),
-        paths=(
+    "load": Part(
+        _UNCAPTURED,
+        (
             "e2e/test_no_lost_request.py",
             "e2e/test_ingress.py",
             "e2e/test_database.py",
@@ -301,44 +257,89 @@ SUITES: Mapping[str, Suite] = {
             "e2e/test_images.py",
         ),
         environment={"SKEP_LONG": "1"},
+        needs_root=False,
     ),
-    "net-long": Suite(
-        "networks on all data planes: 200 changes under load, 20 idle minutes, 1 GiB",
-        command=(*PYTEST, "-s"),
-        paths=("e2e/test_networks*.py", "e2e/test_tutorial_*.py"),
-        environment={"SKEP_NET_LONG": "1"},
-    ),
+    "fuzz": _fuzz("unit", "unit/manager", "unit/netproxy"),
+    "fuzz-manager": _fuzz("unit/manager"),
+    # This also repeats the other tests of netproxy on asyncio's default event loop.
+    "fuzz-netproxy": _fuzz("unit/netproxy", containing=""),
 }
 
-ALIASES: Mapping[str, tuple[str, ...]] = {
-    "ci": (
-        "fast",
-        "integration",
-        "sim",
-        "e2e",
-        "benchmarks",
-        "backups-smoke",
-        "recipes-smoke",
-        "mesh-smoke",
-        "cluster-smoke",
+SUITES: Mapping[str, Suite] = {
+    DEFAULT: Suite("anything: unit tests, traces, a short simulation and a deploy", _FAST_GROUPS),
+    "simulator": Suite(
+        "the manager's logic, Raft, or anything that must survive a crash",
+        ("short_sim", "storms", "raft", "seeds", *_ABLATIONS, "tables"),
     ),
-    "all": tuple(name for name in SUITES if not name.endswith("-smoke")),
+    "cluster": Suite(
+        "the daemons, joining, or the node image",
+        ("clusters", "machines", "shared", "faults"),
+    ),
+    "engines": Suite(
+        "the worker, or its use of Docker and Podman",
+        ("worker", "engine", "docker", "podman", "interop"),
+    ),
+    "network": Suite(
+        "netproxy, DNS, published ports or the mesh",
+        (
+            *("netproxy", "relay", "containers", "mesh"),
+            *("topologies", "nat", "kernel", "long-relay", "long-containers", "long-kernel"),
+        ),
+    ),
+    "storage": Suite(
+        "volumes, backups, moves or clustered databases",
+        ("backup", "etcd", "backups", "remedies", "durability", "recipes", "sql-recipes"),
+    ),
+    "rollouts": Suite(
+        "updates, start order, canaries, scaling, the router or deploys from Git",
+        ("order", "order-docker", "traffic", "canaries", "gitops"),
+    ),
+    "compose": Suite("stack files, builds or mounts", ("features", "applications")),
+    "clients": Suite("the Docker Engine API or the gRPC API", ("tools", "swarm")),
+    "ui": Suite("the web UI", ("browser",)),
+    DOCS: Suite("the documentation", ("checks", "site", "pages", "tutorial", "runbooks")),
+    "package": Suite("packaging, installation or upgrades", ("install", "release", "small-server")),
+    "benchmarks": Suite("the benchmarks", ("benches",)),
+    "soak": Suite(
+        "code that fails only under sustained load or with rare input",
+        ("load", "fuzz", "fuzz-manager", "fuzz-netproxy"),
+    ),
+    "ci": Suite("anything, before you submit it; .ci/run runs this suite", (*_GROUPS, "smoke")),
 }
-"""Names for several suites. They skip the suites that this machine cannot run."""
 
 
-def select(names: Sequence[str]) -> dict[str, Suite]:
-    """Return the suites with these names or aliases. Raises KeyError for an unknown name."""
-    return {member: SUITES[member] for name in names for member in ALIASES.get(name, (name,))}
+def select(name: str) -> Sequence[str]:
+    """Return the names of the parts that `SUITE`, `SUITE/PART` or `all` selects.
+
+    Raises:
+        LookupError: The suite or the part does not exist.
+    """
+    if name == ALL:
+        return [*PARTS]
+    suite, _, part = name.partition("/")
+    if suite not in SUITES:
+        raise LookupError(f"unknown suite {suite!r}; choose from {', '.join(SUITES)} or {ALL}")
+    parts = SUITES[suite].parts
+    if part and part not in parts:
+        raise LookupError(f"suite {suite!r} has no part {part!r}; choose from {', '.join(parts)}")
+    return [part] if part else parts
+
+
+def qualify(part: str) -> str:
+    """Return a name that selects only this part, such as `engines/podman`."""
+    return next((f"{name}/{part}" for name, suite in SUITES.items() if part in suite.parts), part)
 
 
 def main() -> None:
-    """List the suites."""
-    print('\nSuites for make test SUITE="name ..." (* requires root):')
+    """List the suites and their parts."""
+    print(
+        '\nSuites for make test SUITE="suite suite/part ...", by what you changed (* needs root):'
+    )
     for name, suite in SUITES.items():
-        print(f"  {name + '*' * suite.needs_root:15} {suite.description}")
-    print(f"  {'ci':15} what .ci/run runs: {', '.join(ALIASES['ci'])}")
-    print(f"  {'all':15} what make release runs: every suite that this machine can run")
+        parts = " ".join(part + "*" * PARTS[part].needs_root for part in suite.parts)
+        print(f"  {name:11} {suite.description}")
+        print(textwrap.indent(textwrap.fill(parts, 84, break_on_hyphens=False), " " * 16))
+    print(f"  {ALL:11} every part that has not passed yet; records the results for make release")
 
 
 if __name__ == "__main__":

@@ -28,8 +28,10 @@ sys.path[:0] = [str(ROOT), str(ROOT / "deploy/image")]
 import wheels  # noqa: E402
 
 from skep import __version__  # noqa: E402
+from tests.record import Record  # noqa: E402
 
 SUMS = "SHA256SUMS"
+NOTES = "RELEASE-NOTES.md"
 # The public key that users install on their machines.
 KEY = "skep.asc"
 # Matches artifact names that include a version, which would need updating for every release.
@@ -102,6 +104,13 @@ def build(directory: Path, archs: list[str]) -> None:
         wheels.add_license(target / wheels.LICENSE.name)
 
 
+def format_notes(record: Record, *, trial: bool) -> str:
+    """Return the release notes: this version's section of CHANGELOG.md, and the test results."""
+    changes = changelog_sections()[__version__].strip()
+    warning = "This is a trial build, which does not require passing tests.\n\n" if trial else ""
+    return f"# Skep {changes}\n\n## Test results\n\n{warning}{record.format_tables()}"
+
+
 def digest(path: Path) -> str:
     """Return the SHA-256 digest of a file."""
     with path.open("rb") as file:
@@ -146,11 +155,13 @@ def sign(directory: Path, key: str) -> None:
 
 
 def main() -> None:
-    """Check, test, build and sign."""
+    """Check the sources and their test record, and then build and sign."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("version")
     parser.add_argument("--key", default="", help="GPG signing key, by ID or email address")
-    parser.add_argument("--trial", action="store_true", help="skip the tests; --key is optional")
+    parser.add_argument(
+        "--trial", action="store_true", help="do not require checks, test results or a key"
+    )
     parser.add_argument(
         "--arch",
         action="append",
@@ -170,17 +181,19 @@ def main() -> None:
         errors.append(
             "KEY= is required: specify the GPG signing key, or use ARGS=--trial for a trial build"
         )
+    record = Record(ROOT)
+    if not args.trial:
+        errors += record.list_problems()
     if errors:
         sys.exit("\n".join(f"release: {error}" for error in errors))
     if not args.trial:
-        make("check", "test", "SUITE=all")
-        # The ui suite re-records this file, but a release must contain the committed version.
-        git("checkout", "--", "docs/images/ui.webp")
+        make("check")
     epoch = os.environ.setdefault("SOURCE_DATE_EPOCH", git("log", "-1", "--format=%ct").strip())
     directory = (args.directory or ROOT / "dist" / args.version).resolve()
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     build(directory, args.arch or [])
+    (directory / NOTES).write_text(format_notes(record, trial=args.trial))
     index(directory, int(epoch))
     add_sums(directory)
     if args.key:

@@ -1,4 +1,4 @@
-"""Fixtures for `make test SUITE=backups`."""
+"""Fixtures for `make test SUITE=storage`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Tests of real Docker API clients against Skep or Docker Swarm, and of a Node.js gRPC client.
 
-These tests run only when `--against` selects a server, as `make test SUITE=client` does.
+These tests run only when `--against` selects a server, as `make test SUITE=clients/tools` does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Fixtures for the containerized cluster that `make test SUITE=cluster` starts."""
+"""Fixtures for the containerized cluster that `make test SUITE=cluster/faults` starts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures for the durability suite: a cluster with databases."""
+"""Fixtures for the durability tests: a cluster with databases."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Smoke tests of the Docker CLI and docker-py against a cluster.
 
-The client suite tests these and all other clients in depth.
+The clients suite tests these and all other clients in depth.
 """
 
 from __future__ import annotations

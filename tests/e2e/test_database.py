@@ -1,6 +1,6 @@
 """The cluster store with real processes: three managers are killed and suspended under load.
 
-The clients' history must always be linearizable. `SKEP_LONG=1` (or the load-long suite) runs fifty
+The clients' history must always be linearizable. `SKEP_LONG=1` (or the soak suite) runs fifty
 rounds.
 """
 

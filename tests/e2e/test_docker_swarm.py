@@ -1,6 +1,6 @@
 """Migrating a real Docker Swarm machine and its services to Skep.
 
-`make test SUITE=docker` runs this test. CI does not, because Swarm is slow.
+`make test SUITE=engines/docker` runs this test. CI does not, because Swarm is slow.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason()),
     pytest.mark.skipif(podman.IS_ENABLED, reason="Podman does not support Swarm mode"),
     pytest.mark.skipif(
-        not os.environ.get("SKEP_TEST_SWARM"), reason="run by 'make test SUITE=docker'"
+        not os.environ.get("SKEP_TEST_SWARM"), reason="run by 'make test SUITE=engines/docker'"
     ),
 ]
 

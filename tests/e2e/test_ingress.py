@@ -1,6 +1,6 @@
 """The ingress router: routing by host name, certificates, and updates without lost requests.
 
-`SKEP_LONG=1` (or `make test SUITE=load-long`) sends at least 10,000 requests.
+`SKEP_LONG=1` (or `make test SUITE=soak/load`) sends at least 10,000 requests.
 """
 
 from __future__ import annotations

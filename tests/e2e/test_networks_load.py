@@ -91,6 +91,7 @@ def test_no_request_fails_during_updates(net: Net) -> None:
     assert report["failed"] == 0, (output, report["failures"])
 
 
+@pytest.mark.timeout(IDLE_S + 600)
 def test_idle_connections_stay_open(net: Net) -> None:
     idle = net.idle
     assert idle is not None

@@ -1,7 +1,7 @@
 """Updates, drained nodes and killed leaders lose no requests.
 
 Each request uses a new connection to the published port of one of the nodes, and is not retried.
-`SKEP_LONG=1` (or `make test SUITE=load-long`) sends at least 10,000 requests in each case.
+`SKEP_LONG=1` (or `make test SUITE=soak/load`) sends at least 10,000 requests in each case.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.process,
     in_containers,
     # Faster, dedicated tests also cover updates.
-    pytest.mark.skipif(not IS_LONG, reason="slow; run `make test SUITE=net-long`"),
+    pytest.mark.skipif(not IS_LONG, reason="slow; run `make test SUITE=network`"),
 ]
 
 API, WEB, IMAGES = "numbers_numbers-api", "numbers_numbers-web", "gallery_iotd"

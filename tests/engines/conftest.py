@@ -1,4 +1,4 @@
-"""Fixtures for `make test SUITE=engines`: a cluster with a node for each kind of engine."""
+"""Fixtures for `make test SUITE=engines/interop`: a cluster with a node for each kind of engine."""
 
 from __future__ import annotations
 

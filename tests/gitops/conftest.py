@@ -1,4 +1,4 @@
-"""Fixtures for `make test SUITE=gitops`."""
+"""Fixtures for `make test SUITE=rollouts/gitops`."""
 
 from __future__ import annotations
 

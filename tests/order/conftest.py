@@ -1,4 +1,4 @@
-"""Fixtures for `make test SUITE=order`: one local cluster for all cases."""
+"""Fixtures for `make test SUITE=rollouts/order`: one local cluster for all cases."""
 
 from __future__ import annotations
 

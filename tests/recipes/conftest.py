@@ -1,4 +1,4 @@
-"""Fixtures for `make test SUITE=recipes`. Each test module defines a `RECIPE`."""
+"""Fixtures for `make test SUITE=storage`. Each test module defines a `RECIPE`."""
 
 from __future__ import annotations
 

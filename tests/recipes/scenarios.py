@@ -101,7 +101,7 @@ class Scenarios:
 class ScenariosWithPowerCut(Scenarios):
     """The scenarios, followed by the simultaneous loss of all nodes that have members."""
 
-    @pytest.mark.skipif(not IS_FULL_SUITE, reason="runs in `make test SUITE=recipes`")
+    @pytest.mark.skipif(not IS_FULL_SUITE, reason="runs in `make test SUITE=storage`")
     def test_power_cut(self, deployment: Deployment) -> None:
         with deployment.lose(*deployment.nodes):
             deployment.wait_for_status(deployment.nodes[0], "down")

@@ -1,4 +1,4 @@
-"""Fixtures that build releases for `make test SUITE=release`."""
+"""Fixtures that build releases for `make test SUITE=package/release`."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
 """Run the simulator with many more seeds than the test suite uses.
 
 python -m tests.sim.long [--minutes N] [--seed0 N] [--scenario NAME]
-                                                    default: all scenarios, then --ablations,
-                                                    then tests.sim.operations.table
-python -m tests.sim.long --ablations                disable each safeguard and print the first
-                                                    failing seed, where the sim suite starts
+                                                    default: all scenarios
+python -m tests.sim.long --tables                   run every cell of the tables of operations
+                                                    and of storage with groups
+python -m tests.sim.long --ablations [K/N]          disable each safeguard and print the first
+                                                    failing seed, where the fixed tests start
 python -m tests.sim.long --scenario NAME --seed N   replay one seed
 """
 
@@ -250,12 +251,14 @@ def run_for(names: list[str], minutes: float, seed0: int) -> int:
     return len(failures)
 
 
-def run_ablations() -> int:
-    """Run every ablation and print its first failing seed. Return the number not detected."""
+def run_ablations(shard: str) -> int:
+    """Print the first failing seed of each ablation in shard K/N. Return the number undetected."""
     ablations: dict[str, Any] = {
         **importlib.import_module("tests.sim.ablations.database").DATABASE,
         **importlib.import_module("tests.sim.ablations.cluster").ABLATIONS,
     }
+    number, shards = map(int, shard.split("/"))
+    ablations = dict([*ablations.items()][number - 1 :: shards])
     missed = 0
     for name, ablation in ablations.items():
         started_at = time.process_time()
@@ -278,21 +281,27 @@ def main() -> int:
     parser.add_argument("--seed0", type=int, default=None)
     parser.add_argument("--seed", type=int, default=None, help="run only this seed")
     parser.add_argument("--scenario", choices=sorted(SCENARIOS), default=None)
-    parser.add_argument("--ablations", action="store_true", help="run only the ablations")
+    parser.add_argument(
+        "--ablations",
+        nargs="?",
+        const="1/1",
+        metavar="K/N",
+        help="run only the ablations, or a shard",
+    )
+    parser.add_argument("--tables", action="store_true", help="run only the tables")
     parser.add_argument("--trace", action="store_true", help="with --seed, print the full trace")
     args = parser.parse_args()
     logging.basicConfig(level=logging.CRITICAL)
     if args.ablations:
-        return min(run_ablations(), 1)
+        return min(run_ablations(args.ablations), 1)
+    if args.tables:
+        failures = importlib.import_module("tests.sim.operations.table").run_table()
+        failures += importlib.import_module("tests.sim.test_replacements").run_group_table()
+        return int(failures > 0)
     names = [args.scenario] if args.scenario else sorted(SCENARIOS)
     if args.seed is None:
         seed0 = fresh_seed() if args.seed0 is None else args.seed0
-        failures = run_for(names, args.minutes, seed0)
-        if args.scenario is None:
-            failures += run_ablations()
-            failures += importlib.import_module("tests.sim.operations.table").run_table()
-            failures += importlib.import_module("tests.sim.test_replacements").run_group_table()
-        return min(failures, 1)
+        return min(run_for(names, args.minutes, seed0), 1)
     for name in names:
         try:
             report = simulate(name, scenario(name), args.seed, is_full_trace=args.trace)

@@ -1,6 +1,6 @@
 """Whole-cluster simulations under all fault types, and ablations of the cluster's safeguards.
 
-Seeds are fixed, so results depend only on the code. The sim-long suite runs many new seeds.
+Seeds are fixed, so results depend only on the code. The simulator suite runs many new seeds.
 Simulations are spread over two processes. A failure prints the command to replay it.
 """
 
@@ -457,7 +457,7 @@ def test_removed_nodes_are_rejected_and_others_renew(
 
 
 # Each ablation repeats its scenario, and all of them do not fit into the time limit of CI. One for
-# each scenario but the slowest shows that the scenario can fail. The sim-long suite runs the rest.
+# each scenario but the slowest shows that the scenario can fail. The simulator suite runs the rest.
 _SLOW_SCENARIOS = (
     "affinity",
     "asymmetric-partitions",

@@ -1,4 +1,4 @@
-"""Configuration of `make test SUITE=small-server`."""
+"""Configuration of `make test SUITE=package/small-server`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Runs a Podman service with private directories in place of dockerd, for Docker API tests.
 
-Used by `make test SUITE=podman`; see `Dockerd`.
+Used by `make test SUITE=engines/podman`; see `Dockerd`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ import pytest
 
 from skep.localcluster.namespaces import HOST_NUMBER
 
-# `make test SUITE=podman` sets this variable to "podman".
+# `make test SUITE=engines/podman` sets this variable to "podman".
 IS_ENABLED = os.environ.get("SKEP_TEST_ENGINE") == "podman"
 needs_dockerd = pytest.mark.skipif(
     IS_ENABLED,
     reason="unlike dockerd, Podman does not stop or lose containers when its service exits",
 )
-needs_podman = pytest.mark.skipif(not IS_ENABLED, reason="requires Podman: make test SUITE=podman")
+needs_podman = pytest.mark.skipif(
+    not IS_ENABLED, reason="requires Podman: make test SUITE=engines/podman"
+)
 PROGRAMS = ("podman", "conmon", "runc", "catatonit", "busybox")
 
 

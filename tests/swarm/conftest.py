@@ -1,4 +1,4 @@
-"""Fixtures for the swarm suite: single-node Swarm and Skep clusters with separate engines."""
+"""Fixtures for `clients/swarm`: single-node Swarm and Skep clusters with separate engines."""
 
 from __future__ import annotations
 

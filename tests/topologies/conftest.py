@@ -1,4 +1,4 @@
-"""Fixtures for `make test SUITE=topologies`."""
+"""Fixtures for `make test SUITE=network`."""
 
 from __future__ import annotations
 

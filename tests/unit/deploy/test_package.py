@@ -1,6 +1,6 @@
 """Tests for the package's files other than Skep's modules.
 
-`make test SUITE=package` installs the complete package.
+`make test SUITE=package/install` installs the complete package.
 """
 
 from __future__ import annotations

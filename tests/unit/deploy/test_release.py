@@ -11,6 +11,7 @@ from types import ModuleType
 import pytest
 
 from skep import __version__
+from tests import record
 
 ROOT = Path(__file__).resolve().parents[3]
 EPOCH = 1_800_000_000
@@ -47,6 +48,19 @@ def test_only_the_current_version_can_be_released(release: ModuleType) -> None:
         f"skep/__init__.py has version {__version__}, not 9.9.9",
         "CHANGELOG.md is missing a '## 9.9.9' section that lists the changes",
     ]
+
+
+def test_sources_without_a_test_record_are_rejected_before_anything_is_built(
+    release: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(record, "RECORD", "tests/no-record.json")
+    monkeypatch.setattr(release, "make", lambda *targets: pytest.fail("the release started"))
+    monkeypatch.setattr("sys.argv", ["build.py", __version__, "--key", "ID"])
+    with pytest.raises(SystemExit, match=r"missing tests: .* engines/podman .*\n.*SUITE=all"):
+        release.main()
+    notes = release.format_notes(record.Record(), trial=True)
+    assert notes.startswith(f"# Skep {__version__}\n")
+    assert "| engines/podman | missing |" in notes
 
 
 def test_license_is_copied_if_it_exists(

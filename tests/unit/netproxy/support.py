@@ -72,7 +72,7 @@ BOTH_LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "uvloop": uvloop.new_event_loop,
 }
 # netproxy runs on uvloop. By default only the relayed TCP tests cover `--loop asyncio`; `make test
-# SUITE=fuzz-long` covers it everywhere else.
+# SUITE=soak` covers it everywhere else.
 LOOPS = tuple(BOTH_LOOPS) if os.environ.get("SKEP_FUZZ") == "long" else ("uvloop",)
 
 _numbers = itertools.count(1)

@@ -22,7 +22,7 @@ from tests.support.members import members
 from tests.unit.manager.database.raft.support import FakeEnv, SlowDisk, settle
 
 SETTINGS = Settings(segment_bytes=1_000)
-# Each byte gets one mask, and its neighbors get others. `make test SUITE=fuzz-long` tries all.
+# Each byte gets one mask, and its neighbors get others. `make test SUITE=soak` tries all.
 MASKS = (0x01, 0x10, 0x80, 0xFF, 0x02)
 IS_LONG = os.environ.get("SKEP_FUZZ") == "long"
 

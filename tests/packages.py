@@ -1,0 +1,79 @@
+"""The Debian packages that tests need. `python3 -m tests.packages` installs the `COMMON` tools.
+
+This module only imports the standard library, so that `.ci/run` can use it before `.venv` exists.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path
+
+APT_INSTALL = Path(__file__).resolve().parent.parent / "deploy/apt-install"
+_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
+
+COMMON = (
+    *("dockerd", "docker-compose", "debootstrap", "ip", "nft"),
+    *("busybox", "tini"),  # Test images are built from them.
+    "wireguard-go",  # Encrypts networks on kernels without WireGuard.
+    "strace",  # Verifies that managers sync before they respond.
+    *("pebble", "glusterd", "restic", "rsync"),  # Certificates, shared volumes, backups and moves.
+    *("wrk", "iperf3", "nginx", "wg"),  # Benchmarks.
+    _KEYRING,  # Verifies the packages of other Debian releases.
+)
+"""Tools for every suite but `fast`. A test that needs a missing tool is skipped."""
+OPTIONAL = ("cc", "dnsmasq", "git", "gpg", "musl-gcc", "npm", "systemd-analyze")
+"""Tools that only a few tests need. To keep CI short, only a recording run installs them."""
+
+# The packages of the tools that have a different name.
+_PACKAGES = {
+    _KEYRING: "debian-archive-keyring",
+    "busybox": "busybox-static",
+    "cc": "gcc libc6-dev",
+    "chromedriver": "chromium chromium-driver",
+    "dnsmasq": "dnsmasq-base",
+    "dockerd": "docker.io",
+    "glusterd": "glusterfs-server",
+    "gpg": "gnupg",
+    "img2webp": "webp",
+    "ip": "iproute2",
+    "javac": "default-jdk-headless",
+    "musl-gcc": "musl-tools",
+    "nft": "nftables",
+    "nginx": "nginx-light",
+    "pg_lsclusters": "postgresql",
+    "sshd": "openssh-server",
+    "systemd-analyze": "systemd",
+    "systemd-nspawn": "systemd-container",
+    "wg": "wireguard-tools",
+}
+
+
+def is_root_on_debian() -> bool:
+    """Return whether this process can install packages."""
+    return os.geteuid() == 0 and shutil.which("apt-get") is not None
+
+
+def list_missing(tools: Iterable[str]) -> list[str]:
+    """Return the packages of the missing tools. A tool is an executable or an absolute path."""
+    missing = (tool for tool in tools if not shutil.which(tool, os.F_OK))
+    return [package for tool in missing for package in _PACKAGES.get(tool, tool).split()]
+
+
+def install(tools: Iterable[str]) -> None:
+    """Install the missing tools that this machine can install."""
+    packages = list_missing(tools)
+    if not packages or not is_root_on_debian():
+        return
+    print(f"== installing {' '.join(packages)}", flush=True)
+    if subprocess.call((APT_INSTALL, *packages)):
+        # One unavailable package must not prevent the installation of the rest.
+        for package in packages:
+            if subprocess.call((APT_INSTALL, package)):
+                print(f"failed to install {package}; the tests that need it will not run")
+
+
+if __name__ == "__main__":
+    install(COMMON)
