@@ -73,7 +73,9 @@ LEFT_OUT = {
     ("data-plane.md", "*"): KERNEL,
     ("mesh.md", "*"): "requires NATs and VPNs: `make test SUITE=network` uses these flags",
     ("deploy-from-git.md", "*"): f"requires a Git server: {GITOPS}",
-    ("secrets.md", "*"): f"requires sops or a password manager: {GITOPS}",
+    ("secrets.md", "file 2"): EXAMPLE,
+    ("secrets.md", "sops *"): f"requires sops: {GITOPS}",
+    ("secrets.md", "skep deploy"): f"requires sops: {GITOPS}",
     ("image-updates.md", "*"): f"requires tags that move: {GITOPS}",
     ("migrate-from-swarm.md", "*"): SWARM,
 }

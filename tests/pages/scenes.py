@@ -65,13 +65,14 @@ ONE_MACHINE = {
         first=CONTAINERS, files={"compose.yaml": SHOP}, codes={"skep plan": 8}
     ),
     "stack-files.md": Scene(
-        first=f"{CONTAINERS}export TLS_KEY=secret\nskep network create front",
-        files={
-            "password.txt": "not so secret",
-            "site.conf": "server { listen 80; location / { return 200 site; } }",
-        },
+        first=f"{CONTAINERS}skep network create front",
+        files={"password.txt": "not so secret"},
         names={"update NODE": "update w1"},
         has_independent_stacks=True,
+    ),
+    "secrets.md": Scene(
+        first=f"{CONTAINERS}export TLS_KEY=secret",
+        files={"site.conf": "server { listen 80; location / { return 200 site; } }"},
     ),
     "updates-and-rollbacks.md": Scene(
         first=CONTAINERS,
@@ -206,7 +207,6 @@ ONE_MACHINE = {
             "prod.yaml": "services: {web: {environment: {STAGE: production}}}",
         },
     ),
-    "update-settings.md": Scene(first=PROCESSES),
     "recipes.md": Scene(
         first=f"""{CONTAINERS}
             openssl rand -hex 16 >password.txt

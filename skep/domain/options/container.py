@@ -8,7 +8,7 @@ To add an option:
 - Options are admin-only by default. Call `allow_deployers` only if no value can harm the node or
   other tasks, or pass a function that detects unsafe values. Docker's defaults are the baseline.
 - Put cross-field validation in `skep.domain.checks.container`.
-- Document the key in docs/guides/stack-files.md and remove it from the rejected keys in
+- Document the key in docs/reference/stack-file-keys.md and remove it from the rejected keys in
   `skep.stackfile.keys`.
 """
 

@@ -5,7 +5,7 @@ To add an option:
 - Add a row here and a field at the end of a struct in `skep.domain.spec.service`, then run `make
   api` to update the API description.
 - Put cross-field validation in `skep.domain.checks.service`.
-- Document the key in docs/guides/stack-files.md and remove it from the rejected keys in
+- Document the key in docs/reference/stack-file-keys.md and remove it from the rejected keys in
   `skep.stackfile.keys`.
 
 Container-only options are in `skep.domain.options.container`, which also explains who may use an
