@@ -262,7 +262,7 @@ def task_pid() -> str:
 
 
 def check_processes(machine: Machine) -> None:
-    """Start every kind of resident process, and compare them with docs/concepts/security.md."""
+    """Start every kind of resident process, and compare them with their documented privileges."""
     shutil.copy2(find_traefik(), machine.root / "usr/local/bin/traefik")
     server = process_table.SERVER_COMMAND
     (machine.root / server[1][1:]).write_text(process_table.SERVER)

@@ -1,4 +1,4 @@
-"""The user and group IDs of Skep's unprivileged processes on a node; see docs/concepts/security.md.
+"""The user and group IDs of unprivileged processes; see docs/contributing/process-privileges.md.
 
 Debian reserves 65000 to 65533 and never assigns them, so these need no account. They are below
 65536 because system containers often map no higher IDs. Each kind of process has a separate ID, so

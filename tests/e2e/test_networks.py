@@ -211,7 +211,7 @@ def test_documented_command_joins_task_network(net: Net) -> None:
     echo, at_home = net.start(net.spec("echo", on=[front]), net.spec("home", on=[front], node="w1"))
     (task,) = net.sdk.tasks.list(service=at_home)
     (vip,) = net.agent(front).names(echo)
-    text = " ".join((ROOT / "docs/concepts/data-plane.md").read_text().split())
+    text = " ".join((ROOT / "docs/contributing/data-plane.md").read_text().split())
     match = re.search(r"`sh -c '(echo \$\$ > [^`]*) curl [^`]*'`", text)
     assert match is not None
     script = match[1].replace("/N/", f"/{task.node_id}/").replace("/T", f"/{task.id}")

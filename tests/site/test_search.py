@@ -46,7 +46,7 @@ QUESTIONS = {
     "my worker is at home behind a router, can it join": "mesh#",
     "can I use tailscale between nodes": "mesh#use-your-own-vpn",
     "does ufw block published ports": "firewalls#which-chains",
-    "half of my requests time out": "data-path-health#find-the-cause",
+    "half of my requests time out": "request-path#find-the-cause",
     "rasberry support": "requirements#arm",
 }
 LIST_RESULTS_SCRIPT = """return [...document.querySelectorAll("#search-results li > a")]

@@ -1,4 +1,4 @@
-"""Compares the table of resident processes in docs/concepts/security.md with a running node."""
+"""Compares the resident processes in docs/contributing/process-privileges.md with a node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from tests.support.privileges import CAPABILITIES, Privileges, read_privileges
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/concepts/security.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/contributing/process-privileges.md"
 HEADER = "| Process | Command contains | User | Capabilities | `no_new_privs` | Runs |"
 # A server for the router and the probes. It responds only while it can resolve its own name.
 SERVER = """\

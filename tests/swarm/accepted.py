@@ -1,4 +1,4 @@
-"""Parses the table of accepted differences in docs/guides/docker-api.md.
+"""Parses the table of accepted differences in docs/contributing/docker-api-responses.md.
 
 Each row has requests, response fields, and a reason. A field also covers all fields nested in it.
 """
@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-PAGE = Path(__file__).parents[2] / "docs/guides/docker-api.md"
+PAGE = Path(__file__).parents[2] / "docs/contributing/docker-api-responses.md"
 HEADING = "| Request | Response field | Reason |"
 ANY = "Any"
 _CODE = re.compile(r"`([^`]+)`")

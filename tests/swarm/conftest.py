@@ -52,5 +52,5 @@ def both(
         if not matching and (difference.is_rejection or not comparison.is_older):
             unexpected.append(str(difference))
     assert not unexpected, "\n".join(
-        ("differences not listed in docs/guides/docker-api.md:", *unexpected)
+        ("differences not listed in docs/contributing/docker-api-responses.md:", *unexpected)
     )

@@ -17,4 +17,6 @@ def test_accepted_differences_still_occur(
     if request.session.testsfailed or request.config.option.keyword or ServerPair(*pair).is_older:
         pytest.skip("requires a full, passing run against a current engine")
     obsolete = [row.line for row, seen in rows.items() if not seen]
-    assert not obsolete, "\n".join(("remove from docs/guides/docker-api.md:", *obsolete))
+    assert not obsolete, "\n".join(
+        ("remove from docs/contributing/docker-api-responses.md:", *obsolete)
+    )

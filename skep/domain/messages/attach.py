@@ -163,7 +163,7 @@ class GetAttributesRequest(Struct, frozen=True, kw_only=True):
 
 
 class GetAttributesResponse(Struct, frozen=True, kw_only=True):
-    """Network attributes for the node's description, by name. See docs/concepts/data-plane.md."""
+    """The node's network attributes, by name. See docs/contributing/data-plane.md."""
 
     attributes: Pairs = ()
 

@@ -205,7 +205,7 @@ def test_killing_a_tool_kills_everything_that_it_has_started(tmp_path: Path) -> 
 
 def read_table() -> dict[str, tuple[Privileges, str, str]]:
     """Return the privileges and the access to the volume and the network of each action."""
-    page = (Path(__file__).parents[3] / "docs/concepts/security.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/contributing/process-privileges.md").read_text()
     rows = re.findall(r"^\| (?:restic|rsync|tar) \| (.+) \|$", page, re.MULTILINE)
     table = {}
     for action, user, names, volume, network in (row.split(" | ") for row in rows):

@@ -1,4 +1,4 @@
-"""Tests for the table of accepted differences in docs/guides/docker-api.md."""
+"""Tests for the table of accepted differences in docs/contributing/docker-api-responses.md."""
 
 from __future__ import annotations
 
