@@ -150,7 +150,6 @@ ONE_MACHINE = {
         },
         last="tar -xOf skep-*.tar.gz --wildcards '*logs/*manager*' | grep -q leadership",
     ),
-    "operations.md": Scene(first=PROCESSES),
     "managers.md": Scene(
         first="""
             skep local up --managers 5 --workers 1

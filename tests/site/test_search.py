@@ -27,7 +27,7 @@ QUESTIONS = {
     "where is my database data kept if the container moves to another server": "data-safety",
     "how to pass passwords to a container without putting them in the compose file": "secrets",
     "change nginx config file without rebuilding the image": "secrets",
-    "run a service only on certain machines": "operations",
+    "run a service only on certain machines": "placement",
     "limit memory and cpu": "stack-files",
     "give a coworker read-only access": "users-and-roles",
     "backup and restore the whole cluster": "managers",
