@@ -15,9 +15,10 @@ from tests.compose.cluster import create_cluster
 from tests.compose.corpus import applications, standins
 from tests.compose.corpus.applications import SOURCES, Application, load_applications, prepare
 from tests.compose.corpus.trials import Outcome, run_trials
+from tests.support.conformance import requires_stacks
 
 pytestmark = [
-    pytest.mark.skipif(not SOURCES.is_dir(), reason=f"no Compose files in {SOURCES}"),
+    requires_stacks(SOURCES.name),
     # The first test can wait for all of the trials.
     pytest.mark.timeout(2400),
 ]

@@ -6,20 +6,17 @@ virtual time (`tests/trace/test_order_cases.py`).
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from skep.cli.errors import Exit
 from skep.domain.spec.service import DOCKER
 from skep.stackfile import ParsedStack, ReadOptions, StackText, read
-from tests.support.shared import shared
+from tests.support.conformance import load_cases
 
 NAME = "s"
 MAX_POLLS = 120
-PATH = shared("reference") / "order-cases.jsonl"
-LINES = PATH.read_text("utf-8").splitlines() if PATH.is_file() else []
-CASES = {case["id"]: case for case in map(json.loads, LINES)}
+CASES = {case["id"]: case for case in load_cases("start-order")}
 
 
 class Deployer(Protocol):

@@ -9,14 +9,12 @@ import pytest
 
 from skep.domain.spec.service import DOCKER
 from tests.order.conftest import ENGINE
-from tests.order.plays import CASES, NAME, PATH, PLAYS
+from tests.order.plays import CASES, NAME, PLAYS
 from tests.order.processes import Processes
 from tests.support.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.skipif(not CASES, reason=f"{PATH} is missing")
 
-
-@pytest.mark.parametrize("name", CASES or [""])
+@pytest.mark.parametrize("name", CASES)
 def test_case(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     files = CASES[name]["files"]
     if ENGINE == DOCKER and re.search("post_start|pre_stop", files["compose.yaml"]):

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.order.plays import CASES, PATH, PLAYS
+from tests.order.plays import CASES, PLAYS
 from tests.trace.support.operator import Operator
 
-pytestmark = pytest.mark.skipif(not CASES, reason=f"{PATH} is missing")
 
-
-@pytest.mark.parametrize("name", CASES or [""])
+@pytest.mark.parametrize("name", CASES)
 def test_case(name: str) -> None:
     PLAYS[name](Operator(CASES[name]["files"]))

@@ -16,9 +16,9 @@ from typing import Any
 
 from skep.domain.groups import owner_in
 from tests.compose.cluster import SKEP, Cluster, Project
-from tests.support.shared import shared
+from tests.support.conformance import STACKS
 
-SOURCES = shared("stacks") / "selfhosted"
+SOURCES = STACKS / "selfhosted"
 COMPOSE = os.environ.get("DOCKER_COMPOSE") or shutil.which("docker-compose") or ""
 # Every stand-in listens on this port, which no file declares. Compose allows any port.
 PROBE_PORT = 7999

@@ -17,7 +17,7 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.stackfile import ReadOptions, StackText, decode, read
-from tests.support.shared import shared
+from tests.support.conformance import STACKS, requires_stacks
 
 R, S = "traefik.http.routers", "traefik.http.services"
 
@@ -162,7 +162,6 @@ def test_host_network_service_has_no_routing() -> None:
 
 
 # Real-world stack files, with the ports and hosts that their labels route to.
-STACKS = shared("stacks")
 REAL = {
     "swarm/dockerswarm.rocks__docs__portainer.yml": {"portainer": ((9000,), ("x.org",))},
     "swarm/dogvscat__stack-menu.yml": {"menu": ((80,), ("dogvs.cat", "www.dogvs.cat"))},
@@ -175,7 +174,7 @@ REAL = {
 }
 
 
-@pytest.mark.skipif(not STACKS.is_dir(), reason=f"no real-world stack files in {STACKS}")
+@requires_stacks("swarm")
 @pytest.mark.parametrize("name", REAL)
 def test_labels_of_real_stack_files(name: str) -> None:
     names = ("DOMAIN", "USERNAME", "EMAIL", "ADMIN_USER", "ADMIN_PASSWORD", "HASHED_PASSWORD")

@@ -1,10 +1,7 @@
-"""Tests for cron schedules: 119 cases verified against Debian's cron, and its rules for DST
-changes.
-"""
+"""Tests for cron schedules, which follow the rules of Debian's cron for DST changes."""
 
 from __future__ import annotations
 
-import json
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -16,13 +13,11 @@ from hypothesis import strategies as st
 
 from skep.domain.spec.schedules import check_schedule, check_zone, next_run, next_run_ns
 from skep.errors import Rejected
-from tests.support.shared import shared
+from tests.support.conformance import load_cases
 
-CASES = shared("reference/cron-cases.jsonl")
-LINES = CASES.read_text().splitlines() if CASES.is_file() else []
-REFERENCE_CASES: list[dict[str, Any]] = [json.loads(line) for line in LINES]
+REFERENCE_CASES = load_cases("cron")
 DUE = [case for case in REFERENCE_CASES if "runs" in case]
-REJECTED = [case for case in REFERENCE_CASES if "refuse" in case]
+REJECTED = [case for case in REFERENCE_CASES if "runs" not in case]
 
 
 def name_of(case: dict[str, Any]) -> str:
@@ -34,7 +29,6 @@ def validate(cron: str, zone: str) -> None:
     check_zone(zone)
 
 
-@pytest.mark.skipif(not LINES, reason=f"no reference cases in {CASES}")
 def test_all_reference_cases_are_loaded() -> None:
     assert (len(DUE), len(REJECTED)) == (84, 35)
 
@@ -62,9 +56,8 @@ def test_next_runs_match_reference(case: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("case", REJECTED, ids=name_of)
 def test_invalid_reference_case_is_rejected(case: dict[str, Any]) -> None:
-    with pytest.raises(Rejected) as caught:
+    with pytest.raises(Rejected):
         validate(case["cron"], case["zone"])
-    print(f"{case['cron']!r} {case['zone']}: {caught.value}  | {case['refuse']}")
 
 
 @pytest.mark.parametrize(

@@ -20,15 +20,9 @@ from skep.cli.files.stack_loading import Sources, read_stack
 from skep.domain.base import replace
 from skep.domain.spec.service import DOCKER, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
-from tests.support.shared import shared
+from tests.support.conformance import load_cases
 
-CASES_PATH = shared("stacks/readings.jsonl")
-CASES: dict[str, Any] = (
-    {case["id"]: case for case in map(json.loads, CASES_PATH.read_text("utf-8").splitlines())}
-    if CASES_PATH.is_file()
-    else {}
-)
-pytestmark = pytest.mark.skipif(not CASES, reason=f"no conformance cases in {CASES_PATH}")
+CASES = {case["id"]: case for case in load_cases("stack-files")}
 COMPOSE, SWARM = "compose", "stack"
 HOME = "/home/user"
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import json
-import re
 from typing import Any
 
 import pytest
 
 from skep.stackfile import ReadOptions, StackFileError, StackText, read
-from tests.support.shared import shared
+from tests.support.conformance import load_cases
 
-PATH = shared("reference") / "order-cases.jsonl"
-LINES = PATH.read_text("utf-8").splitlines() if PATH.is_file() else []
-CASES = {case["id"]: case for case in map(json.loads, LINES)}
+CASES = {case["id"]: case for case in load_cases("start-order")}
 REJECTED = {
     "g13": "a service that always restarts never completes",
     "g17": "service 'app' depends on undefined service 'db'",
@@ -22,14 +18,12 @@ REJECTED = {
     "g101": "condition must be 'service_started' or 'service_healthy' or 'service_completed_succ",
     "g103": "service 'app' depends on undefined service 'db'",
 }
-pytestmark = pytest.mark.skipif(not CASES, reason=f"{PATH} is missing")
 
 
 def problems(case: dict[str, Any], **environ: str) -> list[str]:
-    """Return the errors in the files that a case's commands refer to."""
+    """Return the errors in a case's stack files."""
     texts = {f"/srv/{name}": text for name, text in case["files"].items()}
-    names = re.findall(r"-f (\S+)", case["commands"][0]) or ["compose.yaml"]
-    files = [StackText(name, case["files"][name]) for name in names]
+    files = [StackText(name, case["files"][name]) for name in case["args"]]
     options = ReadOptions(
         environ, name="s", directory="/srv", open=lambda path: texts[path].encode()
     )

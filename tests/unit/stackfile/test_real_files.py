@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from skep.stackfile import ReadOptions, StackFileError, StackText, decode, errors, read
-from tests.support.shared import shared
+from tests.support.conformance import STACKS, load_cases, requires_stacks
 
-STACKS = shared("stacks")
-FILES = sorted(STACKS.glob("*/*.y*ml")) if STACKS.is_dir() else []
+FILES = [STACKS / entry["file"] for entry in load_cases("third-party-stacks")]
 # Base files, each followed by its override files.
 NUMBERS = "diamol/ch14__exercises__numbers__"
 WHOAMI = "diamol/ch20__exercises__whoami__"
@@ -29,7 +28,7 @@ SETS = [
 # Variables that the files require.
 NAMES = ("DOMAIN", "USERNAME", "EMAIL", "ADMIN_USER", "ADMIN_PASSWORD", "HASHED_PASSWORD")
 VARIABLES = dict.fromkeys(NAMES, "x")
-pytestmark = pytest.mark.skipif(not FILES, reason=f"no real-world stack files in {STACKS}")
+pytestmark = requires_stacks("compose", "diamol", "swarm")
 
 
 def lines_of(*paths: Path) -> dict[str, list[str]]:

@@ -6,7 +6,6 @@ Every posted value is either stored or rejected, and posting a spec back unmodif
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -30,7 +29,7 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from tests.support.shared import shared
+from tests.support.conformance import load_cases
 from tests.unit.domain.options.dockerspecs import (
     DIGEST,
     POSTED,
@@ -42,7 +41,6 @@ from tests.unit.stackfile.files import whole_files
 from tests.unit.stackfile.test_writer import stacks
 from tests.unit.stackfile.test_writer_container import services
 
-REFERENCE = shared("reference")
 SPECS = services() | stacks().map(lambda stack: stack.services[0])
 UNSET = ("interval_ns", "timeout_ns", "start_interval_ns")
 # An API version that predates these keys. Debian's Docker client uses it.
@@ -116,23 +114,12 @@ def test_arbitrary_json_is_parsed_or_rejected(posted: Any) -> None:
     assert lost_paths(posted, stored) == []
 
 
-def _recorded_requests() -> list[Path]:
-    names = ("docker-fixtures/*/*-request.json", "docker-client-exchanges/*.json")
-    return sorted(path for name in names for path in REFERENCE.glob(name))
-
-
-@pytest.mark.skipif(not _recorded_requests(), reason=f"no recorded requests in {REFERENCE}")
 def test_recorded_client_requests_read_back_as_posted() -> None:
-    count = 0
-    for path in _recorded_requests():
-        request = json.loads(path.read_text("utf-8"))
-        request = request.get("request", request)
-        posted = request.get("body")
-        if request.get("method") != "POST" or "TaskTemplate" not in (posted or ()):
-            continue
-        count += 1
-        assert lost_paths(posted, read_back(service_from_docker(posted))) == [], path
-    assert count > 40
+    requests = load_cases("docker-requests")
+    assert len(requests) == 45
+    for request in requests:
+        lost = lost_paths(request["body"], read_back(service_from_docker(request["body"])))
+        assert lost == [], (request["client"], request["action"])
 
 
 # ----------------------------------------------------------------------------- individual settings

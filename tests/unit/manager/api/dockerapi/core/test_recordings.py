@@ -1,12 +1,10 @@
 """Tests that Skep's objects have the same fields as recorded responses from a real Swarm.
 
-The recordings are not part of the repository.
+The recordings retain only the keys and the types of the values.
 """
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,9 +18,9 @@ from skep.manager.api.dockerapi.core.networks import network_object
 from skep.manager.api.dockerapi.core.nodes import node_object
 from skep.manager.api.dockerapi.core.services import service_object, service_status
 from skep.manager.api.dockerapi.core.tasks import task_object
+from tests.support.conformance import load_cases
 from tests.unit.manager.api.dockerapi.core.cluster import FACTS, SmallCluster, as_json, spec
 
-RECORDINGS_DIR = Path(__file__).parents[7] / "shared" / "reference" / "docker-fixtures"
 # Keys that only a daemon with its own containers, images and plugins can report, or that are
 # omitted when empty.
 IGNORED_KEYS = {
@@ -31,11 +29,8 @@ IGNORED_KEYS = {
 }
 
 
-def recorded(name: str, number: int = 2) -> Any:
-    path = RECORDINGS_DIR / name / f"{number:02}-response.json"
-    if not path.exists():
-        pytest.skip(f"no recordings found in {RECORDINGS_DIR}")
-    return json.loads(path.read_text())["body"]
+def recorded(name: str) -> Any:
+    return next(case["body"] for case in load_cases("docker-responses") if case["id"] == name)
 
 
 def missing_keys(theirs: Any, ours: Any, path: str = "") -> list[str]:
@@ -79,8 +74,7 @@ def test_service(cluster: SmallCluster, name: str) -> None:
 
 
 def test_task(cluster: SmallCluster) -> None:
-    tasks = recorded("node-ps-all", 3)
-    theirs = next(task for task in tasks if task["Status"]["PortStatus"])
+    [theirs] = recorded("node-ps-all")
     theirs["Spec"] |= {"ContainerSpec": {"Image": ""}, "Resources": {}, "Placement": {}}
     assert missing_keys(theirs, as_json(task_object(cluster.tables, cluster.task()))) == []
 
@@ -94,7 +88,7 @@ def test_node(cluster: SmallCluster) -> None:
 
 
 def test_network(cluster: SmallCluster) -> None:
-    for theirs in recorded("network-ls")[:3]:
+    for theirs in recorded("network-ls"):
         for row in cluster.tables.all(Network):
             theirs["Options"].pop("encrypted", None)
             theirs["Labels"] = None
