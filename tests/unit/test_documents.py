@@ -1,10 +1,12 @@
-"""Tests that the documentation's links, file paths, commands and stack files are valid."""
+"""Tests the documentation's layout and size, and its links, paths, commands and stack files."""
 
 from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 import tomllib
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -19,8 +21,12 @@ from tests.support.docs import PAGE_PATHS
 
 ROOT = Path(__file__).parents[2]
 TOP_PAGES = ("README.md", "CONTRIBUTING.md", "SECURITY.md")
-DOCUMENTS = sorted([*(ROOT / name for name in TOP_PAGES), *(ROOT / "docs").rglob("*.md")])
+PAGES = sorted((ROOT / "docs").rglob("*.md"))
+DOCUMENTS = sorted([*(ROOT / name for name in TOP_PAGES), *PAGES])
 TOP = "bench|deploy|docs|examples|findings|manager|netproxy|proto|skep|tests|worker"
+USER_DIRECTORIES = ("getting-started", "guides", "concepts", "reference")
+# Counted like `wc -w`. Beyond this, shorten a page before you add to another.
+WORDS_LIMIT = 80_000
 # Other texts that follow the word "skep".
 NOT_COMMANDS = re.compile("manager( file)?|web page|(is a|command is|for|to) .*")
 
@@ -39,6 +45,36 @@ def test_links_resolve(document: Path) -> None:
         if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(f"{path}#{anchor}")
     assert not broken
+
+
+def test_pages_are_in_the_five_directories() -> None:
+    directories = {ROOT / "docs" / name for name in (*USER_DIRECTORIES, "contributing")}
+    assert {page.parent for page in PAGES} == directories
+
+
+def test_page_names_are_unique() -> None:
+    """Tests and the site's search keywords identify a page by its file name."""
+    counts = Counter(["README.md", "index.md", *(page.name for page in PAGES)])
+    assert [name for name, count in counts.items() if count > 1] == []
+
+
+def test_user_pages_stay_within_the_word_limit() -> None:
+    pages = [page for page in PAGES if page.parent.name in USER_DIRECTORIES]
+    assert sum(len(page.read_text().split()) for page in pages) <= WORDS_LIMIT
+
+
+def test_pages_mentioned_in_tracked_files_exist() -> None:
+    """Covers messages, comments, systemd units and the changelog."""
+    pattern = r"\b(docs|doc/skep)/[a-z0-9_/-]+\.md(#[a-z0-9_-]+)?"
+    # The tests of the release record create their own repository, with fictitious pages.
+    command = ("git", "grep", "-IoE", pattern, "--", ":!tests/unit/test_record.py")
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    broken = []
+    for line in sorted(set(result.stdout.splitlines())):
+        path, _, anchor = line.rpartition(":")[2].replace("doc/skep", "docs").partition("#")
+        if not (ROOT / path).is_file() or (anchor and anchor not in anchors(ROOT / path)):
+            broken.append(line)
+    assert broken == []
 
 
 def test_search_keywords_name_existing_headings() -> None:
