@@ -32,6 +32,7 @@ from skep import __version__  # noqa: E402
 from skep.cli.completion.scripts import SCRIPTS  # noqa: E402
 from skep.cli.parser import command_line  # noqa: E402
 from skep.domain.compatibility import OLDEST_RELEASE, EarlierRelease  # noqa: E402
+from tests.support.docs import copy_pages  # noqa: E402
 from tests.support.suite import Unavailable, suite_root, versions  # noqa: E402
 
 # The versions in Debian 12, Ubuntu 24.04 and Debian 13. A package can depend only on a range.
@@ -215,10 +216,11 @@ def fill(tree: Path, directory: Path, arch: str) -> None:
     (tree / "usr/bin").mkdir(parents=True)
     (tree / "usr/bin/skep").symlink_to("/opt/skep/bin/skep")
     shutil.copytree(ROOT / "deploy/systemd", tree / "usr/lib/systemd/system")
-    shutil.copytree(ROOT / "docs", share / "doc/skep")
+    copy_pages(share / "doc/skep")
     for tool in ("prometheus", "grafana"):
         shutil.copytree(ROOT / "deploy" / tool, share / "skep" / tool)
-    shutil.copy(ROOT / "CHANGELOG.md", share / "doc/skep")
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    write(share / "doc/skep/CHANGELOG.md", changelog.replace("](docs/", "]("))
     wheels.add_license(share / "doc/skep/copyright")
     write(share / "bash-completion/completions/skep", SCRIPTS["bash"])
     write(share / "zsh/vendor-completions/_skep", SCRIPTS["zsh"])

@@ -10,7 +10,6 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -25,6 +24,8 @@ import references  # noqa: E402
 import sphinx  # noqa: E402
 from sections import Section, add_urls, read_sections  # noqa: E402
 
+from tests.support.docs import copy_pages  # noqa: E402
+
 REFERENCES = {
     "reference/all-commands.md": references.commands,
     "reference/all-keys.md": references.stack_keys,
@@ -38,29 +39,14 @@ STEMMER = [
     Path(sphinx.__file__).parent / f"search/minified-js/{name}-stemmer.js"
     for name in ("base", "english")
 ]
-_LINK = re.compile(r"\[([^]]*)\]\(\.\./\.\./([^)]*)\)")
 
 
 def write_sources(directory: Path) -> None:
     """Write all Markdown pages, and copy the files outside docs/ that they link to."""
-    shutil.copytree(ROOT / "docs", directory, dirs_exist_ok=True)
+    copy_pages(directory)
     shutil.copy2(ROOT / "deploy/site/index.md", directory)
     for name, render in REFERENCES.items():
         (directory / name).write_text(render())
-    for page in directory.glob("*/*.md"):
-        text = _LINK.sub(lambda link: _copy_linked_file(link, directory), page.read_text())
-        page.write_text(text)
-
-
-def _copy_linked_file(link: re.Match[str], directory: Path) -> str:
-    """Copy a linked file and return a link to the copy, or only the link text for a directory."""
-    text, name = link.groups()
-    if not (ROOT / name).is_file():
-        return text
-    target = directory / "files" / name
-    target.parent.mkdir(parents=True, exist_ok=True)
-    shutil.copy2(ROOT / name, target)
-    return f"[{text}](../files/{name})"
 
 
 def build(target: Path) -> None:

@@ -104,6 +104,17 @@ def test_paths_in_systemd_units_exist(tree: Path) -> None:
             assert os.path.lexists(tree / "".join(path).lstrip("/")), path
 
 
+def test_links_in_documentation_resolve(tree: Path) -> None:
+    directory = tree / "usr/share/doc/skep"
+    targets = {
+        (page.parent / path).resolve()
+        for page in (directory / "CHANGELOG.md", *directory.glob("*/*.md"))
+        for path in re.findall(r"\]\(([\w./-]+)[#)]", page.read_text())
+    }
+    assert any("examples" in target.parts for target in targets)
+    assert [target for target in targets if not target.exists()] == []
+
+
 def test_man_page_and_completions_are_included(tree: Path) -> None:
     share = tree / "usr/share"
     manual = gzip.decompress((share / "man/man1/skep.1.gz").read_bytes()).decode()
