@@ -7,7 +7,6 @@ import os
 import re
 import shlex
 import shutil
-import subprocess
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -17,9 +16,9 @@ from typing import Any
 from skep.domain.groups import owner_in
 from tests.compose.cluster import SKEP, Cluster, Project
 from tests.support.conformance import STACKS
+from tests.support.suite import Unavailable, suite_root
 
 SOURCES = STACKS / "selfhosted"
-COMPOSE = os.environ.get("DOCKER_COMPOSE") or shutil.which("docker-compose") or ""
 # Every stand-in listens on this port, which no file declares. Compose allows any port.
 PROBE_PORT = 7999
 
@@ -169,11 +168,24 @@ def load_applications() -> list[Application]:
     return [Application(name, **entry) for name, entry in entries.items()]
 
 
+def find_compose() -> str:
+    """Return `$DOCKER_COMPOSE` or, by default, download Docker Compose from Debian sid.
+
+    Raises:
+        Unavailable: The package cannot be downloaded.
+    """
+    return os.environ.get("DOCKER_COMPOSE") or str(
+        suite_root("sid", ["docker-compose"]) / "usr/bin/docker-compose"
+    )
+
+
 def unavailable_reason() -> str:
     """Return why Docker Compose cannot read files here, or "" if it can."""
-    if COMPOSE and b"Docker Compose" in subprocess.check_output((COMPOSE, "version")):
-        return ""
-    return "requires Docker Compose 2 or later, as docker-compose or in DOCKER_COMPOSE"
+    try:
+        find_compose()
+    except Unavailable as error:
+        return str(error)
+    return ""
 
 
 def prepare(cluster: Cluster, application: Application, source: Path) -> Stack:
@@ -185,7 +197,7 @@ def prepare(cluster: Cluster, application: Application, source: Path) -> Stack:
     script = f'cd {directory}; skep() {{ {shlex.join(SKEP)} "$@"; }}\n{application.prepare}'
     cluster.client.execute("sh", "-ec", script)
     files = [word for file in application.files for word in ("-f", file)]
-    command = (COMPOSE, "-p", application.name, *files, "config", "--format", "json")
+    command = (find_compose(), "-p", application.name, *files, "config", "--format", "json")
     output = f"/srv/{application.name}.json"
     cluster.client.execute("sh", "-c", f"cd {directory}; {shlex.join(command)} >{output}")
     # Compose escapes dollar signs, so that its output can be read again.
