@@ -29,7 +29,8 @@ _OUTPUTS = (RECORD, f"{RECORD}.new", "docs/images/ui.webp")
 _DOCUMENTATION = re.compile(r"docs/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json")
 # Environment variables that change which tests run, or what they do.
 _SELECTORS = re.compile(
-    r"SEED|DEBIAN|MINUTES|PYTEST_ADDOPTS|SKEP_(TEST_\w+|DOCS_MANAGERS|FUZZ|LONG|NET_LONG)"
+    r"SEED|DEBIAN|MINUTES|DOCKER_COMPOSE|PYTEST_ADDOPTS|"
+    r"SKEP_(TEST_\w+|DOCS_MANAGERS|FUZZ|LONG|NET_LONG)"
 )
 MISSING, STALE = "missing", "stale"
 
@@ -81,10 +82,13 @@ class Sources:
         files = [(path, file[0]) for path, file in self._files.items() if _is_input(path, part)]
         return hashlib.sha256(json.dumps(files).encode()).hexdigest()[:20]
 
+    def is_dirty(self, part: str) -> bool:
+        """Return whether a part's files differ from the last commit."""
+        return any(_is_input(path, part) for path in self._uncommitted)
+
     def describe_commit(self, part: str) -> str:
         """Return the commit, with the suffix `-dirty` if the part's files differ from it."""
-        is_dirty = any(_is_input(path, part) for path in self._uncommitted)
-        return self._commit + "-dirty" * is_dirty
+        return self._commit + "-dirty" * self.is_dirty(part)
 
     def list_changes(self, later: Sources, part: str) -> list[str]:
         """Return the part's files that were written since, even if the change was reverted."""
@@ -128,6 +132,10 @@ class Record:
         if entry := self.find(part):
             return entry.outcome
         return STALE if part in self._load() else MISSING
+
+    def is_recordable(self, part: str) -> bool:
+        """Return whether a part would test the files that its hash covers."""
+        return not (PARTS[part].needs_commit and self._sources.is_dirty(part))
 
     def add(self, part: str, result: Result) -> str:
         """Store a result. Return why it was not stored, or "" if it was."""

@@ -245,6 +245,8 @@ class Run:
                 self.results[name] = entry
             elif obstacle := PARTS[name].find_obstacle():
                 self._add(name, Result(Outcome.NOT_RUN, obstacle))
+            elif self._record and not self._record.is_recordable(name):
+                self._discard(name, "it tests the last commit, and there are uncommitted changes")
             elif is_selected_by(name, self._arguments):
                 runnable.append(name)
         if self._record and runnable:
@@ -268,8 +270,11 @@ class Run:
             return  # A filter such as -k need not match tests in every part.
         self.results[name] = result
         if self._record and (reason := self._record.add(name, result)):
-            print(f"== {qualify(name)}: not recorded, because {reason}", flush=True)
-            self.unrecorded.append(qualify(name))
+            self._discard(name, reason)
+
+    def _discard(self, name: str, reason: str) -> None:
+        print(f"== {qualify(name)}: not recorded, because {reason}", flush=True)
+        self.unrecorded.append(qualify(name))
 
 
 def run_suites(names: Sequence[str], arguments: Sequence[str], record: Record | None) -> int:

@@ -49,6 +49,8 @@ class Part:
     needs_root: bool = True
     """Whether it requires root on Debian."""
     architecture: str = ""
+    needs_commit: bool = False
+    """Whether it tests the last commit instead of the working tree."""
 
     def list_files(self) -> list[str]:
         """Return the command's test files, relative to the repository's root."""
@@ -239,7 +241,7 @@ PARTS: Mapping[str, Part] = {
         {"tutorial": ("pages/test_tutorial.py",)},
     ),
     "install": Part((PYTHON, "deploy/package/check.py"), targets=("package",)),
-    "release": Part((*_UNCAPTURED, "--releases"), ("release",), tools=_NSPAWN),
+    "release": Part((*_UNCAPTURED, "--releases"), ("release",), tools=_NSPAWN, needs_commit=True),
     "small-server": Part(
         _UNCAPTURED,
         ("smallserver",),

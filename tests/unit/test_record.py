@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -207,6 +208,16 @@ def test_commit_is_marked_if_the_tested_files_were_uncommitted(root: Path) -> No
     commit = Sources(root).describe_commit("one")
     assert subprocess.check_output(("git", "rev-parse", "HEAD"), text=True).startswith(commit)
     assert Sources(root).describe_commit("pages") == f"{commit}-dirty"
+
+
+def test_part_that_tests_the_last_commit_waits_for_uncommitted_code(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(suites.PARTS, "two", replace(suites.PARTS["two"], needs_commit=True))
+    write("skep/code.py")
+    assert run_and_list("ci") == (1, ["one"])
+    git("commit", "--all", "--message", "Change")
+    assert run_and_list("ci") == (0, ["two"])
 
 
 def test_release_requires_a_complete_and_current_record(root: Path) -> None:
