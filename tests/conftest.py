@@ -14,11 +14,13 @@ from tests.groups import GROUPS, get_group, is_outside_group
 
 TESTS = Path(__file__).parent
 CPU_BOUND_TIMEOUT_S = 1100
+# With many more, the slowest property-based tests exceed their timeout.
+LONG_EXAMPLES = int(os.environ.get("EXAMPLES") or 2_000)
 
 # Deadlines are off because they fail correct code on a busy machine. Examples are deterministic so
 # that results depend only on the change; the soak suite tries many new examples.
 settings.register_profile("quick", deadline=None, derandomize=True, database=None, max_examples=40)
-settings.register_profile("long", deadline=None, max_examples=20_000, print_blob=True)
+settings.register_profile("long", deadline=None, max_examples=LONG_EXAMPLES, print_blob=True)
 settings.load_profile(os.environ.get("SKEP_FUZZ", "quick"))
 
 # With the default threshold, the CLI's unit tests spend 14% of their CPU time collecting garbage.

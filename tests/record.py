@@ -27,10 +27,11 @@ RECORD = "tests/record.json"
 _OUTPUTS = (RECORD, f"{RECORD}.new", "docs/images/ui.webp")
 # Only the hash of the documentation suite includes these files.
 _DOCUMENTATION = re.compile(r"docs/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json")
-# Environment variables that change which tests run, or what they do.
+# Environment variables that change which tests run, or what they do. SKEP_TEST_STACKS only
+# locates third-party files, and the record shows the tests that were skipped without them.
 _SELECTORS = re.compile(
-    r"SEED|DEBIAN|MINUTES|DOCKER_COMPOSE|PYTEST_ADDOPTS|"
-    r"SKEP_(TEST_\w+|DOCS_MANAGERS|FUZZ|LONG|NET_LONG)"
+    r"SEED|DEBIAN|MINUTES|EXAMPLES|DOCKER_COMPOSE|PYTEST_ADDOPTS|"
+    r"SKEP_(TEST_(?!STACKS$)\w+|DOCS_MANAGERS|FUZZ|LONG|NET_LONG)"
 )
 MISSING, STALE = "missing", "stale"
 

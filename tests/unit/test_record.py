@@ -104,7 +104,7 @@ def test_changes_invalidate_the_parts_that_depend_on_them(
 
 
 def test_only_a_standard_run_is_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert find_selectors([], {"PATH": "/bin", "SEED": "", "DEBIAN_FRONTEND": "x"}) == []
+    assert find_selectors([], {"PATH": "/bin", "SEED": "", "SKEP_TEST_STACKS": "x"}) == []
     variables = ["SEED", "DEBIAN", "MINUTES", "PYTEST_ADDOPTS", "SKEP_TEST_ENGINE", "SKEP_FUZZ"]
     assert find_selectors([], dict.fromkeys(variables, "2")) == variables
     assert run.open_record(["-k", "x"]) is None

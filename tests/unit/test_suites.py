@@ -67,7 +67,7 @@ def test_every_mentioned_suite_exists() -> None:
         "*.md",
         "*.yml",
         ".ci/*",
-        "docs/contributing/*.md",
+        "docs/**/*.md",
         "tests/**/*.py",
         "bench/**/*.py",
     )
