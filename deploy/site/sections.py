@@ -22,6 +22,7 @@ WEIGHTS = {
     "python-api": 0.4,
     "all-commands": 0.6,
     "all-keys": 0.6,
+    "prometheus-metrics": 0.6,
 }
 
 
