@@ -264,10 +264,18 @@ class ManagerNode:
             execs=self._execs,
             connect=self.connect_for,
         )
+        managers = Managers(
+            env,
+            store,
+            leader,
+            self.raft,
+            self._sizes,
+            note,
+            release=config.release,
+            is_local=config.is_local,
+        )
         others = {
-            **Managers(
-                env, store, leader, self.raft, self._sizes, note, release=config.release
-            ).handlers(),
+            **managers.handlers(),
             **IdentityService(
                 env, store, leader, self.raft, config.cluster_id, note, preflight.check_promotion
             ).handlers(),

@@ -42,6 +42,7 @@ FILES = {
         (
             "skep.domain.messages.autolock",
             "skep.domain.messages.calls",
+            "skep.domain.messages.checklist",
             "skep.domain.messages.control",
             "skep.domain.messages.files",
             "skep.domain.messages.git",

@@ -30,6 +30,7 @@ from skep.client.stacks import Stacks
 from skep.client.storage import Configs, Registries, Secrets, Volumes
 from skep.client.users import Users
 from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.messages.checklist import ClusterStatus, GetClusterStatusRequest
 from skep.domain.messages.control import (
     GetClusterRequest,
     GetClusterResponse,
@@ -223,6 +224,20 @@ class Cluster:
         return await self._caller.call(
             "GetCluster", request, GetClusterResponse, deadline_s=deadline_s
         )
+
+    async def status(self) -> ClusterStatus:
+        """Return the status of the managers, and the production checklist.
+
+        This works without a leader.
+
+        Returns:
+            The managers and every item of the checklist. An item's result is unknown if the caller
+                may not read its evidence, or if there is none.
+
+        Raises:
+            Unavailable: No manager responded before the deadline.
+        """
+        return await self._caller.call("GetClusterStatus", GetClusterStatusRequest(), ClusterStatus)
 
     @cached_property
     def recovery(self) -> Recovery:

@@ -551,6 +551,7 @@ class Cluster(Blocking[cluster.Cluster]):
     """
 
     info = blocking(cluster.Cluster.info)
+    status = blocking(cluster.Cluster.status)
     update = blocking(cluster.Cluster.update)
     watch = iterating(cluster.Cluster.watch)
     events = iterating(cluster.Cluster.events)

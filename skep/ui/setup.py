@@ -1,11 +1,11 @@
-"""The checklist that leads an admin through the setup of a new cluster."""
+"""The production checklist, with the pages and actions that fix its items."""
 
 from __future__ import annotations
 
 from skep.client import Cluster
 from skep.client.membership import format_join_command
 from skep.client.router_spec import is_on_one_machine
-from skep.client.setup_steps import SetupStep, StepKind, list_setup_steps
+from skep.domain.messages.checklist import ChecklistItem, ChecklistTopic
 from skep.domain.rows.nodes import NodeRole
 from skep.domain.rows.users import UserRole
 from skep.explain.text import format_time
@@ -13,40 +13,49 @@ from skep.ui import notifications, routers
 from skep.ui.calls import Change, Params, Plan, Read, Result
 from skep.ui.offers import Offer
 
-_PAGES = {
-    StepKind.NODES: "/nodes",
-    StepKind.HTTPS: "/hosts",
-    StepKind.BACKUPS: "/backups",
-    StepKind.NOTIFICATIONS: "/notifications",
+_TITLES_AND_PAGES = {
+    ChecklistTopic.MANAGERS: ("Managers", "/nodes"),
+    ChecklistTopic.NODES: ("Available nodes", "/nodes"),
+    ChecklistTopic.BACKUPS: ("Verified backups", "/backups"),
+    ChecklistTopic.NOTIFICATIONS: ("Notification delivery", "/notifications"),
+    ChecklistTopic.ENCRYPTION: ("Encryption", "/networks"),
+    ChecklistTopic.HTTPS: ("HTTPS", "/hosts"),
+    ChecklistTopic.DISK: ("Disk space", "/nodes"),
+    ChecklistTopic.CREDENTIALS: ("Credentials", "/users"),
 }
 
 
-async def read_steps(cluster: Cluster, params: Params) -> dict[str, object]:
-    """Return the steps, each with its page, and with its action unless it is done."""
+async def read_checklist(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Return the items, each with its page, and with its actions if it needs any."""
     return {
         "cluster": (await cluster.info()).cluster.id,
         "steps": [
             {
-                "title": step.title,
-                "problem": step.problem,
-                "page": _PAGES[step.kind],
-                "offers": await _list_offers(cluster, step) if step.problem else [],
+                "title": _TITLES_AND_PAGES[item.topic][0],
+                "page": _TITLES_AND_PAGES[item.topic][1],
+                "result": item.result.value,
+                "message": item.message,
+                "command": item.command,
+                "offers": await _list_offers(cluster, item),
             }
-            for step in await list_setup_steps(cluster)
+            for item in (await cluster.status()).checklist
         ],
     }
 
 
-async def _list_offers(cluster: Cluster, step: SetupStep) -> list[Offer]:
-    match step.kind:
-        case StepKind.NODES:
+async def _list_offers(cluster: Cluster, item: ChecklistItem) -> list[Offer]:
+    """Return the actions that are equivalent to an item's command."""
+    match item.command.split()[1:]:
+        case ["join-token", "worker"]:
             return [Offer("Show join command", "join-command")]
-        case StepKind.HTTPS:
+        case ["ingress", "enable", *_]:
             return [await routers.offer_https(cluster)]
-        case StepKind.NOTIFICATIONS:
+        case ["notify", "add", *_]:
+            return [notifications.ADD]
+        case ["notify", "test", name]:
             channels = (await cluster.notifications.status()).channels
-            return [notifications.ADD, *map(notifications.offer_test, channels[:1])]
-        case StepKind.BACKUPS:
+            return [notifications.offer_test(row) for row in channels if row.id == name]
+        case _:
             return []
 
 
@@ -66,5 +75,5 @@ async def show_join_command(cluster: Cluster, params: Params) -> Plan:
     return Plan(effects=tuple(effects), command="skep join-token worker", apply=apply)
 
 
-READS = (Read("setup", "Control/GetNotifications", read_steps),)
+READS = (Read("setup", "Control/GetNotifications", read_checklist),)
 CHANGES = (Change("join-command", "Identity/GetJoinToken", show_join_command, role=UserRole.ADMIN),)

@@ -106,7 +106,7 @@ def change_roles(manager: Machine, worker: Machine) -> None:
     worker.start("manager")
 
     def is_voter() -> bool:
-        rows = manager.rows("cluster", "status")
+        rows = json.loads(manager.skep("cluster", "status", "--format", "json"))["managers"]
         return any(row["name"] == worker.name and row["role"] == "voter" for row in rows)
 
     eventually(is_voter, SOON_S, f"{worker.name} is a voter")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,8 @@ def test_recovery_from_one_manager_does_not_interrupt_services(tmp_path: Path) -
 
         for name in ("m2", "m3"):
             assert cluster.skep("node", "add", "--role", "manager").split() == [name]
-        assert {row["role"] for row in cluster.rows("cluster", "status")} == {"leader", "voter"}
+        managers = json.loads(cluster.skep("cluster", "status", "--format", "json"))["managers"]
+        assert {row["role"] for row in managers} == {"leader", "voter"}
         assert '"kept": "yes"' in cluster.skep("node", "inspect", "w1")
         assert {task["pid"] for name in (WEB, CLOCK) for task in cluster.running(name)} == pids
         # The new managers can continue without m1.

@@ -382,6 +382,7 @@ def managers() -> list[dict[str, Any]]:
             answers=[{"exit_code": "0"}],
             fails="FAILED_PRECONDITION",
         ),
+        read("GetClusterStatus", {}, {"raft": {"managers": [{"name": "m2"}]}}),
         read("ListManagers", {}, {"managers": [{"name": "m2"}]}),
         call("AddManager", second),
         call("TransferLeadership", {"raft_id": "$raft_id"}),

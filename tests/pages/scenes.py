@@ -48,6 +48,7 @@ SCRAPED = (
 ONE_MACHINE = {
     "index.md": Scene(),
     "quick-start.md": Scene(),
+    "running-in-production.md": Scene(first=PROCESSES),
     "exit-codes.md": Scene(first=PROCESSES, files={"compose.yaml": PROGRAM}),
     "web-ui.md": Scene(
         first=f"{PROCESSES}\nskep context create lab --managers-address 127.32.0.1:7410",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import shutil
 import subprocess
@@ -108,9 +109,8 @@ def test_managers_behind_one_to_one_nats_without_hairpin(topology: Topology) -> 
     mesh.join(m2, "--public-addr", second, role="manager")
     mesh.join(m3, "--public-addr", third)
     m1.skep("node", "promote", "m3")
-    assert {row["address"] for row in m3.rows("cluster", "status")} == {
-        f"{address}:7410" for _, address in servers
-    }
+    managers = json.loads(m3.skep("cluster", "status", "--format", "json"))["managers"]
+    assert {row["address"] for row in managers} == {f"{address}:7410" for _, address in servers}
     mesh.deploy()
     mesh.check()
     assert mesh.describe_paths()["m3"][0] == "direct to m1, m2"

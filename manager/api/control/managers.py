@@ -15,7 +15,8 @@ from typing import TypeVar
 from skep.api import codec
 from skep.domain.address import parse_address
 from skep.domain.base import NodeId, Struct
-from skep.domain.identity import FORWARDED, Role
+from skep.domain.identity import FORWARDED, Role, current_caller
+from skep.domain.messages.checklist import ClusterStatus, GetClusterStatusRequest
 from skep.domain.messages.managers import (
     AddManagerRequest,
     ChangeManagersResponse,
@@ -41,6 +42,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.nodes import remove_manager_role
 from skep.manager.orchestration.identity.core.joining import demote, unrevoke_manager
 from skep.manager.workloads.authorization.core.audit import RecordCall, discard
+from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.runtime.env import CallHandler, Env
 
 CONTROL = "skep.v1.Control"
@@ -72,7 +74,9 @@ class Managers:
         note: RecordCall = discard,
         *,
         release: str = "",
+        is_local: bool = False,
     ) -> None:
+        self._is_local = is_local
         self._note = note
         self._release = release
         self._env = env
@@ -86,8 +90,8 @@ class Managers:
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for client calls, their forwarded variants, and the metrics call."""
         handlers: dict[str, CallHandler] = {
-            f"{CONTROL}/ListManagers": self._list,
-            f"{FORWARDED}{CONTROL}/ListManagers": self._list_locally,
+            **self._read("ListManagers", ListManagersRequest, self._list),
+            **self._read("GetClusterStatus", GetClusterStatusRequest, self._get_status),
             METRICS_METHOD: self._report_metrics,
             **self._change("AddManager", AddManagerRequest, self._add),
             **self._change("RemoveManager", RemoveManagerRequest, self._remove),
@@ -97,16 +101,34 @@ class Managers:
 
     # --------------------------------------------------------------------------------- reads
 
-    async def _list(self, data: bytes) -> bytes:
-        if not self._leader.is_leader:
-            with suppress(CallError):
-                return await self._leader.forward(
-                    f"{CONTROL}/ListManagers", data, deadline_s=FORWARD_DEADLINE_S
-                )
-        return await self._list_locally(data)
+    def _read(
+        self, name: str, kind: type[Struct], read: Callable[[], Awaitable[Struct]]
+    ) -> dict[str, CallHandler]:
+        method = f"{CONTROL}/{name}"
 
-    async def _list_locally(self, data: bytes) -> bytes:
-        codec.decode(ListManagersRequest, data)
+        async def handle_locally(data: bytes) -> bytes:
+            codec.decode(kind, data)
+            return codec.encode(await read())
+
+        async def handle(data: bytes) -> bytes:
+            if not self._leader.is_leader:
+                with suppress(CallError):
+                    return await self._leader.forward(method, data, deadline_s=FORWARD_DEADLINE_S)
+            return await handle_locally(data)
+
+        return {method: handle, FORWARDED + method: handle_locally}
+
+    async def _get_status(self) -> ClusterStatus:
+        # The checks import the code of optional features.
+        from skep.manager.api.control.core.checklist import Evidence, evaluate_checklist
+
+        raft, view = await self._list(), self._store.tables
+        is_admin = limited_user(view, current_caller.get()) is None
+        evidence = Evidence(view, raft, self._env.wall(), self._leader.is_leader, is_admin)
+        checklist = evaluate_checklist(evidence)
+        return ClusterStatus(raft=raft, checklist=checklist, is_local=self._is_local)
+
+    async def _list(self) -> ListManagersResponse:
         raft, members = self._raft, self._raft.members
         peers = [member for member in members.members if member.raft_id != raft.me]
         tasks = [self._env.spawn("figures", self._fetch_metrics(peer)) for peer in peers]
@@ -119,12 +141,10 @@ class Managers:
         progress = raft.progress() if raft.is_leader else None
         # An unresponsive manager is not shown as the leader.
         leader = raft.leader if raft.leader in metrics else None
-        return codec.encode(
-            ListManagersResponse(
-                managers=manager_views(members, leader, metrics, progress),
-                leader_id=None if leader is None else self._leader.node_id,
-                term=raft.term,
-            )
+        return ListManagersResponse(
+            managers=manager_views(members, leader, metrics, progress),
+            leader_id=None if leader is None else self._leader.node_id,
+            term=raft.term,
         )
 
     async def _fetch_metrics(self, member: Member) -> ManagerMetrics | None:

@@ -40,7 +40,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "GetStack ListStacks ListStackRevisions GetNetwork ListNetworks DiagnoseNetwork "
             "GetConfig ListConfigs GetSecret ListSecrets ListRegistries GetVolume ListVolumes "
             "ListImages GetHistory GetOneOff ListOneOffs ListBackups "
-            "GetStorage ListManagers CheckImages "
+            "GetStorage ListManagers GetClusterStatus CheckImages "
             "Watch GetTable",
         ),
         # A reconnecting client sends its position in each task's logs.

@@ -78,7 +78,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
             "CancelOperation MoveVolumes RemoveRetainedCopy PlanDrain PlanReboot RebootNodes "
             "UpgradeNodes RunBackup RemoveBackup EnableStorage GetStorage SetBackupPolicy "
             "GetBackupPolicy GetRecoveryKey GetUnlockKey ContinueRecovery ResumeCluster "
-            "SetAutolock ListManagers AddManager RemoveManager TransferLeadership",
+            "SetAutolock ListManagers GetClusterStatus AddManager RemoveManager TransferLeadership",
         ),
     ),
     "skep.v1.Identity": (

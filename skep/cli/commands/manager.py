@@ -18,13 +18,13 @@ from skep.cli.terminal import output
 from skep.cli.views import manager_status
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.discovery.local import core
 from skep.domain.logs import LogRetention
 from skep.domain.rows.objects import ProcessPolicy
 from skep.domain.rows.pool import StorageView
 from skep.explain import following
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import PAUSED_NOTICE, list_revert_warnings
+from skep.listing.fields import listing
 
 
 def update(options: ClusterUpdateOptions) -> None:
@@ -97,35 +97,39 @@ async def _print_storage(cluster: Cluster, view: StorageView) -> None:
 
 @session.on_cluster
 async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
-    """Display the status of each manager, and of the shared storage."""
-    snapshot = await cluster.managers.snapshot()
-    is_table = options.format == "table" and not options.quiet
-    if is_table:
-        print(manager_status.summary(snapshot), end="\n\n")
-    show(snapshot.managers, manager_status.STATUS_FIELDS, options)
-    if is_table:
-        for view in snapshot.managers:
-            if view.metrics and view.metrics.disk_problem:
-                output.note(f"skep: warning: {view.metrics.disk_problem}")
-        # Without a leader, a manager that has restarted may have no database to read.
-        has_leader = any(view.node_id == snapshot.leader_id for view in snapshot.managers)
-        if has_leader:
-            info = await cluster.info(allow_stale=True)
-            print(f"\n{manager_status.describe_log_retention(info.cluster.log_retention)}")
-            if info.is_paused:
-                output.note(PAUSED_NOTICE)
-            nodes = await cluster.nodes.list(allow_stale=True)
-            for text in list_revert_warnings(info.cluster, nodes) + list_mass_loss_warnings(nodes):
-                output.warn(text)
-            sources = await cluster.git.status(allow_stale=True)
-            for text in following.list_warnings(filter(following.has_problem, sources)):
-                output.warn(text)
-            with contextlib.suppress(client.NotFound):
-                storage = await cluster.volumes.shared(allow_stale=True)
-                print()
-                await _print_storage(cluster, storage)
-    if is_table and (warning := core.even_warning(manager_status.voters(snapshot.managers))):
-        output.note(warning)
+    """Display the status of each manager and of the shared storage, and the checklist."""
+    status = await cluster.status()
+    raft = status.raft
+    if options.format in ("json", "yaml") and not options.quiet:
+        managers = listing(raft.managers, manager_status.STATUS_FIELDS).as_json
+        output.write({"managers": managers, "checklist": status.checklist}, shape=options.format)
+        return
+    if options.format != "table" or options.quiet:
+        show(raft.managers, manager_status.STATUS_FIELDS, options)
+        return
+    print(manager_status.summary(raft), end="\n\n")
+    show(raft.managers, manager_status.STATUS_FIELDS, options)
+    # Without a leader, a manager that has restarted may have no database to read.
+    if any(view.node_id == raft.leader_id for view in raft.managers):
+        await _print_cluster_state(cluster)
+    print(f"\n{manager_status.format_checklist(status)}")
+
+
+async def _print_cluster_state(cluster: Cluster) -> None:
+    info = await cluster.info(allow_stale=True)
+    print(f"\n{manager_status.describe_log_retention(info.cluster.log_retention)}")
+    if info.is_paused:
+        output.note(PAUSED_NOTICE)
+    nodes = await cluster.nodes.list(allow_stale=True)
+    for text in list_revert_warnings(info.cluster, nodes) + list_mass_loss_warnings(nodes):
+        output.warn(text)
+    sources = await cluster.git.status(allow_stale=True)
+    for text in following.list_warnings(filter(following.has_problem, sources)):
+        output.warn(text)
+    with contextlib.suppress(client.NotFound):
+        storage = await cluster.volumes.shared(allow_stale=True)
+        print()
+        await _print_storage(cluster, storage)
 
 
 @session.on_cluster

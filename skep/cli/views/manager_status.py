@@ -1,4 +1,4 @@
-"""Table fields and a summary for `skep cluster status`."""
+"""Table fields, a summary and the production checklist for `skep cluster status`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from skep.domain.logs import LogRetention
+from skep.domain.messages.checklist import ChecklistResult, ChecklistTopic, ClusterStatus
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
 from skep.explain.text import (
     ago,
@@ -133,6 +134,24 @@ def summary(response: ListManagersResponse) -> str:
         f"{leader.name} is the leader{since}; term {response.term}\n{reachable} of {count} voting "
         f"managers are reachable: {tolerance}"
     )
+
+
+def format_checklist(status: ClusterStatus) -> str:
+    """Format the production checklist. For a local cluster, list only a lack of disk space."""
+    items = status.checklist
+    passed = sum(item.result is ChecklistResult.PASSED for item in items)
+    lines = [f"production checklist: {passed} of {len(items)} checks passed"]
+    if status.is_local:
+        lines[0] += " (local cluster; '--format json' has the details)"
+        urgent = ChecklistTopic.DISK, ChecklistResult.FAILED
+        items = tuple(item for item in items if (item.topic, item.result) == urgent)
+    width = max(len(topic.value) for topic in ChecklistTopic)
+    for item in items:
+        prefix = f"  {item.topic.value:{width}}   {item.result.value:7}   "
+        lines.append(prefix + item.message)
+        if item.command:
+            lines.append(f"{' ' * len(prefix)}run: {item.command}")
+    return "\n".join(lines)
 
 
 def voters(managers: Iterable[ManagerView]) -> int:

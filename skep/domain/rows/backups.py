@@ -253,6 +253,8 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """Whether `garbage` is being deleted. No backup may write to the repositories meanwhile."""
     cleanup_error: Text = ""
     """Why `garbage` could not be deleted."""
+    verified_at_ns: int = 0
+    """When a verification last restored one of the backups, or 0 if the latest one failed."""
 
     @property
     def title(self) -> str:

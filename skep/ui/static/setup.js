@@ -1,25 +1,27 @@
-// The overview's checklist for a new cluster. A dismissal is stored in the browser.
+// The overview's production checklist. A dismissal is stored in the browser.
 
 import { el, focusHeading } from "./dom.js";
 import { buttons } from "./forms.js";
 import { poll } from "./page.js";
 
-function renderStep({ title, problem, page, offers }) {
+const RESULTS = { passed: "Passed", failed: "Failed", unknown: "Unknown" };
+
+function renderStep({ title, result, message, command, page, offers }) {
   return el(
     "li",
-    { class: problem ? null : "done" },
-    el("div", {}, el("a", { href: page }, title), el("small", {}, problem ? `${problem[0].toUpperCase()}${problem.slice(1)}.` : "Done")),
-    buttons(offers) ?? (problem ? el("a", { href: page }, `Go to ${page.slice(1)}`) : null),
+    { class: result },
+    el("div", {}, el("a", { href: page }, title), el("small", {}, `${RESULTS[result]}: ${message}.`)),
+    buttons(offers) ?? (command ? el("code", {}, command) : null),
   );
 }
 
-/** Returns {element, close}. The element is hidden unless the user is an admin and steps remain. */
+/** Returns {element, close}. The element is hidden unless the user is an admin and a check has not passed. */
 export function setupChecklist(live) {
-  const element = el("section", { class: "card setup", "aria-label": "Cluster setup", hidden: true });
+  const element = el("section", { class: "card setup", "aria-label": "Production checklist", hidden: true });
   if (live.me.role !== "admin") return { element, close() {} };
   const loader = poll(element, "setup", {}, ({ cluster, steps }) => {
     const key = `skep-setup-dismissed-${cluster}`;
-    const done = steps.filter((step) => !step.problem).length;
+    const done = steps.filter((step) => step.result === "passed").length;
     element.hidden = done === steps.length || localStorage.getItem(key) !== null;
     if (element.hidden) {
       loader.close();
@@ -31,7 +33,7 @@ export function setupChecklist(live) {
       focusHeading(document.getElementById("main"));
     };
     return [
-      el("div", { class: "heading" }, el("h2", {}, `Finish setting up this cluster (${done} of ${steps.length} done)`), el("button", { class: "small", on: { click: dismiss } }, "Dismiss")),
+      el("div", { class: "heading" }, el("h2", {}, `Production checklist (${done} of ${steps.length} passed)`), el("button", { class: "small", on: { click: dismiss } }, "Dismiss")),
       el("ol", {}, steps.map(renderStep)),
     ];
   });

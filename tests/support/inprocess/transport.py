@@ -295,4 +295,4 @@ def _short_name(method: str) -> str:
 
 def _needs_leader(method: str, request: bytes) -> bool:
     is_stale = msgspec.msgpack.decode(request).get("allow_stale", False)
-    return _short_name(method) != "ListManagers" and not is_stale
+    return _short_name(method) not in ("ListManagers", "GetClusterStatus") and not is_stale

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import re
 
@@ -10,6 +11,7 @@ import pytest
 from skep.cli.views.manager_status import summary
 from skep.discovery.local import core
 from skep.domain.base import NodeId, replace
+from skep.domain.messages.checklist import ClusterStatus
 from skep.domain.messages.managers import (
     ListManagersRequest,
     ListManagersResponse,
@@ -72,11 +74,13 @@ def shell(shell: Shell) -> Shell:
 def set_metrics(shell: Shell, metrics: ManagerMetrics, *names: str) -> None:
     """Replace the disk and election statistics that these managers report."""
 
-    def change(response: ListManagersResponse) -> ListManagersResponse:
-        views = (replace(v, metrics=metrics) if v.name in names else v for v in response.managers)
-        return replace(response, managers=tuple(views))
+    def change(status: ClusterStatus) -> ClusterStatus:
+        views = (
+            replace(v, metrics=metrics) if v.name in names else v for v in status.raft.managers
+        )
+        return replace(status, raft=replace(status.raft, managers=tuple(views)))
 
-    shell.cluster.transport.edit("ListManagers", ListManagersResponse, change)
+    shell.cluster.transport.edit("GetClusterStatus", ClusterStatus, change)
 
 
 def test_status_shows_the_leader_and_each_manager(shell: Shell) -> None:
@@ -99,15 +103,9 @@ def test_status_shows_the_leader_and_each_manager(shell: Shell) -> None:
         *("1.5 / 4.0 / 9.0 ms", "127.32.0.1:4000"),
     ]
     assert re.fullmatch(r"m3 +Voter +Unreachable +\d+ entr(y|ies) +127.32.0.3:4000", rows[2])
-    first = shell.rows("cluster status")[0]
+    assert shell.skep("cluster status --format json") == 0
+    first = json.loads(shell.out)["managers"][0]
     assert (first["fsync_p99_ms"], first["log_entries"]) == (4.0, 100)
-
-
-def test_status_warns_about_a_full_disk(shell: Shell) -> None:
-    problem = "the disk of manager m2 is nearly full: 90 MB free in /m2; free some space"
-    set_metrics(shell, replace(METRICS, disk_problem=problem), "m2")
-    assert shell.skep("cluster status") == 0
-    assert shell.err == f"skep: warning: {problem}\n"
 
 
 @pytest.mark.parametrize(
@@ -166,7 +164,8 @@ def test_manager_add_on_a_real_cluster_suggests_promote_or_join(shell: Shell) ->
     assert shell.skep("node add --role manager --name m4") == 2
     assert "skep node promote" in shell.err
     assert "skep join-token manager" in shell.err
-    assert len(shell.rows("cluster status")) == 3
+    assert shell.skep("cluster status -q") == 0
+    assert len(shell.out.split()) == 3
 
 
 def test_rejected_manager_removal_gives_the_reason(shell: Shell) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
 from skep import client
 from skep.client import Cluster
 from skep.client.router_spec import Router, read_router, router_spec
-from skep.client.setup_steps import list_setup_steps
 from skep.domain import ingress
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import DOCKER, PROCESS, HttpRoute, RouteTls
@@ -35,13 +35,18 @@ def test_router_settings_are_read_back_from_the_spec(engine: str) -> None:
     assert read_router(router_spec(router, shares_machine=False)) == router
 
 
+async def read_https_step(sdk: Cluster) -> Any:
+    return next(row for row in (await read_page(sdk, "setup"))["steps"] if row["title"] == "HTTPS")
+
+
 def test_enabling_https_keeps_the_other_settings_of_the_router(cluster: InProcessCluster) -> None:
     router = Router(PROCESS, "/opt/traefik", 81, 444, ("node.role==worker",), (), (("a", "b"),))
 
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(router_spec(router, shares_machine=False))
-        assert "does not request any" in (await list_setup_steps(sdk))[1].problem
-        (offer,) = (await read_page(sdk, "setup"))["steps"][1]["offers"]
+        step = await read_https_step(sdk)
+        assert "does not request any" in step["message"]
+        (offer,) = step["offers"]
         values = {field["name"]: field.get("value") for field in offer["fields"]}
         plan = await plan_and_apply(sdk, offer["change"], **values)
         assert plan["command"] == (
@@ -51,7 +56,7 @@ def test_enabling_https_keeps_the_other_settings_of_the_router(cluster: InProces
         assert any("terms of service" in effect for effect in plan["effects"])
         changed = read_router((await sdk.services.get("ingress")).service.spec)
         assert changed._replace(labels=()) == router
-        assert not (await list_setup_steps(sdk))[1].problem
+        assert (await read_https_step(sdk))["result"] == "passed"
 
     run(cluster, script)
 

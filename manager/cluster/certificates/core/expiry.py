@@ -18,6 +18,18 @@ from skep.identity.certificates import read_validity_ns
 from skep.manager.cluster.certificates.core.plan import host_owners
 from skep.manager.database.store.core.tables import View
 
+EXPIRY_WARNING_NS = 14 * 86_400 * SECOND_NS
+# Automatic renewals are due while at least a fifth of the lifetime remains.
+EXPIRY_WARNING_FRACTION = 1 / 6
+
+# The subject and the command for each kind. Nodes and the ingress renew automatically.
+_DESCRIPTIONS = {
+    "ca": ("the cluster's root certificate", "skep ca --rotate"),
+    "node": ("the certificate of node {}", "journalctl -u 'skep-*'"),
+    "user": ("the certificate of user {}", "skep user rotate {}"),
+    "ingress": ("the certificate for {}", "skep ingress ls"),
+}
+
 
 class Expiration(NamedTuple):
     """The validity period of a certificate."""
@@ -28,6 +40,21 @@ class Expiration(NamedTuple):
     """The name of the node, user or host, or "root" for the CA."""
     expires_at_ns: int
     lifetime_ns: int
+
+    @property
+    def subject(self) -> str:
+        """A noun phrase, such as "the certificate of user anna"."""
+        return _DESCRIPTIONS[self.kind][0].format(self.name)
+
+    @property
+    def command(self) -> str:
+        """The command that renews the certificate, or shows why it was not renewed."""
+        return _DESCRIPTIONS[self.kind][1].format(self.name)
+
+    def is_expiring(self, now_ns: int) -> bool:
+        """Return whether the certificate has expired, or should have been renewed by now."""
+        warning_ns = min(EXPIRY_WARNING_NS, self.lifetime_ns * EXPIRY_WARNING_FRACTION)
+        return self.expires_at_ns - now_ns <= warning_ns
 
 
 def list_expirations(view: View) -> Iterator[Expiration]:

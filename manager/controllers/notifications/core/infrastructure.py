@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from functools import partial
 
-from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.outages import OutageStage
@@ -32,15 +31,12 @@ DISK_DELAY_S = 30.0
 PATHS_DELAY_S = 15.0
 # Long enough for the other nodes to register, so that they share a message.
 REVERT_DELAY_S = 3.0
-EXPIRY_WARNING_NS = 14 * 86_400 * SECOND_NS
-# Automatic renewals are due while at least a fifth of the lifetime remains.
-EXPIRY_WARNING_FRACTION = 1 / 6
 
-_CERTIFICATES = {
-    "ca": ("The cluster's root certificate", "Rotate it: skep ca --rotate"),
-    "node": ("The certificate of node {}", "It was not renewed. Check the node's logs."),
-    "user": ("The certificate of user {}", "Issue a new one: skep user rotate {}"),
-    "ingress": ("The certificate for {}", "Details: skep ingress ls"),
+_RENEWAL_ADVICE = {
+    "ca": "Rotate it",
+    "node": "It was not renewed. Check the node's logs",
+    "user": "Issue a new one",
+    "ingress": "Details",
 }
 
 
@@ -187,10 +183,11 @@ def observe_certificates(view: View, now_ns: int) -> Iterator[Condition]:
     """Yield the conditions of all certificates."""
     for certificate in list_expirations(view):
         key = f"certificate/{certificate.kind}/{certificate.name}"
-        subject, advice = (t.format(certificate.name) for t in _CERTIFICATES[certificate.kind])
+        subject = certificate.subject[0].upper() + certificate.subject[1:]
+        advice = f"{_RENEWAL_ADVICE[certificate.kind]}: {certificate.command}"
         remaining_ns = certificate.expires_at_ns - now_ns
         node = view.named(Node, certificate.name) if certificate.kind == "node" else None
-        if remaining_ns > min(EXPIRY_WARNING_NS, certificate.lifetime_ns * EXPIRY_WARNING_FRACTION):
+        if not certificate.is_expiring(now_ns):
             yield Condition(key, State.HEALTHY, f"{subject} was renewed")
         elif node is not None and node.state is NodeState.DOWN:
             yield Condition(key, State.SUPPRESSED)

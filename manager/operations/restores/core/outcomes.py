@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.domain.base import replace
 from skep.domain.messages.backups import RetainedFiles
 from skep.domain.principal import Principal
-from skep.domain.rows.backups import Backup
+from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.operations import OperationPhase, OperationWait
@@ -208,6 +208,8 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
         warn(step, _describe_data(step))
     step.update(load_command="")
     step.finish(error, step.operation.warning)
+    if restore.target is RestoreTarget.SCRATCH and not (error and step.operation.canceled_by):
+        _record_verification(tx, part, has_passed=not error)
     volume = tx.get(Volume, part.volume_id)
     if volume is None:
         return
@@ -221,6 +223,13 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
         _discard_new_volume(tx, restore, part, principal_of(step.operation.author))
     elif error and part.was_partial:
         _mark_partial(tx, restore, part)
+
+
+def _record_verification(tx: Transaction, part: RestorePart, *, has_passed: bool) -> None:
+    """Store the result in the series, because finished operations are eventually removed."""
+    backup = tx.get(Backup, part.backup_id)
+    if backup is not None and (series := tx.get(BackupSeries, backup.series_id)):
+        tx.update(replace(series, verified_at_ns=tx.now_ns if has_passed else 0))
 
 
 def _describe_data(step: Step[Restore]) -> str:

@@ -308,6 +308,7 @@ ELSEWHERE = frozenset(
         "AddManager",
         "CreateLoginLink",
         "DiagnoseNetwork",
+        "GetClusterStatus",
         "GetHistory",
         "ListManagers",
         "RemoveManager",

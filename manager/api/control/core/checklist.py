@@ -1,0 +1,265 @@
+"""Evaluates the production checklist for the CLI, the web UI and the Python client.
+
+Each check yields its problems, most serious first, and ends with the item that applies if there are
+none. docs/guides/running-in-production.md describes the checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from skep.domain import ingress
+from skep.domain.base import SECOND_NS, lookup
+from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
+from skep.domain.messages.managers import ListManagersResponse, ManagerRole
+from skep.domain.rows.backups import BackupSeries
+from skep.domain.rows.nodes import Availability, Node
+from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
+from skep.domain.rows.objects import Cluster, Network, Service, Task, Volume
+from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION
+from skep.domain.spec.routing import routing_of
+from skep.explain.text import format_utc, join_names, pluralize, printable
+from skep.manager.cluster.certificates.core.expiry import list_expirations
+from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core.coverage import Coverage
+from skep.manager.operations.backups.core.health import list_health
+from skep.manager.operations.backups.core.settings import get_settings
+
+DAY_NS = 86_400 * SECOND_NS
+MIN_MANAGERS = 3
+# Allows for a weekly schedule.
+MAX_BACKUP_AGE_DAYS = 8
+# Restore tests are started manually, so one per quarter is what a small team can keep up.
+MAX_VERIFICATION_AGE_DAYS = 90
+
+
+class Evidence(NamedTuple):
+    """What the checklist is evaluated from."""
+
+    view: View
+    raft: ListManagersResponse
+    now_ns: int
+    is_leader: bool
+    """Whether `view` is the leader's. Any other manager's may be outdated."""
+    is_admin: bool
+
+
+class _Finding(NamedTuple):
+    result: ChecklistResult
+    message: str
+    command: str = ""
+
+
+def _passed(message: str) -> _Finding:
+    return _Finding(ChecklistResult.PASSED, message)
+
+
+def _failed(message: str, command: str) -> _Finding:
+    return _Finding(ChecklistResult.FAILED, message, command)
+
+
+def _unknown(message: str, command: str = "") -> _Finding:
+    return _Finding(ChecklistResult.UNKNOWN, message, command)
+
+
+_NO_LEADER = _unknown("the leader is unreachable")
+_ADMINS_ONLY = _unknown("only admins can check this")
+
+
+def evaluate_checklist(evidence: Evidence) -> tuple[ChecklistItem, ...]:
+    """Return one item for each topic."""
+    findings = {topic: _evaluate(topic, evidence) for topic in ChecklistTopic}
+    return tuple(
+        ChecklistItem(topic=topic, result=result, message=printable(message), command=command)
+        for topic, (result, message, command) in findings.items()
+    )
+
+
+def _evaluate(topic: ChecklistTopic, evidence: Evidence) -> _Finding:
+    if not evidence.is_leader and topic not in _WITHOUT_LEADER:
+        return _NO_LEADER
+    if not evidence.is_admin and topic not in _FOR_ALL_USERS:
+        return _ADMINS_ONLY
+    return next(_CHECKS[topic](evidence))
+
+
+def _check_managers(evidence: Evidence) -> Iterator[_Finding]:
+    managers = evidence.raft.managers
+    if down := [row.name for row in managers if not row.is_reachable]:
+        yield _failed(f"unreachable: {join_names(down)}", "systemctl restart skep-manager")
+    if not evidence.is_leader:
+        yield _NO_LEADER
+    count = sum(row.role is not ManagerRole.LEARNER for row in managers)
+    if count < MIN_MANAGERS:
+        problem = f"with {pluralize(count, 'voting manager')}, one failure stops all changes"
+        yield _failed(problem, "skep join-token manager")
+    if count % 2 == 0:
+        problem = f"{count} managers tolerate no more failures than {count - 1}"
+        yield _failed(problem, "skep node demote NODE")
+    yield _passed(f"{count} voting managers are reachable")
+
+
+def _check_nodes(evidence: Evidence) -> Iterator[_Finding]:
+    nodes = [node for node in evidence.view.all(Node) if node.runs_tasks]
+    count = sum(node.is_responsive and node.availability is Availability.ACTIVE for node in nodes)
+    if count < 2:
+        problem = f"with {pluralize(count, 'available node')}, tasks cannot be rescheduled"
+        yield _failed(problem, "skep join-token worker" if len(nodes) < 2 else "skep node ls")
+    yield _passed(f"{count} nodes accept tasks")
+
+
+def _check_backups(evidence: Evidence) -> Iterator[_Finding]:
+    view, settings = evidence.view, get_settings(evidence.view)
+    if settings.is_paused:
+        yield _failed("backups are paused after a restore", "skep cluster resume")
+    if settings.policy is None:
+        problem = "no policy backs up all volumes and the cluster's database"
+        yield _failed(problem, f"skep backup policy --schedule '{DEFAULT_SCHEDULE}'")
+    coverage = Coverage(view)
+    copies = [
+        copy
+        for volume in sorted(view.all(Volume), key=lambda volume: volume.name)
+        for copy in coverage.list_copies(volume)
+        if not copy.spec.is_disabled
+    ]
+    active = {(row.volume, row.node_name): row for row in view.all(BackupSeries) if row.policy}
+    # The cluster's series has neither a volume nor a node.
+    keys = [*((copy.volume.name, copy.node_name) for copy in copies), ("", "")]
+    if missing := [key[0] or "the cluster" for key in keys if key not in active]:
+        yield _failed(f"no backup yet of {join_names(missing)}", "skep backup run")
+    series = [active[key] for key in keys]
+    yield from _find_series_problems(evidence, series)
+    if not settings.is_key_saved:
+        problem = "nobody has confirmed in the web UI that the recovery key is saved"
+        yield _failed(problem, "skep ui")
+    oldest_ns = evidence.now_ns - MAX_VERIFICATION_AGE_DAYS * DAY_NS
+    volumes = {copy.volume.name for copy in copies}
+    verified = {row.volume for row in series if row.verified_at_ns > max(oldest_ns, 0)}
+    if names := sorted(volumes - verified):
+        problem = f"no successful restore test in {MAX_VERIFICATION_AGE_DAYS} days"
+        yield _failed(f"{problem}: {join_names(names)}", f"skep backup verify {names[0]}")
+    for service in view.all(Service):
+        if not (service.spec.backup and service.spec.backup.is_disabled):
+            for gap in coverage.find_gaps(service):
+                problem = f"{gap.name} of {gap.service} is not backed up: {gap.reason}"
+                yield _failed(problem, "skep backup status")
+    yield _passed(f"the cluster and {pluralize(len(volumes), 'volume')} have verified backups")
+
+
+def _find_series_problems(evidence: Evidence, series: list[BackupSeries]) -> Iterator[_Finding]:
+    health = {row.series_id: row for row in list_health(evidence.view, evidence.now_ns)}
+    for row in series:
+        # The reason may quote a task, so it is left to `skep backup status`.
+        if health[row.id].reason:
+            yield _failed(f"the backups of {row.title} have a problem", "skep backup status")
+    for row in series:
+        good_at_ns = health[row.id].last_good_at_ns
+        if good_at_ns is None:
+            yield _failed(f"no backup yet of {row.title}", "skep backup run")
+        elif evidence.now_ns - good_at_ns > MAX_BACKUP_AGE_DAYS * DAY_NS:
+            problem = f"{row.title} was last backed up at {format_utc(good_at_ns)}"
+            yield _failed(problem, "skep backup run")
+    for row in series:
+        # The repository reflects the latest run, which may predate a change of the policy.
+        destinations = [place.destination for place in (row.policy, row.repository) if place]
+        problem = f"the backups of {row.title} do not survive losing the cluster"
+        if destinations[0] == NODES_DESTINATION:
+            yield _failed(problem, "skep backup policy --destination NAME")
+        if NODES_DESTINATION in destinations:
+            yield _failed(problem, "skep backup run")
+
+
+def _check_notifications(evidence: Evidence) -> Iterator[_Finding]:
+    channels = sorted(evidence.view.all(NotificationChannel), key=lambda channel: channel.id)
+    recipients = [channel for channel in channels if channel.kind != HEARTBEAT]
+    if not recipients:
+        yield _failed("nobody is notified when something fails", "skep notify add URL")
+    if get_settings(evidence.view).is_paused:
+        yield _failed("notifications are paused after a restore", "skep cluster resume")
+    for channel in channels:
+        if channel.error:
+            problem = f"the last delivery to {channel.id} failed"
+            yield _failed(problem, f"skep notify test {channel.id}")
+    delivered = [channel.id for channel in recipients if channel.delivered_at_ns is not None]
+    if not delivered:
+        command = f"skep notify test {recipients[0].id}"
+        yield _unknown("no channel has received a message yet", command)
+    yield _passed(f"the last delivery to {join_names(delivered)} succeeded")
+
+
+def _check_encryption(evidence: Evidence) -> Iterator[_Finding]:
+    view = evidence.view
+    if any(cluster.mesh_mtu for cluster in view.all(Cluster)):
+        yield _passed("the mesh encrypts all traffic between nodes")
+    if sum(node.runs_tasks for node in view.all(Node)) < 2:
+        yield _passed("there is no task traffic between nodes")
+    tasks = (task for task in view.all(Task) if not task.is_terminal)
+    used = {attachment.network_id for task in tasks for attachment in task.attachments}
+    networks = (row for row in view.all(Network) if row.id in used and not row.is_ingress)
+    if names := sorted(row.name for row in networks if not row.spec.is_encrypted):
+        problem = f"tasks use unencrypted networks: {join_names(names)}"
+        yield _failed(problem, "skep network create --opt encrypted NAME")
+    yield _passed("tasks use no unencrypted network, except for published ports")
+
+
+def _check_https(evidence: Evidence) -> Iterator[_Finding]:
+    view, enable = evidence.view, "skep ingress enable --certificates letsencrypt"
+    services, router = tuple(view.all(Service)), view.named(Service, ingress.SERVICE_NAME)
+    if router is None or not ingress.is_router(router.spec):
+        if any(service.spec.routes for service in services):
+            yield _failed("host names are not served until the ingress router is enabled", enable)
+        yield _passed("the ingress router is not used")
+        return
+    certified = {row.name for row in list_expirations(view) if row.kind == "ingress"}
+    if not (certified or lookup(router.spec.labels, ingress.ACME_SERVER)):
+        yield _failed("the ingress router has no certificates, and does not request any", enable)
+    hosts = {host for service in services for host in routing_of(service.spec).secured}
+    missing = [host for host in hosts if not certified & {host, f"*.{host.partition('.')[2]}"}]
+    if missing:
+        yield _failed(f"no certificate for {join_names(sorted(missing))}", "skep ingress ls")
+    yield _passed("every HTTPS host has a certificate" if hosts else "no host uses HTTPS yet")
+
+
+def _check_disks(evidence: Evidence) -> Iterator[_Finding]:
+    managers, command = evidence.raft.managers, "skep volume ls --size"
+    for manager in managers:
+        if manager.metrics and manager.metrics.disk_problem:
+            yield _failed(manager.metrics.disk_problem, command)
+    if not evidence.is_leader:
+        yield _NO_LEADER
+    nodes = [node for node in evidence.view.all(Node) if node.runs_tasks]
+    for node in sorted(nodes, key=lambda node: node.name):
+        if node.is_responsive and node.description.disk_alert:
+            yield _failed(f"node {node.name}: {node.description.disk_alert}", command)
+    silent = {node.name for node in nodes if not node.is_responsive}
+    silent.update(manager.name for manager in managers if manager.metrics is None)
+    if silent:
+        yield _unknown(f"no current report from {join_names(sorted(silent))}", "skep node ls")
+    yield _passed("no node reports low disk space")
+
+
+def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
+    certificates = sorted(list_expirations(evidence.view), key=lambda row: row.expires_at_ns)
+    for row in certificates:
+        if row.is_expiring(evidence.now_ns):
+            verb = "expires" if row.expires_at_ns > evidence.now_ns else "expired"
+            yield _failed(f"{row.subject} {verb} at {format_utc(row.expires_at_ns)}", row.command)
+    if not any(row.kind == "ca" for row in certificates):
+        yield _unknown("the cluster's root certificate cannot be read", "skep ca")
+    yield _passed("no certificate is about to expire")
+
+
+_CHECKS: dict[ChecklistTopic, Callable[[Evidence], Iterator[_Finding]]] = {
+    ChecklistTopic.MANAGERS: _check_managers,
+    ChecklistTopic.NODES: _check_nodes,
+    ChecklistTopic.BACKUPS: _check_backups,
+    ChecklistTopic.NOTIFICATIONS: _check_notifications,
+    ChecklistTopic.ENCRYPTION: _check_encryption,
+    ChecklistTopic.HTTPS: _check_https,
+    ChecklistTopic.DISK: _check_disks,
+    ChecklistTopic.CREDENTIALS: _check_credentials,
+}
+_WITHOUT_LEADER = ChecklistTopic.MANAGERS, ChecklistTopic.DISK
+# These checks use only what ListManagers and ListNodes return to every user.
+_FOR_ALL_USERS = ChecklistTopic.MANAGERS, ChecklistTopic.NODES, ChecklistTopic.DISK

@@ -1,0 +1,269 @@
+"""The production checklist, as `skep cluster status` reports it and the documentation lists it."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.backups import BackupResult
+from skep.domain.messages.checklist import ChecklistTopic, ClusterStatus
+from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupSeries, BackupSettings
+from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
+from skep.domain.rows.objects import Cluster
+from skep.domain.rows.users import User
+from skep.domain.spec.backups import BackupPolicy
+from skep.errors import CallError, Code
+from skep.manager.api.control.core import checklist
+from skep.manager.api.control.core.checklist import DAY_NS
+from skep.manager.cluster.certificates.core import expiry
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.settings import get_settings
+from skep.manager.operations.restores import jobs
+from tests.support.inprocess import Run
+from tests.support.inprocess.shell import Shell
+from tests.support.restores import NODE_ATTRIBUTES, add_backup
+
+PAGE = Path(__file__).parents[3] / "docs/guides/running-in-production.md"
+POLICY = BackupPolicy(schedule="0 3 1 1 *", timezone="UTC", destination="s3")
+DATABASE = """\
+services:
+  db: {image: db, x-engine: docker, command: serve, volumes: ["data:/data"]}
+  cache: {image: db, x-engine: docker, volumes: ["scratch:/data"], x-backup: false}
+volumes: {data: , scratch: }
+"""
+
+
+def read_items(shell: Shell) -> dict[str, Any]:
+    assert shell.skep("cluster status --format json") == 0, shell.err
+    return {item["topic"]: item for item in json.loads(shell.out)["checklist"]}
+
+
+def check(shell: Shell, topic: str) -> str:
+    """Return an item as "RESULT: MESSAGE (COMMAND)"."""
+    item = read_items(shell)[topic]
+    return f"{item['result']}: {item['message']} ({item['command']})"
+
+
+def deploy(shell: Shell, text: str) -> None:
+    shell.cluster.agents.script(None, Run())
+    assert shell.skep(f"stack deploy shop -c {shell.file(text)}") == 0, shell.err
+
+
+def describe_node(shell: Shell, name: str, **fields: Any) -> None:
+    node = shell.cluster.node(name)
+    shell.cluster.put(node, description=replace(node.description, **fields))
+
+
+def test_page_has_the_same_items_commands_and_limits() -> None:
+    page = " ".join(PAGE.read_text().split())
+    headings = re.findall(r"^## (.+)", PAGE.read_text().lower(), re.MULTILINE)
+    assert headings == [*(topic.value for topic in ChecklistTopic), "not checked"]
+    source = "".join(Path(str(module.__file__)).read_text() for module in (checklist, expiry))
+    # The part of each command before its first variable.
+    commands = set(re.findall(r'"((?:skep|systemctl|journalctl) [^"{]+)', source))
+    assert len(commands) > 15
+    assert [command for command in commands if f"`{command}" not in page] == []
+    assert f"last {checklist.MAX_BACKUP_AGE_DAYS} days" in page
+    assert f"every {checklist.MAX_VERIFICATION_AGE_DAYS} days" in page
+    assert f"within {expiry.EXPIRY_WARNING_NS // DAY_NS} days" in page
+
+
+def test_local_cluster_gets_one_line_unless_a_disk_is_full(shell: Shell) -> None:
+    assert (shell.skep("cluster status"), shell.err) == (0, "")
+    assert shell.out.splitlines()[-1].startswith(
+        "production checklist: 5 of 8 checks passed (local"
+    )
+    describe_node(shell, "w1", disk_warning="/data is 95% full")
+    assert shell.skep("cluster status") == 0
+    assert "failed    node w1: /data is 95% full" in shell.out.splitlines()[-2]
+
+
+def test_other_clusters_get_every_item_with_its_command(shell: Shell) -> None:
+    shell.cluster.transport.edit(
+        "GetClusterStatus", ClusterStatus, partial(replace, is_local=False)
+    )
+    assert (shell.skep("cluster status"), shell.err) == (0, "")
+    assert (
+        "production checklist: 5 of 8 checks passed\n"
+        "  managers        failed    with 1 voting manager, one failure stops all changes\n"
+        "                            run: skep join-token manager\n"
+        "  nodes           passed    3 nodes accept tasks\n"
+    ) in shell.out
+    assert list(read_items(shell)) == [topic.value for topic in ChecklistTopic]
+
+
+def test_managers_must_be_reachable(shell: Shell) -> None:
+    shell.cluster.start(managers=3)
+    assert check(shell, "managers") == "passed: 3 voting managers are reachable ()"
+    shell.cluster.kill_node("m3")
+    assert check(shell, "managers").startswith("failed: unreachable: m3 ")
+    assert check(shell, "disk").startswith("unknown: no current report from m3 ")
+    shell.cluster.kill_node("m2", wait=False)
+    shell.cluster.advance(60)
+    results = {topic: item["result"] for topic, item in read_items(shell).items()}
+    assert results == dict.fromkeys(results, "unknown") | {"managers": "failed"}
+
+
+def test_full_disk_of_a_manager_is_reported(shell: Shell) -> None:
+    shell.cluster.start()
+    shell.cluster.leader.raft.stats.disk_problem = "the disk of manager m1 is nearly full"
+    assert check(shell, "disk").startswith("failed: the disk of manager m1 is nearly full")
+
+
+def test_nodes_must_be_up_and_active(shell: Shell) -> None:
+    assert shell.skep("node update --availability pause w1") == 0, shell.err
+    assert check(shell, "nodes") == "passed: 2 nodes accept tasks ()"
+    shell.cluster.kill_node("w2")
+    assert re.fullmatch(r"failed: with 1 available node.*\(skep node ls\)", check(shell, "nodes"))
+    assert check(shell, "disk") == "unknown: no current report from w2 (skep node ls)"
+
+
+@pytest.mark.parametrize("role", ["viewer", "deployer"])
+def test_other_roles_get_no_results_for_admins(shell: Shell, role: str) -> None:
+    shell.cluster.start(managers=3)
+    assert shell.skep(f"user create anna --role {role} --file {shell.directory}/anna") == 0
+    shell.cluster.act_as("anna")
+    # A follower forwards the call with the caller's identity.
+    for leader in ("m1", "m2"):
+        items = read_items(shell)
+        visible = [items.pop(topic)["result"] for topic in ("managers", "nodes", "disk")]
+        assert visible == ["passed"] * 3, leader
+        assert {(item["result"], item["message"]) for item in items.values()} == {
+            ("unknown", "only admins can check this")
+        }
+        if leader == "m1":
+            shell.cluster.run(shell.cluster.leader.raft.transfer_leadership(2, deadline_s=5))
+            shell.cluster.advance(5)
+
+
+def test_notifications_need_a_successful_delivery(shell: Shell) -> None:
+    cluster = shell.cluster
+    cluster.start()
+    cluster.freeze()
+    cluster.put(NotificationChannel(id="ping", kind=HEARTBEAT, delivered_at_ns=1))
+    assert re.fullmatch(r"failed: .*\(skep notify add URL\)", check(shell, "notifications"))
+    channel = cluster.put(NotificationChannel(id="ops", kind="webhook"))
+    assert re.fullmatch(r"unknown: .*\(skep notify test ops\)", check(shell, "notifications"))
+    channel = cluster.put(channel, delivered_at_ns=1)
+    assert check(shell, "notifications").startswith("passed")
+    cluster.put(channel, error="connection refused")
+    assert re.fullmatch(r"failed: .*\(skep notify test ops\)", check(shell, "notifications"))
+
+
+def test_networks_in_use_must_be_encrypted_unless_there_is_a_mesh(shell: Shell) -> None:
+    assert shell.skep("network create unused") == 0
+    assert check(shell, "encryption").startswith("passed")
+    deploy(shell, "services: {web: {command: web, networks: [back]}}\nnetworks: {back: }")
+    assert check(shell, "encryption").startswith(
+        "failed: tasks use unencrypted networks: shop_back"
+    )
+    shell.cluster.freeze()
+    network = shell.cluster.network("shop_back")
+    encrypted = shell.cluster.put(network, spec=replace(network.spec, is_encrypted=True))
+    assert check(shell, "encryption").startswith("passed: tasks use no unencrypted network")
+    shell.cluster.put(encrypted, spec=network.spec)
+    shell.cluster.put(shell.cluster.all(Cluster)[0], mesh_mtu=1380)
+    assert check(shell, "encryption").startswith("passed: the mesh")
+
+
+def test_https_hosts_need_a_router_and_a_certificate(shell: Shell) -> None:
+    deploy(shell, "services: {web: {command: web, x-http: {host: shop.example.org, tls: auto}}}")
+    assert check(shell, "https").startswith("failed: host names are not served")
+    options = "-d --program /opt/traefik --certificates https://127.0.0.1:1/dir"
+    assert shell.skep(f"ingress enable {options}") == 0, shell.err
+    assert check(shell, "https") == "failed: no certificate for shop.example.org (skep ingress ls)"
+
+
+def test_expiring_certificate_fails(shell: Shell) -> None:
+    assert shell.skep(f"user create anna --role viewer --file {shell.directory}/anna") == 0
+    assert check(shell, "credentials").startswith("passed")
+    anna = next(user for user in shell.cluster.all(User) if user.id == "anna")
+    shell.cluster.put(anna, expires_at_ns=shell.cluster.wall_ns() + 60 * 10**9)
+    shell.cluster.advance(55)
+    expected = r"failed: the certificate of user anna %s at .* \(skep user rotate anna\)"
+    assert re.fullmatch(expected % "expires", check(shell, "credentials"))
+    shell.cluster.advance(10)
+    assert re.fullmatch(expected % "expired", check(shell, "credentials"))
+
+
+@pytest.fixture
+def run_job(shell: Shell) -> Iterator[mock.AsyncMock]:
+    """Deploy a database with a fresh backup, and return the stub for its nodes' restore jobs."""
+    cluster = shell.cluster
+    for name in ("w1", "w2", "w3"):
+        attributes = (*cluster.node(name).description.attributes, *NODE_ATTRIBUTES)
+        describe_node(shell, name, attributes=tuple(sorted(attributes)))
+    deploy(shell, DATABASE)
+    assert check(shell, "backups").startswith("failed: no policy")
+    cluster.write(partial(add_backup, name="shop_data", backup_id="b1"))
+
+    def set_policy(tx: Transaction) -> None:
+        # With an existing series, the cluster's first backup is not due immediately.
+        tx.create(BackupSeries(id=CLUSTER_SERIES, policy=POLICY))
+        tx.update(replace(get_settings(tx), policy=POLICY, is_key_saved=True))
+
+    cluster.write(set_policy)
+    cluster.settle()
+    assert check(shell, "backups") == "failed: no backup yet of the cluster (skep backup run)"
+    cluster.put(replace(cluster.all(Backup)[0], id="b2", series_id=CLUSTER_SERIES, version=0))
+    with mock.patch.object(jobs, "run_job", mock.AsyncMock(return_value=BackupResult())) as stub:
+        yield stub
+
+
+def test_backups_need_a_restore_test_and_the_latest_one_counts(
+    shell: Shell, run_job: mock.AsyncMock
+) -> None:
+    untested = read_items(shell)["backups"]
+    assert untested["message"] == "no successful restore test in 90 days: shop_data"
+    command = shlex.join(shlex.split(untested["command"])[1:])
+    assert shell.skep(command) == 0, shell.err
+    assert check(shell, "backups") == "passed: the cluster and 1 volume have verified backups ()"
+    run_job.side_effect = [CallError(Code.FAILED_PRECONDITION, "the disk failed"), BackupResult()]
+    assert shell.skep(command) != 0
+    assert read_items(shell)["backups"] == untested
+
+
+@pytest.mark.usefixtures("run_job")
+def test_each_backup_problem_fails_the_check(shell: Shell) -> None:
+    cluster = shell.cluster
+    assert shell.skep("backup verify shop_data") == 0, shell.err
+    cluster.freeze()
+    series = next(row for row in cluster.all(BackupSeries) if row.volume)
+    backup = next(row for row in cluster.all(Backup) if row.series_id == series.id)
+    settings, service = cluster.all(BackupSettings)[0], cluster.service("shop_cache")
+    nodes = replace(backup.repository, destination="nodes")
+    cases: list[tuple[Any, dict[str, Any], str]] = [
+        (settings, {"is_paused": True}, "paused"),
+        (settings, {"is_key_saved": False}, "recovery key"),
+        (series, {"error": "the dump failed"}, "have a problem"),
+        (series, {"overdue_at_ns": 1}, "have a problem"),
+        (series, {"policy": None}, "no backup yet of shop_data"),
+        (series, {"policy": replace(POLICY, destination="nodes")}, "do not survive"),
+        (series, {"repository": nodes}, "do not survive"),
+        (series, {"verified_at_ns": cluster.wall_ns() - 91 * DAY_NS}, "no successful restore test"),
+        (backup, {"is_corrupt": True}, "no backup yet of shop_data"),
+        (backup, {"taken_at_ns": cluster.wall_ns() - 9 * DAY_NS}, "was last backed up at"),
+        (service, {"spec": replace(service.spec, backup=None)}, "no backup yet of shop_scratch"),
+    ]
+    for row, fields, problem in cases:
+        assert check(shell, "backups").startswith("passed")
+        changed = cluster.put(row, **fields)
+        assert re.match(f"failed: .*{problem}", check(shell, "backups")), fields
+        cluster.put(changed, **{name: getattr(row, name) for name in fields})
+
+
+@pytest.mark.usefixtures("run_job")
+def test_writable_bind_mount_fails_the_backup_check(shell: Shell) -> None:
+    assert shell.skep("backup verify shop_data") == 0, shell.err
+    options = "-d --name files --engine docker --mount type=bind,source=/srv/files,target=/files"
+    assert shell.skep(f"service create {options} nginx") == 0, shell.err
+    assert check(shell, "backups").startswith("failed: /srv/files of files is not backed up")
