@@ -9,6 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.support import baseline
 from tests.unit import test_external_names, test_old_files, test_old_messages
 
 
@@ -31,6 +32,7 @@ def write_archive() -> None:
 
 def main() -> None:
     """Write the samples and the external names. `--allow-removals` applies to the names."""
+    baseline.check_unreleased()
     test_old_messages.write_samples()
     write_archive()
     test_external_names.main()

@@ -57,14 +57,15 @@ def changelog_sections() -> dict[str, str]:
     return {section.partition("\n")[0]: section for section in sections[1:]}
 
 
-def earlier_commits() -> dict[str, str]:
-    """Return the commit of each previous release by version, latest first.
-
-    The commit is "" if CHANGELOG.md does not list one.
-    """
+def release_commits() -> dict[str, str]:
+    """Return the commit of each version in CHANGELOG.md, latest first, or "" if it lists none."""
     matches = {version: _COMMIT.search(text) for version, text in changelog_sections().items()}
-    matches.pop(__version__, None)
     return {version: line[1] if line else "" for version, line in matches.items()}
+
+
+def earlier_commits() -> dict[str, str]:
+    """Return `release_commits` without the current version."""
+    return {name: commit for name, commit in release_commits().items() if name != __version__}
 
 
 def problems(version: str) -> Iterator[str]:

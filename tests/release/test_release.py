@@ -1,5 +1,5 @@
 """Tests of the release artifacts: installation on a minimal Debian system following the front page,
-an upgrade between two builds under load, and reproducible builds.
+an upgrade from the previous release under load, and reproducible builds.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from skep import __version__
 from tests.pages import text
 from tests.pages.player import WITHIN_S, Player, Scene
 from tests.pages.shell import Shell
-from tests.release.conftest import NEXT_VERSION
+from tests.support.baseline import Upgrade
 from tests.support.load import Load, Report
 from tests.support.local_cluster import eventually
 from tests.support.testmachines import ADDRESSES, PROGRAM, clean, inside, machines
@@ -87,11 +87,10 @@ def test_front_page_instructions_create_cluster(
 
 
 @pytest.fixture
-def cluster(release_of: Release) -> Iterator[None]:
-    """Five machines that run this release: three managers and two workers."""
-    [package] = release_of().glob("*.deb")
-    with machines(package):
-        assert inside("m1", "skep", "version") == f"skep {__version__}\n", (
+def cluster(upgrade: Upgrade) -> Iterator[None]:
+    """Five machines that run the old release: three managers and two workers."""
+    with machines(upgrade.old_package):
+        assert inside("m1", "skep", "version") == f"skep {upgrade.old_version}\n", (
             "existing test machines run a different release"
         )
         clean(*NODES)
@@ -105,22 +104,22 @@ def cluster(release_of: Release) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_upgrade_loses_no_request(next_package: Path) -> None:
-    version = NEXT_VERSION
-    with next_package.open("rb") as file:
+def test_upgrade_loses_no_request(upgrade: Upgrade) -> None:
+    version = upgrade.new_version
+    with upgrade.new_package.open("rb") as file:
         command = (PROGRAM, "in", "m1", "tee", "/root/next.deb")
         subprocess.run(command, stdin=file, stdout=subprocess.DEVNULL, check=True)
     options = ("--name", "web", "--mode", "global", "--engine", "process", "-p", f"{PORT}:{PORT}")
     inside("m1", "skep", "service", "create", *options, "--", *COMMAND)
 
-    async def upgrade() -> tuple[Report, str]:
+    async def run_upgrade() -> tuple[Report, str]:
         addresses = [f"{address}:{PORT}" for address in ADDRESSES.values()]
         async with Load(addresses, per_s=PER_S, limit_s=UPGRADED_S) as load:
             words = ("skep", "upgrade", "/root/next.deb", "--all")
             output = await asyncio.to_thread(inside, "m1", *words, within_s=UPGRADED_S)
         return load.report, output
 
-    report, output = asyncio.run(upgrade())
+    report, output = asyncio.run(run_upgrade())
     print(report)
     assert not report.failures, str(report)
     upgraded = re.findall(rf"^(\w+): {re.escape(version)}", output, re.MULTILINE)

@@ -1,0 +1,130 @@
+"""Tests that published releases remain the baseline of the compatibility and upgrade tests."""
+
+from __future__ import annotations
+
+import subprocess
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from deploy.release import build
+from tests import samples
+from tests.support import baseline
+from tests.unit import test_old_messages
+from tests.unit.test_external_names import find_removed
+
+NAMES = "tests/data/external-names.txt"
+# The kinds of names that docs/reference/stability.md declares stable.
+STABLE_KINDS = ("cli ", "enum ", "grpc ", "message ", "stack-file ")
+# The package records the version that was requested, and the source that it was built from.
+MAKEFILE = """\
+release:
+\tmkdir $(lastword $(ARGS)) && (echo $(VERSION); cat source) > $(lastword $(ARGS))/skep.deb
+"""
+
+
+def list_violations() -> list[str]:
+    """Return the samples and stable names of published releases that have changed since."""
+    violations = []
+    for version, commit in baseline.list_baselines().items():
+        for path in (f"tests/data/release-{version}.tar.xz", f"tests/data/messages-{version}.xz"):
+            if build.git("rev-parse", f"{commit}:{path}") != build.git("hash-object", path):
+                violations.append(path)
+        released = build.git("show", f"{commit}:{NAMES}").splitlines()
+        stable = {name for name in released if name.startswith(STABLE_KINDS)}
+        violations += find_removed(stable, set((build.ROOT / NAMES).read_text().splitlines()))
+    return violations
+
+
+def test_samples_and_stable_names_of_published_releases_are_unchanged() -> None:
+    assert list_violations() == []
+
+
+class Project:
+    """A Git repository that stands in for Skep's, at the last commit of 0.4.0."""
+
+    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.root, self._monkeypatch = root, monkeypatch
+        monkeypatch.setattr(build, "ROOT", root)
+        (root / "tests/data").mkdir(parents=True)
+        build.git("init", "--quiet")
+        for name in ("release-0.4.0.tar.xz", "messages-0.4.0.xz"):
+            (root / "tests/data" / name).write_text("sample")
+        (root / NAMES).write_text("cli skep ps\nlog-key task\n")
+        (root / "Makefile").write_text(MAKEFILE)
+        self.released = self.commit("0.4.0", f"## 0.4.0\n## 0.3.0\nCommit `{'3' * 40}`.\n")
+
+    def commit(self, version: str, changelog: str) -> str:
+        """Commit the source of a version, and return the commit's ID."""
+        self._monkeypatch.setattr(baseline, "__version__", version)
+        (self.root / "source").write_text(f"source of {version}")
+        (self.root / "CHANGELOG.md").write_text(changelog)
+        build.git("add", ".")
+        author = ("-c", "user.name=test", "-c", "user.email=test@example.org")
+        build.git(*author, "commit", "--quiet", "--no-gpg-sign", "-m", version)
+        return build.git("rev-parse", "HEAD").strip()
+
+    def publish(self, *, next_version: str = "") -> None:
+        """Record the commit of 0.4.0, and optionally start the next version."""
+        heading = f"## {next_version}\n" if next_version else ""
+        self.commit(next_version or "0.4.0", f"{heading}## 0.4.0\nCommit `{self.released}`.\n")
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
+    return Project(tmp_path / "project", monkeypatch)
+
+
+def build_upgrade(directory: Path) -> baseline.Upgrade:
+    return baseline.build_upgrade(partial(baseline.build_release, directory), directory)
+
+
+def test_upgrade_starts_from_the_commit_of_the_previous_release(
+    project: Project, tmp_path: Path
+) -> None:
+    project.publish(next_version="0.5.0")
+    upgrade = build_upgrade(tmp_path)
+    assert (upgrade.old_version, upgrade.new_version) == ("0.4.0", "0.5.0")
+    assert upgrade.old_package.read_text() == "0.4.0\nsource of 0.4.0"
+    assert upgrade.new_package.read_text() == "0.5.0\nsource of 0.5.0"
+
+
+@pytest.mark.usefixtures("project")
+def test_oldest_release_is_upgraded_to_a_copy_of_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(baseline, "repackage", lambda package, version, directory: package)
+    upgrade = build_upgrade(tmp_path)
+    assert (upgrade.old_version, upgrade.new_version) == ("0.4.0", "0.4.0.1")
+
+
+def test_missing_commit_is_an_error_rather_than_a_reason_to_repackage(
+    project: Project, tmp_path: Path
+) -> None:
+    project.commit("0.5.0", "## 0.5.0\n## 0.4.0\n")
+    with pytest.raises(AssertionError, match=r"no commit for 0\.4\.0"):
+        build_upgrade(tmp_path)
+
+
+def test_samples_of_a_published_version_are_not_regenerated(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(test_old_messages, "write_samples", lambda: pytest.fail("it wrote samples"))
+    baseline.check_unreleased()
+    project.publish()
+    with pytest.raises(SystemExit, match=r"0\.4\.0 has been released"):
+        samples.main()
+    project.publish(next_version="0.5.0")
+    baseline.check_unreleased()
+
+
+def test_changes_to_the_baseline_are_detected(project: Project) -> None:
+    project.publish(next_version="0.5.0")
+    assert list_violations() == []
+    (project.root / NAMES).write_text("cli skep list\n")
+    (project.root / "tests/data/messages-0.4.0.xz").write_text("regenerated")
+    assert list_violations() == ["tests/data/messages-0.4.0.xz", "cli skep ps"]
+    (project.root / "tests/data/messages-0.4.0.xz").unlink()
+    with pytest.raises(subprocess.CalledProcessError):
+        list_violations()
