@@ -24,16 +24,25 @@ class Group:
     """
     is_mostly_idle: bool = False
     """Whether the tests mostly wait, and so do not count toward the concurrency limit."""
+    launcher: tuple[str, ...] = ()
+    """A command that sets up an environment, and runs the group's tests in it with pytest."""
 
 
 # The slowest groups start first.
 GROUPS = (
     Group("clusters", ("tests/e2e",), "tests that start a dedicated cluster"),
-    Group("machines", ("tests/e2e",), "joining machines, and storage"),
     Group("shared", ("tests/e2e",), "tests that share one cluster of processes"),
     Group("engine", ("tests/e2e",), "containers, and faults in container clusters"),
     Group("containers", ("tests/e2e",), "networks and the course, with containers"),
+    Group("images", ("tests/e2e",), "the distribution and removal of images"),
+    Group("machines", ("tests/e2e",), "joining machines, and storage"),
     Group("netproxy", ("tests/unit/netproxy",), "netproxy, with real processes and the kernel"),
+    Group(
+        "six_nodes",
+        ("tests/cluster",),
+        "the smoke tests of the cluster in docker-compose.test.yml",
+        launcher=("deploy/test-cluster", "run", "-m", "smoke"),
+    ),
     Group("worker", ("tests/unit/worker",), "the agent, with real processes"),
     Group("benches", ("tests/e2e",), "one trial of each benchmark", is_mostly_idle=True),
     Group("etcd", ("tests/recipes",), "etcd's recipe on four machines", is_mostly_idle=True),
@@ -57,9 +66,9 @@ GROUPS = (
 GROUP_BY_PATH = {
     "e2e/test_benchmarks": "benches",
     "e2e/test_container": "engine",
-    "e2e/test_di": "engine",
+    "e2e/test_di": "images",
     "e2e/test_docker": "engine",
-    "e2e/test_images": "engine",
+    "e2e/test_images": "images",
     "e2e/test_autolock": "machines",
     "e2e/test_joining": "machines",
     "e2e/test_storage": "machines",

@@ -37,7 +37,7 @@ from tests.support.suite import UNAVAILABLE
 
 REPORTS = Path("build/tests")
 # These groups mostly wait for other processes, but those processes need CPU.
-MAX_CONCURRENT_GROUPS = 3
+MAX_CONCURRENT_GROUPS = 4
 SLOWEST = 15
 # A sixth of the normal CPU share. With a thirtieth, other processes starved these groups.
 LOW_PRIORITY_NICE = 8
@@ -79,12 +79,10 @@ class GroupRunner:
         cpu_bound = [group for group in self._waiting if group.is_cpu_bound]
         mostly_idle = [group for group in self._waiting if group.is_mostly_idle]
         others = [group for group in self._waiting if group not in (*cpu_bound, *mostly_idle)]
-        running = [
-            group.is_cpu_bound for group, _ in self._running.values() if not group.is_mostly_idle
-        ]
-        # Once the CPU-bound groups have finished, there is capacity for one more group.
-        limit = MAX_CONCURRENT_GROUPS if cpu_bound or any(running) else MAX_CONCURRENT_GROUPS + 1
-        ready = cpu_bound + mostly_idle + others[: limit - running.count(False)]
+        limited = sum(
+            not (group.is_cpu_bound or group.is_mostly_idle) for group, _ in self._running.values()
+        )
+        ready = cpu_bound + mostly_idle + others[: MAX_CONCURRENT_GROUPS - limited]
         for group in ready:
             self._waiting.remove(group)
             pid = os.fork()
@@ -100,7 +98,9 @@ class GroupRunner:
     def stop(self) -> None:
         """Terminate the running groups, which clean up their clusters."""
         for pid in self._running:
-            os.kill(pid, signal.SIGTERM)
+            # A launcher would not pass the signal on to its pytest.
+            send = os.killpg if self._running[pid][0].launcher else os.kill
+            send(pid, signal.SIGTERM)
         for pid in self._running:
             os.waitpid(pid, 0)
 
@@ -120,8 +120,12 @@ def run_group_and_exit(group: Group, extra: Sequence[str]) -> NoReturn:
     with get_output_path(group).open("w") as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
-    arguments = (*group.paths, "-m", group.name, "-rsfE", "-p", "no:cacheprovider")
-    command = ("pytest", *arguments, *extra, f"--junitxml={get_report_path(group)}")
+    options = ("-rsfE", "-p", "no:cacheprovider", *extra, f"--junitxml={get_report_path(group)}")
+    if group.launcher:
+        # The fork server is not reachable from another network namespace.
+        del os.environ[forked.SHARED]
+        os.execv(group.launcher[0], (*group.launcher, *group.paths, *options))
+    command = ("pytest", *group.paths, "-m", group.name, *options)
     forked.show((sys.executable, "-m", *command))
     sys.argv = [*command]
     code = 1

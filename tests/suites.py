@@ -134,17 +134,17 @@ _READS_DOCUMENTATION = r"\.md\b|\bPAGE(_PATHS)?\b|documented_dumps|figures\.json
 
 _ABLATIONS = {f"ablations-{number}": f"{number}/3" for number in (1, 2, 3)}
 _FAST_GROUPS = ("core", "manager", "node", "short_sim", "deploy")
-_ROOT_GROUPS = ("backup", "etcd", "mesh")
+_ROOT_GROUPS = ("backup", "etcd", "mesh", "six_nodes")
 _GROUPS = (
     *_FAST_GROUPS,
-    *("netproxy", "worker", "storms", "raft", "benches"),
-    *("clusters", "machines", "shared", "engine", "containers", "relay"),
+    *("netproxy", "worker", "storms", "raft"),
+    *("clusters", "machines", "shared", "engine", "images", "containers", "relay"),
     *_ROOT_GROUPS,
 )
 
 PARTS: Mapping[str, Part] = {
     **{name: Part(needs_root=name in _ROOT_GROUPS) for name in _GROUPS},
-    "smoke": Part(("deploy/test-cluster", "run", "-m", "smoke"), ("cluster",)),
+    "benches": Part(needs_root=False),
     "faults": Part(("deploy/test-cluster", "run"), ("cluster",)),
     "seeds": _simulate("--minutes", MINUTES),
     **{name: _simulate("--ablations", shard) for name, shard in _ABLATIONS.items()},
@@ -279,7 +279,7 @@ SUITES: Mapping[str, Suite] = {
     ),
     "engines": Suite(
         "the worker, or its use of Docker and Podman",
-        ("worker", "engine", "docker", "podman", "interop"),
+        ("worker", "engine", "images", "docker", "podman", "interop"),
     ),
     "network": Suite(
         "netproxy, DNS, published ports or the mesh",
@@ -306,7 +306,7 @@ SUITES: Mapping[str, Suite] = {
         "code that fails only under sustained load or with rare input",
         ("load", "fuzz", "fuzz-manager", "fuzz-netproxy"),
     ),
-    "ci": Suite("anything, before you submit it; .ci/run runs this suite", (*_GROUPS, "smoke")),
+    "ci": Suite("anything, before you submit it; .ci/run runs this suite", _GROUPS),
 }
 
 

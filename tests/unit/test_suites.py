@@ -43,10 +43,10 @@ def test_all_is_the_union_of_a_few_suites() -> None:
     assert all(select(qualify(part)) == [part] for part in PARTS)
 
 
-def test_ci_runs_every_group() -> None:
+def test_ci_runs_every_group_except_the_benchmark_trials() -> None:
     groups = {group.name for group in GROUPS}
     assert {name for name, part in PARTS.items() if not part.command} == groups
-    assert groups <= {*select("ci")}
+    assert groups - {*select("ci")} == {"benches"}
 
 
 def test_every_path_of_a_part_exists() -> None:
