@@ -96,6 +96,8 @@ class TaskNetwork:
         self._plane = plane
         self._channel: Channel | None = None
         self._live: set[TaskId] = set()
+        # Tasks that netproxy may still have attached, because their detach was interrupted.
+        self._detaching: set[TaskId] = set()
         self._images: dict[TaskId, ImageNeeds] = {}
         self._holding: asyncio.Task[None] | None = None
         self._unknown_engines = set(engines)
@@ -195,20 +197,24 @@ class TaskNetwork:
     async def detach(self, task_id: TaskId) -> None:
         """Detach a task from its networks, if it is attached.
 
-        If netproxy does not respond in time, the task is detached on the next resync.
+        If netproxy does not respond in time, the task is detached on the next resync. If this
+        call is canceled, the next call for the task repeats it.
         """
-        if not self._unknown_engines and task_id not in self._live:
+        is_attached = task_id in self._live or task_id in self._detaching
+        if not (is_attached or self._unknown_engines):
             return
         self._live.discard(task_id)
         self._images.pop(task_id, None)
         if not self._address:
             return
+        self._detaching.add(task_id)
         try:
             request = codec.encode(DetachRequest(task_id=task_id))
             await self._call("Detach", request, DETACH_DEADLINE_S)
         except CallError as error:
             log.warning("task=%s detached=no why=%r", task_id, error.message)
             self._start_hold()
+        self._detaching.discard(task_id)
 
     async def wait_until_idle(
         self, assignment: Assignment, report: Callable[[int], Awaitable[None]]

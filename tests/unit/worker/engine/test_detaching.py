@@ -1,0 +1,55 @@
+"""Tests that a task is detached from its networks before its stop is reported."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from skep.api import codec
+from skep.domain.base import NodeId
+from skep.domain.messages.attach import AttachmentResult, AttachResponse
+from skep.runtime.env import Env, Service
+from skep.worker.engine.network import KERNEL, TaskNetwork
+from tests.support.simulated import in_simulation
+from tests.unit.worker.fakes import assignment
+
+ADDRESS = "unix:/run/attach.sock"
+RESULT = codec.encode(AttachmentResult(node_id=NodeId("n1")))
+
+
+def test_canceled_detach_is_repeated() -> None:
+    """The second stop of a dependent cancels the first one, which may be detaching the task."""
+
+    async def body(env: Env) -> None:
+        task, requests, is_requested = assignment(), list[bytes](), asyncio.Event()
+
+        async def attach(_: bytes) -> bytes:
+            return codec.encode(AttachResponse())
+
+        async def detach(data: bytes) -> bytes:
+            requests.append(data)
+            if len(requests) == 1:
+                is_requested.set()
+                await asyncio.Event().wait()
+            return RESULT
+
+        async def hold(_: bytes) -> bytes:
+            return RESULT
+
+        calls = {"Attach": attach, "Detach": detach, "HoldTasks": hold}
+        service = Service({f"skep.v1.Netproxy/{name}": call for name, call in calls.items()})
+        await env.transport.listen(ADDRESS, service)
+        network = TaskNetwork(env, ADDRESS, KERNEL)
+        network.take_over(())
+        await network.attach(task)
+        first = env.spawn("stop", network.detach(task.task.id))
+        await is_requested.wait()
+        first.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await first
+        for _ in range(2):
+            await network.detach(task.task.id)
+            assert len(requests) == 2
+
+    in_simulation(body)
