@@ -256,6 +256,19 @@ def test_abort_is_not_called_a_failure_and_names_the_other_services(stage: Stage
     assert message.endswith("; this also undoes the deploy's changes to web")
 
 
+def test_rollback_removes_a_service_that_one_deploy_added_and_the_next_changed(
+    stage: Stage,
+) -> None:
+    deploy(stage, web(1))
+    stage.deploy(shop(web(2), service("extra", 1)))
+    run(stage, stalled=("web",))
+    deploy(stage, web(CRASHING), service("extra", 2))
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert history(stage)[0].undoes == (3, 2)
+    assert serving(stage, "web") == ["1"]
+    assert not exists(stage, "extra")
+
+
 def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stage) -> None:
     deploy(undecided, api(2), web(3))
     deploy(undecided, api(2, labels=LABEL), web(CRASHING))

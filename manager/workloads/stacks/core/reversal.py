@@ -44,7 +44,10 @@ class ServiceReverter:
         self._current, self._result = by_name(stack.spec.services), by_name(undo.spec.services)
         changes = () if update is None else update.services
         own = (c for c in changes if c.revision in undo.deploys or c.name == self._failed)
-        self.changes = {change.name: change for change in own}
+        self.changes = {
+            change.name: replace(change, before=None) if self._is_added(change.name) else change
+            for change in own
+        }
         touched = (name for step in undo.steps for specs in step for name in sorted(specs))
         self.names = tuple(dict.fromkeys((*self.changes, *touched)))
         self.specs: dict[str, ServiceSpec] = {}
@@ -61,6 +64,20 @@ class ServiceReverter:
         deployed = self._list_deployed(service.name)
         is_deployed = any(is_same_version(service.spec, spec) for spec in deployed)
         return is_deployed or service.name == self._failed
+
+    def _is_added(self, name: str) -> bool:
+        """Return whether an undone deploy has created a service, rather than adopted it.
+
+        If a later deploy has changed it, the update has only that change.
+        """
+        service = self._view.named(Service, name)
+        if service is None or name in self._result:
+            return False
+        undone = (row for row in reversed(self._history) if row.number in self._undo.deploys)
+        first = next((row for row in undone if name in by_name(row.spec.services)), None)
+        numbers = [row.number for row in self._view.revisions_of(service.id)]
+        is_later = first is not None and service.created_at_ns >= first.created_at_ns
+        return is_later and min(numbers, default=0) >= min(self._undo.deploys)
 
     def _revert(self, service: Service) -> None:
         name, spec, change = service.name, service.spec, self.changes.get(service.name)
