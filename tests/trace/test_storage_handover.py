@@ -171,6 +171,20 @@ def test_an_abandoned_successor_never_starts(stage: Stage, prune: bool) -> None:
     assert [task.name for task in running(stage, "db", "postgres")] == ["db.1"]
 
 
+def test_a_deploy_during_a_rename_keeps_the_locations_of_additional_slots(stage: Stage) -> None:
+    def list_slots() -> list[int]:
+        places = (at for row in stage.store.tables.all(Volume) for at in row.locations)
+        return sorted(at.slot for at in places if at.service_name == "postgres")
+
+    deploy(stage, db(1, update=START_FIRST))
+    renamed = db(1, "postgres", replicas=3, update=START_FIRST)
+    stage.deploy(shop(renamed), prune=True)
+    run(stage, 5, stalled=("postgres",))
+    assert list_slots() == [1, 2, 3]
+    stage.deploy(shop(renamed, service("web")), prune=True)
+    assert list_slots() == [1, 2, 3]
+
+
 def test_a_successor_follows_a_host_path_into_a_subdirectory(stage: Stage) -> None:
     deploy(stage, db(1, mounts=(BIND,)))
     original_nodes = nodes_of(stage, "db")

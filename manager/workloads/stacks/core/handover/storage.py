@@ -84,7 +84,7 @@ def apply_renames(
         old = rename.old
         if old.name in pruned:
             is_merge = any(earlier.new.name == rename.new.name for earlier in applied)
-            _inherit_volumes(tx, rename, is_merge=is_merge)
+            _inherit_volumes(tx, rename, is_merge=is_merge or rename.new.name in old.heirs)
             applied.append(rename)
         elif old.name not in stack.omitted and _may_write(old):
             raise failed_precondition(_describe_conflict(rename))
@@ -307,8 +307,8 @@ def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
 def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None:
     """Copy the volume locations of the old service's slots to the new service's slots.
 
-    With `is_merge`, the new service has already inherited from another service in this deploy, and
-    keeps those locations for the slots that the old service does not have.
+    With `is_merge`, the new service has already inherited in this deploy or in an unfinished one,
+    and keeps its locations for the slots that the old service does not have.
     """
     old, new = rename.old.name, rename.new.name
     inherited = {volume.id for volume in rename.anonymous}
