@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from skep.domain.base import NetworkId, TaskId, replace
+from skep.domain.base import NetworkId, ServiceId, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import AddressLease, Attachment, Network, Service, Task
+from skep.domain.rows.states import TaskState
 from skep.explain.instances import is_incomplete
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -88,6 +89,7 @@ class TrafficChecker:
                     self._track_task(row.id, tables, now, version)
                     for peer in tables.tasks_of_service(row.service_id) if row.instance else ():
                         self._track_task(peer.id, tables, now, version)
+                    self._forget_reused_by_starting(row.service_id, tables)
                 case Service():
                     aliases = (alias for use in row.spec.task.networks for alias in use.aliases)
                     self._service_names.update(map(str.lower, (row.name, *aliases)))
@@ -129,6 +131,15 @@ class TrafficChecker:
             left = self._left[task_id] = Departure(task_id, now, version)
             for place in _places(self._serving.pop(task_id).attachments):
                 self._left_places[place] = left
+
+    def _forget_reused_by_starting(self, service_id: ServiceId, tables: Tables) -> None:
+        """Forget who had the addresses of starting tasks, once their service resolves to them."""
+        tasks = list(tables.tasks_of_service(service_id))
+        for task in () if any(map(is_serving, tasks)) else tasks:
+            if task.is_wanted and task.status.state is TaskState.STARTING:
+                for place in self._left_places.keys() & _places(task.attachments):
+                    if self._left_places[place].task_id != task.id:
+                        del self._left_places[place]
 
     def _forget_other_services(self, member: Task, tables: Tables) -> None:
         """Forget who had a member's addresses before, since it has names before it serves."""
