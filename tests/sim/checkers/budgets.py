@@ -17,6 +17,7 @@ from skep.domain.rows.objects import Task
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from tests.sim.cluster.cluster import SimCluster
+from tests.sim.cluster.engine import READY_CHECK
 from tests.sim.cluster.machine import Worker
 
 # Range of the time that a new process needs to join its cluster.
@@ -50,7 +51,7 @@ class Member:
 
 
 class MemberModel:
-    """The members under one budget, which elect a leader among themselves.
+    """The members under one budget, which have a `READY_CHECK` and elect a leader.
 
     Attributes:
         lost: The names of the machines that the scenario has isolated or powered off.
@@ -63,6 +64,8 @@ class MemberModel:
         bad_revision: A revision whose second member never joins. From then on, no stop is safe
             until all members of that revision are gone.
         is_overridden: Whether the operator has allowed unsafe stops.
+        is_uncertain: Returns whether random faults may have given the managers a wrong view of a
+            machine's members, in either direction.
     """
 
     def __init__(self, cluster: SimCluster, slots: int, max_unavailable: int) -> None:
@@ -76,6 +79,7 @@ class MemberModel:
         self.deposed = 0
         self.needs_all = self.has_stop_check = self.is_overridden = False
         self.on_safe: Callable[[Member], None] = lambda _: None
+        self.is_uncertain: Callable[[Worker], bool] = lambda _: False
         self.bad_revision = 0
         self._safe_at = -math.inf
         self._needs_quorum = False
@@ -84,8 +88,7 @@ class MemberModel:
             worker.host.is_ready = self._is_ready
             worker.host.is_leader = self._is_leader
             worker.host.is_safe = self._check_safe
-        applied = partial(self._applied, cluster.checker.applied)
-        setattr(cluster.checker, "applied", applied)  # noqa: B010
+        cluster.checker.observers.append(self._applied)
         self._tick()
 
     def list_available(self) -> list[Member]:
@@ -123,6 +126,8 @@ class MemberModel:
         files: Mapping[str, bytes],
     ) -> None:
         check(assignment, files)
+        if assignment.spec.task.run.ready != READY_CHECK:
+            return
         ready_at = self._world.now() + self._rng.uniform(*JOIN_S)
         if assignment.task.revision == self.bad_revision and self._list_bad():
             ready_at = math.inf
@@ -180,7 +185,8 @@ class MemberModel:
             return False
         if self.was_lost_before_request and member.worker.name in self.lost:
             return False
-        return self._world.now() - member.last_available_at < DETECTION_S
+        is_recent = self._world.now() - member.last_available_at < DETECTION_S
+        return is_recent or self.is_uncertain(member.worker)
 
     def _tick(self) -> None:
         now = self._world.now()
@@ -196,15 +202,7 @@ class MemberModel:
             self.elect()
         self._world.after(TICK_S, self._tick)
 
-    def _applied(
-        self,
-        check: Callable[[str, int, Sequence[Change], Tables], None],
-        manager: str,
-        index: int,
-        changes: Sequence[Change],
-        tables: Tables,
-    ) -> None:
-        check(manager, index, changes, tables)
+    def _applied(self, changes: Sequence[Change], _: Tables) -> None:
         for change in changes:
             if isinstance(change.row, Task) and not change.row.is_wanted:
                 member = self._members.get(change.row.id)
@@ -213,6 +211,7 @@ class MemberModel:
 
     def _condemn(self, member: Member) -> None:
         is_disruption = self._is_available(member) and self._is_confirmed(member)
+        is_disruption &= not self.is_uncertain(member.worker)
         member.is_condemned = True
         self.deposed += member is self.leader
         if self.has_stop_check and is_disruption and not self.is_overridden:

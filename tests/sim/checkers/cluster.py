@@ -7,7 +7,7 @@ state transition table.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from skep.domain.base import NodeId, TaskId
 from skep.domain.exposure import find_withheld, subtract
@@ -73,6 +73,8 @@ class ClusterChecker:
         self.operations = OperationChecker(self._fail)
         self.groups = GroupChecker(self._fail)
         self.affinity = AffinityChecker(self._fail)
+        self.observers: list[Callable[[Sequence[Change], Tables], None]] = []
+        """Called with each command that is applied for the first time."""
         self.expects_honesty = True
         """If false, workers may lie about their own tasks, and releases are not checked, because
         users may override their order and policies and move ports within a stack.
@@ -157,6 +159,8 @@ class ClusterChecker:
         self.data.applied(changes, tables)
         self.operations.applied(changes, tables)
         self.groups.applied(changes, tables)
+        for observe in self.observers:
+            observe(changes, tables)
 
     def started(self, node_id: NodeId, task: Task, files: Mapping[str, bytes]) -> None:
         """Check that a starting process is assigned to this node and has the right files.

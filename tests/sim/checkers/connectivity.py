@@ -17,9 +17,11 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.service import EndpointMode, PortMode
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
+from skep.netproxy.core.holding import HOLDER_HOST
 from skep.netproxy.dns.core.zones import NetworkChange, ZoneStore
 from skep.netproxy.network.core.names import network_of
 from tests.sim.cluster.plane import Kernel
@@ -147,6 +149,11 @@ def _compose_names(view: View, task: Task) -> tuple[str, ...]:
     return f"{stack.name}-{key}-{task.slot}", f"{stack.name}_{key}_{task.slot}"
 
 
+def is_held(service: Service) -> bool:
+    """Return whether nodes must hold the connections to a service, until it has woken up."""
+    return service.is_sleeping and wakes_on_connection(service.spec)
+
+
 def expected_backends(view: View, node_id: NodeId) -> Backends:
     """Return the expected backends of each virtual IP and published port on a node."""
     backends: Backends = {}
@@ -155,6 +162,13 @@ def expected_backends(view: View, node_id: NodeId) -> Backends:
     ingress = next((network.id for network in view.all(Network) if network.is_ingress), None)
     for service in view.all(Service):
         if service.is_removing:
+            continue
+        if is_held(service):
+            # Its virtual IPs are not translated, which leads them to the holder too.
+            ports = (port for port in service.ports or () if port.published is not None)
+            backends |= {
+                (p.protocol.value, p.published or 0): frozenset({HOLDER_HOST}) for p in ports
+            }
             continue
         serving = list(_serving(view, service))
         for vip in service.vips:

@@ -75,6 +75,8 @@ class DataChecker:
 
     def __init__(self, fail: Callable[[str, str], None]) -> None:
         self.fail = fail
+        self.on_discard: Callable[[str], None] = lambda _: None
+        """Called with the name of each volume whose data the operator has given up."""
         self._now = 0
         self._generations = itertools.count(1)
         self._services: dict[ServiceId, _History] = {}
@@ -150,6 +152,7 @@ class DataChecker:
             self._give_up(msgspec.msgpack.decode(request.response, type=VolumeView).volume.name)
 
     def _give_up(self, name: str) -> None:
+        self.on_discard(name)
         self._written = {key: at for key, at in self._written.items() if at[0].name != name}
         self._filled = {key: at for key, at in self._filled.items() if at[0].name != name}
 

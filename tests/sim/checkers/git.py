@@ -19,16 +19,16 @@ def mark_of(spec: StackSpec) -> str:
 
 
 class GitChecker:
-    """Calls `fail` with the violations of stack "shop"."""
+    """Calls `fail` with the violations of one stack."""
 
-    def __init__(self, fail: Callable[[str], None]) -> None:
+    def __init__(self, fail: Callable[[str], None], stack: str) -> None:
         self.marks: dict[str, str] = {}
         """The release that each commit defines."""
         self.allowed: Counter[str] = Counter()
         """How often the branch has changed to each release, or a user has requested it."""
         self.manual_revision = 0
         """The revision of a manual deploy, until a user resumes following."""
-        self._fail = fail
+        self._fail, self._stack = fail, stack
         self._version = 0
         self._released: dict[int, str] = {}
 
@@ -40,7 +40,7 @@ class GitChecker:
         for row in view.all(StackRevision):
             if GIT_DEPLOY in row.author and not row.is_automatic:
                 self._check_release(row)
-        source, stack = view.get(GitSource, "shop"), view.named(Stack, "shop")
+        source, stack = view.get(GitSource, self._stack), view.named(Stack, self._stack)
         if source is None or stack is None:
             return
         result = status.evaluate_source(view, source, now_ns)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from tests.sim.cluster.operator_services import VARIABLE, Bad
@@ -30,6 +30,10 @@ def version_of(spec: ServiceSpec) -> Mark:
 def list_marks(specs: Iterable[ServiceSpec]) -> set[Mark]:
     """Return the marks of the releases and labels in some specs."""
     return {m for s in specs for m in (version_of(s), *((s.name, key) for key, _ in s.labels))}
+
+
+def _has_service(stack: StackSpec, names: set[str]) -> bool:
+    return any(spec.name in names for spec in stack.services)
 
 
 class ReleaseChecker:
@@ -52,10 +56,14 @@ class ReleaseChecker:
         if not self.steps:
             return
         created = [change.row for change in changes if change.old is None]
-        rows = [row for row in created if isinstance(row, StackRevision)]
-        notes = [row.note for row in rows or created if isinstance(row, Revision | StackRevision)]
+        names = {name for name, _ in self.steps}
+        notes = [
+            row.note
+            for row in created
+            if isinstance(row, StackRevision) and _has_service(row.spec, names)
+        ] or [row.note for row in created if isinstance(row, Revision) and row.spec.name in names]
         if notes and all("rollback" in note for note in notes):
-            self._check_undo(changes, tables)
+            self._check_undo(changes, tables, names)
         for change in changes:
             if isinstance(change.row, Service):
                 self._check_spec(change.old, change.row)
@@ -94,13 +102,13 @@ class ReleaseChecker:
             if serving and not any(mark in self.released for mark, _ in tasks):
                 self._fail(f"{serving[0]} was never released, but has more than its share")
 
-    def _check_undo(self, changes: Sequence[Change], tables: Tables) -> None:
+    def _check_undo(self, changes: Sequence[Change], tables: Tables, owned: set[str]) -> None:
         """Check that a rollback keeps the marks of all steps after the one that it undoes."""
         olds = {change.row.id: change.old for change in reversed(changes)}
-        stack = next(iter(tables.all(Stack)))
+        stack = next(row for row in tables.all(Stack) if _has_service(row.spec, owned))
         old_stack = olds.get(stack.id, stack)
         assert isinstance(old_stack, Stack), old_stack
-        services = [row for row in tables.all(Service)]
+        services = [row for row in tables.all(Service) if row.name in owned]
         before = [olds.get(row.id, row) for row in services]
         was_running = [r.spec for r in before if isinstance(r, Service) and not r.is_removing]
         running = [row.spec for row in services if not row.is_removing]

@@ -20,6 +20,8 @@ _AUTOMATIC = "automatic rollback to "
 class StackRollback:
     """A committed automatic rollback of a stack."""
 
+    stack: str
+    """The name of the stack."""
     revision: int
     """The stack revision that the rollback created."""
     specs: Mapping[str, ServiceSpec]
@@ -50,10 +52,14 @@ class StackRollbackChecker:
                 self._check_specs(row, changes, tables)
                 self._record(row, [new for new in created if isinstance(new, Revision)], tables)
         for row in created:
-            if isinstance(row, Service) and self.rollbacks:
-                latest = self.rollbacks[-1]
-                if row.name in latest.missing:
+            if isinstance(row, Service) and (stack := tables.get(Stack, row.stack_id or "")):
+                latest = next(reversed(self.list_rollbacks(stack.name)), None)
+                if latest is not None and row.name in latest.missing:
                     self.recreated.append((latest.revision, latest.specs[row.name]))
+
+    def list_rollbacks(self, stack_name: str) -> list[StackRollback]:
+        """Return a stack's automatic rollbacks, oldest first."""
+        return [rollback for rollback in self.rollbacks if rollback.stack == stack_name]
 
     def list_unpruned(self, stack_name: str) -> list[str]:
         """Return the services that are not pruned because the stack's update is paused."""
@@ -72,7 +78,7 @@ class StackRollbackChecker:
             if revision.spec.name in specs and revision.note.startswith(_AUTOMATIC)
         }
         missing = frozenset(name for name in specs if not _is_live(tables, name))
-        self.rollbacks.append(StackRollback(row.number, specs, restored, missing))
+        self.rollbacks.append(StackRollback(row.spec.name, row.number, specs, restored, missing))
 
     def _check_services(self, row: StackRevision, tables: Tables) -> None:
         """Check that the stack has its base revision's services, unless the rollback is partial."""

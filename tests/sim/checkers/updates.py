@@ -522,6 +522,11 @@ class UpdateChecker:
         """
         if self._is_held(service, node, old):
             return True
+        if node.reboot is not None and node.reboot.may_stop_tasks:
+            # The user has accepted that a reboot stops the tasks that fit on no other node.
+            waiting = (task for task in self._of_slot(old) if task.is_wanted and not task.node_id)
+            if any(task.status.error for task in waiting):
+                return True
         health = service.spec.task.run.health
         due_ns = service.spec.update.healthy_deadline_ns + (health.start_period_ns if health else 0)
         revisions = {old.revision}

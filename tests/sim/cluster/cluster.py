@@ -104,6 +104,8 @@ class SimCluster:
         # Job tasks that users stopped. If None, managers may also stop job tasks for other reasons.
         self.stopped_by_users: set[TaskId] | None = None
         self.starts: Counter[str] = Counter()
+        # While a manager starts, `managers` still has its previous incarnation.
+        self._lives: dict[str, int] = {}
         self._is_calm = is_calm
         self._settings = settings
         self._authority = authority
@@ -151,7 +153,12 @@ class SimCluster:
 
     def up_managers(self) -> list[ManagerNode]:
         """Return the managers that are up and have finished starting."""
-        return [node for name, node in self.managers.items() if self.world.nodes[name].is_up]
+        processes = self.world.nodes
+        return [
+            node
+            for name, node in self.managers.items()
+            if processes[name].is_up and self._lives[name] == processes[name].lives
+        ]
 
     def isolate(self, machine: str) -> None:
         """Cut all links between a machine and the rest of the cluster."""
@@ -204,6 +211,7 @@ class SimCluster:
         self._watch(env.node, node)
         await node.start()
         self.managers[env.node] = node
+        self._lives[env.node] = self.world.nodes[env.node].lives
         raise await died
 
     def _watch(self, name: str, node: ManagerNode) -> None:
@@ -397,14 +405,14 @@ class SimCluster:
             )
 
 
-async def run_operator(cluster: SimCluster, until: float) -> Operator:
+async def run_operator(cluster: SimCluster, until: float, machine: str = "operator") -> Operator:
     """Start an operator on a dedicated machine."""
     workers = [worker.name for worker in cluster.workers]
     operator = Operator(
         cluster.world, cluster.control_addresses, workers, cluster.checker.stack_rollbacks
     )
     operator.storage.is_used = cluster.has_storage
-    env = cluster.world.node("operator").boot()
+    env = cluster.world.node(machine).boot()
     env.spawn("operator", operator.run(env, until))
     return operator
 
@@ -469,6 +477,14 @@ def lose_most_workers(cluster: SimCluster, nemesis: Nemesis) -> None:
     for worker in lost:
         nemesis.later(rng.uniform(0.0, 3.0), partial(lose, worker))
     nemesis.later(rng.uniform(8.0, 40.0), restore)
+
+
+def calm_workers(cluster: SimCluster) -> None:
+    """End the faults of tasks, engines and data planes."""
+    for worker in cluster.workers:
+        worker.host.behavior = TaskBehavior()
+        worker.host.daemon.resume()
+        calm_plane(worker.plane_behavior)
 
 
 def calm_plane(behavior: PlaneBehavior) -> None:

@@ -141,8 +141,8 @@ class EngineHost:
     serves_port: Callable[[Assignment, int], bool] = lambda *_: True
     """Returns whether a listening process in a shared network namespace has a port open."""
     execute: Callable[[Assignment], Awaitable[Execution]] | None = None
-    ends_runs: bool = True
-    """Whether the tasks of jobs and one-off runs exit by themselves."""
+    ends_one_offs: bool = True
+    """Whether the tasks of one-off runs exit by themselves, as those of jobs do."""
     logs: SimLogs | None = None
     """If None, the tasks use a log driver that stores nothing."""
     _tasks: dict[TaskId, _Process] = field(default_factory=dict)
@@ -330,7 +330,7 @@ class EngineHost:
         self._schedule_listening(task_id, task.assignment)
         if bad is not None:
             self._schedule_release_failure(task_id, task, bad)
-        elif task.assignment.task.run and self.ends_runs:
+        elif task.assignment.task.run and (self.ends_one_offs or not task.assignment.task.origin):
             # A job's task does its work and exits.
             self.world.after(self.rng.uniform(*WORK_S), lambda: self._end(task_id, 0, ""))
 

@@ -19,6 +19,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.services.oneoffs import is_queue_watcher
 from skep.manager.workloads.resources.core.status import service_view
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.environment.world import Violation
@@ -61,12 +62,19 @@ def list_problems(cluster: SimCluster) -> list[str]:
     if leader is None:
         return ["no leader"]
     tables = leader.store.tables
-    problems = storms.describe_services(tables) or storms.list_machine_problems(cluster, tables)
-    if not problems and any(task.is_wanted and task.is_terminal for task in tables.all(Task)):
+    # The autoscaler reads the queue of a service without tasks in a run that never finishes.
+    names = {service.name for service in tables.all(Service) if not is_queue_watcher(service)}
+    problems = storms.describe_services(tables, names.__contains__) or storms.list_machine_problems(
+        cluster, tables
+    )
+    tasks = (task for task in tables.all(Task) if not task.run)
+    if not problems and any(task.is_wanted and task.is_terminal for task in tasks):
         return ["an exit has not been handled"]
-    desired = sum(service_view(tables, service).desired for service in tables.all(Service))
-    if not problems and len(cluster.list_running()) != desired:
-        return [f"{len(cluster.list_running())} processes run, expected {desired}"]
+    services = (service for service in tables.all(Service) if not service.spec.mode.is_job)
+    desired = sum(service_view(tables, service).desired for service in services)
+    running = sum(process.task.service_name in names for process in cluster.list_running())
+    if not problems and running != desired:
+        return [f"{running} processes run, expected {desired}"]
     return problems or list_unpaired(cluster, tables)
 
 

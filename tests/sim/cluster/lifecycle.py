@@ -1,11 +1,17 @@
-"""Backs up a simulated cluster, and restores it."""
+"""Reads and writes the database of a simulated cluster, backs it up, and restores it."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from skep.errors import CallError, Retryable
 from skep.manager.database.raft.offline import bootstrap
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
 from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.cluster.cluster import SimCluster
@@ -13,10 +19,24 @@ from tests.sim.cluster.machine import BLOCK, CLUSTER, Worker
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.world import SimNode
 
+WRITE_ATTEMPT_S, WRITE_RETRY_S = 20.0, 0.2
+
 
 def read_tables(cluster: SimCluster) -> Tables:
     """Return the tables of the most up-to-date manager."""
     return max(cluster.managers.values(), key=lambda node: node.store.version).store.tables
+
+
+async def write(cluster: SimCluster, change: Callable[[Transaction], object]) -> None:
+    """Commit a transaction on the leader. It is repeated if its outcome is unknown."""
+    while True:
+        # A leader that is killed never completes the call.
+        with contextlib.suppress(CallError, Retryable, TimeoutError):
+            if leader := cluster.leader():
+                async with asyncio.timeout(WRITE_ATTEMPT_S):
+                    await leader.store.update(change)
+                return
+        await asyncio.sleep(WRITE_RETRY_S)
 
 
 def back_up(cluster: SimCluster) -> Database:

@@ -7,6 +7,7 @@ final state is known exactly. `StackModel` accounts for automatic stack rollback
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from random import Random
 from typing import TypeVar
 
@@ -86,6 +87,7 @@ class Operator:
         waits_for: What the operator is currently waiting for.
         is_restless: Whether the operator drains nodes frequently.
         has_hooks: Whether its services have lifecycle hooks.
+        is_foreign: Returns whether a service or network belongs to another workload.
     """
 
     def __init__(
@@ -94,6 +96,7 @@ class Operator:
         self.wanted: dict[str, ServiceSpec] = {}
         self.acknowledged = 0
         self.waits_for, self.is_restless, self.has_hooks = "", False, False
+        self.is_foreign: Callable[[str], bool] = lambda _: False
         self._world = world
         self._rng: Random = world.rng("operator")
         self._workers = workers
@@ -382,8 +385,8 @@ class Operator:
         listed = await self._call_until_definite(
             caller, "ListTasks", ListTasksRequest(), ListTasksResponse
         )
-        if listed.tasks:
-            task_id = self._rng.choice([task.id for task in listed.tasks])
+        if own := [task.id for task in listed.tasks if not self.is_foreign(task.service_name)]:
+            task_id = self._rng.choice(own)
             ids = {"request_id": caller.ids.new_id(), "ref": task_id}
             with contextlib.suppress(NotFound):
                 if is_restart:
@@ -407,9 +410,15 @@ class Operator:
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             prune=True,
         )
-        response = await self._call_until_definite(
-            caller, "DeployStack", request, DeployStackResponse
-        )
+        try:
+            response = await self._call_until_definite(
+                caller, "DeployStack", request, DeployStackResponse
+            )
+        except FailedPrecondition as error:
+            # The new service would take over the volume of a pruned single replica.
+            if not _protects_writer(error):
+                raise
+            return
         self.networks.wanted[STACK_NETWORK.name] = STACK_NETWORK
         self._stack.record_deploy(services, response)
         self.acknowledged += 1

@@ -85,6 +85,10 @@ class DataOperator:
             with contextlib.suppress(ClientError):
                 await act(await self._refresh(self._rng.choice(self._files)))
 
+    def owns(self, service: str) -> bool:
+        """Return whether a service name belongs to one of the stacks."""
+        return any(service.startswith(f"{file.name}_") for file in self._files)
+
     async def repair(self) -> None:
         """Remove every reason why a database could not run, and deploy a good release of each.
 
@@ -93,7 +97,7 @@ class DataOperator:
         """
         for node in await self._client.nodes.list():
             await self._client.nodes.update(node.id, availability=Availability.ACTIVE)
-        await self._accept_losses()
+        await self.accept_losses()
         for file in self._files:
             await self._refresh(file)
             task = replace(file.database.task, placement=Placement())
@@ -186,12 +190,12 @@ class DataOperator:
 
     async def _give_up_node(self, _: _StackFile) -> None:
         """Accept earlier losses, and remove a node that is down. Its machine may return."""
-        await self._accept_losses()
+        await self.accept_losses()
         down = [node for node in await self._client.nodes.list() if node.state is NodeState.DOWN]
         if down:
             await self._client.nodes.remove(self._rng.choice(down).id, force=True)
 
-    async def _accept_losses(self) -> None:
+    async def accept_losses(self) -> None:
         """Follow Skep's advice for each volume that needs a decision."""
         for view in await self._client.volumes.list():
             for copy in view.volume.copies:

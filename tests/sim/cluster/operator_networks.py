@@ -87,10 +87,13 @@ class Networks:
         return all(use.network in self.wanted for use in spec.task.networks)
 
 
-def list_network_problems(networks: Networks, tables: Tables) -> list[str]:
+def list_network_problems(
+    networks: Networks, tables: Tables, is_foreign: Callable[[str], bool]
+) -> list[str]:
     """Describe how the stored networks differ from the acknowledged networks."""
     problems = []
-    rows = {row.name: row for row in tables.all(Network)}
+    own = (row for row in tables.all(Network) if row.is_ingress or not is_foreign(row.name))
+    rows = {row.name: row for row in own}
     if rows.keys() != networks.wanted.keys() | {"ingress"}:
         problems.append(
             f"networks are {sorted(rows)}, expected {sorted(networks.wanted)} and ingress"

@@ -33,7 +33,7 @@ class StackModel:
 
     def has_pending_changes(self) -> bool:
         """Return whether `sync` has anything to apply."""
-        return bool(self._pending() or self._history.recreated[self._recreations_applied :])
+        return bool(self._pending() or self._list_recreated())
 
     def is_removed_by_rollback(self, name: str) -> bool:
         """Return whether a pending rollback removes this service."""
@@ -70,7 +70,7 @@ class StackModel:
             if rollback.revision < before:
                 self._apply(rollback)
                 self._rollbacks_applied += 1
-        for revision, spec in self._history.recreated[self._recreations_applied :]:
+        for revision, spec in self._list_recreated():
             if revision < before:
                 self._wanted[spec.name] = spec
                 self._acknowledged_revisions.pop(spec.name, None)
@@ -93,4 +93,8 @@ class StackModel:
         return [name for name in self._wanted if name.startswith(f"{STACK}_")]
 
     def _pending(self) -> list[StackRollback]:
-        return self._history.rollbacks[self._rollbacks_applied :]
+        return self._history.list_rollbacks(STACK)[self._rollbacks_applied :]
+
+    def _list_recreated(self) -> list[tuple[int, ServiceSpec]]:
+        own = [item for item in self._history.recreated if item[1].name.startswith(f"{STACK}_")]
+        return own[self._recreations_applied :]

@@ -16,7 +16,7 @@ from functools import partial
 from unittest import mock
 
 from skep.api import codec
-from skep.domain.base import NodeId, replace
+from skep.domain.base import NodeId, pairs, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import (
     ExecOutput,
@@ -98,6 +98,8 @@ class Machines:
         self.releases: dict[str, str] = {}
         self.is_shared: set[str] = set()
         """The names of the services that may have several replicas on one volume."""
+        self.is_foreign: Callable[[str], bool] = lambda _: False
+        """Returns whether a service belongs to another workload, which checks its own data."""
         self._cluster, self._world, self._is_calm = cluster, cluster.world, is_calm
         self._last_write: dict[str, int] = {}
         self._staged: dict[tuple[str, str], int] = {}
@@ -116,6 +118,10 @@ class Machines:
             return False
         return self._last_write.get(directory.name) in {None, *directory.generations}
 
+    def forget_writes(self, volume: str) -> None:
+        """Record that the operator has given up a volume's data."""
+        self._last_write.pop(volume, None)
+
     def find_copy(self, machine: str, volume: str) -> Directory | None:
         """Return a machine's copy of a volume, if it has one."""
         (worker,) = (worker for worker in self._cluster.workers if worker.name == machine)
@@ -128,7 +134,7 @@ class Machines:
 
     def _equip(self, worker: Worker) -> None:
         worker.boot_id = f"{worker.name}-0"
-        worker.volumes.notes = (
+        worker.volumes.notes += (
             (PEER_PORT_ATTRIBUTE, "7400"),
             (REBOOT_ATTRIBUTE, REBOOT_SUPPORTED),
             *NODE_ATTRIBUTES,
@@ -137,7 +143,7 @@ class Machines:
         worker.work_on_volume = partial(execute, self._work_on_volume, worker)
         worker.start_backup_job = partial(execute, self._run_backup_job, worker)
         worker.install = partial(execute, self._install, worker)
-        worker.host.ends_runs = False
+        worker.host.ends_one_offs = False
         worker.host.execute = partial(execute, self._run_check, worker)
         worker.host.on_start = partial(self._check_start, worker, worker.host.on_start)
 
@@ -152,8 +158,12 @@ class Machines:
             self._write(process)
         self._world.after(WRITE_INTERVAL_S, self._write_periodically)
 
+    def _is_first_replica(self, process: Process) -> bool:
+        task = process.task
+        return task.slot == 1 and task.origin is None and not self.is_foreign(task.service_name)
+
     def _write(self, process: Process) -> None:
-        if process.mounts and process.task.slot == 1 and process.task.origin is None:
+        if process.mounts and self._is_first_replica(process):
             is_single = process.task.service_name not in self.is_shared
             self._cluster.checker.data.write(process, is_single=is_single)
             for directory in (mounted.directory for mounted in process.mounts):
@@ -169,7 +179,7 @@ class Machines:
     ) -> None:
         task = assignment.task
         process = Process(worker.name, assignment, worker.volumes.list_mounts(task.id))
-        for mounted in process.mounts if task.slot == 1 and task.origin is None else ():
+        for mounted in process.mounts if self._is_first_replica(process) else ():
             if not self.has_current_data(mounted.directory):
                 self._world.problem(f"violation: {task.name} {WITHOUT_DATA} on {worker.name}")
         on_start(assignment, files)
@@ -333,7 +343,9 @@ class Machines:
     ) -> Outputs:
         def restart() -> None:
             self.releases[worker.name] = package.release
-            worker.attributes = ((RELEASE_ATTRIBUTE, package.release),)
+            worker.attributes = pairs(
+                {**dict(worker.attributes), RELEASE_ATTRIBUTE: package.release}
+            )
             worker.agent.crash()
 
         yield ExecOutput()

@@ -104,10 +104,10 @@ class Scene:
 
     client: Cluster
 
-    def __init__(self, world: World, *, managers: int, is_calm: bool) -> None:
-        self.world = world
+    def __init__(self, cluster: SimCluster, *, is_calm: bool) -> None:
+        self.world = cluster.world
         self.is_calm = is_calm
-        self.cluster = SimCluster(world, managers=managers, workers=3)
+        self.cluster = cluster
         self.machines = Machines(self.cluster, is_calm=is_calm)
         self.specs: dict[str, ServiceSpec] = {}
         self.stamps: dict[str, set[int]] = {target.volume: set() for target in TARGETS}
@@ -170,7 +170,11 @@ class Scene:
         leftovers = (
             *(f"a hold on {row.name}" for row in view.all(Service) if row.holds),
             *(f"the extra task {row.name}" for row in view.all(Task) if row.is_extra),
-            *(f"the volume {row.name}" for row in view.all(Volume) if row.name not in self.stamps),
+            *(
+                f"the volume {row.name}"
+                for row in view.all(Volume)
+                if row.name not in self.stamps and not self.machines.is_foreign(row.name)
+            ),
         )
         return next((f"{leftover} is left behind" for leftover in leftovers), "")
 
@@ -223,7 +227,7 @@ async def open_scene(
     world: World, *, managers: int = 1, is_calm: bool = True, has_groups: bool = False
 ) -> AsyncIterator[Scene]:
     """Start the cluster and its services."""
-    scene = Scene(world, managers=managers, is_calm=is_calm)
+    scene = Scene(SimCluster(world, managers=managers, workers=3), is_calm=is_calm)
     for worker in scene.cluster.workers if has_groups else ():
         worker.engines = ENGINES
     with errors_are_problems(world), patch_restic():
@@ -236,15 +240,20 @@ async def open_scene(
             for name in names:
                 choice = Availability.ACTIVE if name == home else Availability.PAUSE
                 await client.nodes.update(name, availability=choice)
-            specs = [_build_database(target) for target in TARGETS if target.node == home]
-            specs += [replace(_build_service(WEB), replicas=2)] * (home == FILES.node)
-            if has_groups:
-                specs = [member for spec in specs for member in _build_group(spec)]
-            await scene.deploy(scene.specs | {spec.name: spec for spec in specs})
+            await scene.deploy(scene.specs | build_specs(home, has_groups=has_groups))
             await scene.settle()
         for name in names:
             await client.nodes.update(name, availability=Availability.ACTIVE)
         yield scene
+
+
+def build_specs(home: str, *, has_groups: bool) -> dict[str, ServiceSpec]:
+    """Return the services that start on a node, by name."""
+    specs = [_build_database(target) for target in TARGETS if target.node == home]
+    specs += [replace(_build_service(WEB), replicas=2)] * (home == FILES.node)
+    if has_groups:
+        specs = [member for spec in specs for member in _build_group(spec)]
+    return {spec.name: spec for spec in specs}
 
 
 def _build_service(name: str, *mounts: Mount) -> ServiceSpec:

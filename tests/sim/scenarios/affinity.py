@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from random import Random
 
 from skep.client import ClientError, Cluster
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
@@ -27,11 +28,11 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
+from skep.manager.workloads.resources.core.status import service_view
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import all_converged
 from tests.sim.scenarios.stacks import inject_random_outage
 from tests.sim.scenarios.updates import start_cluster
 from tests.support.affinity import different, list_rules, list_violations, same
@@ -54,7 +55,7 @@ def _service(name: str, *rules: AffinityRule, replicas: int = 1, at: str = "") -
 
 
 def _with_data(spec: ServiceSpec) -> ServiceSpec:
-    mount = Mount(kind=MountKind.VOLUME, source=f"s_{spec.name}", target="/data")
+    mount = Mount(kind=MountKind.VOLUME, source=f"a_{spec.name}", target="/data")
     return replace(with_value(spec, "task.run.mounts", (mount,)), update=UpdatePolicy())
 
 
@@ -62,7 +63,7 @@ def _stack(*specs: ServiceSpec, order: tuple[str, ...] = ()) -> StackSpec:
     needs = (
         (Dependency(service=order[1], on=order[0], condition=Condition.STARTED),) if order else ()
     )
-    return StackSpec(name="s", services=specs, dependencies=needs, watch_ns=0)
+    return StackSpec(name="a", services=specs, dependencies=needs, watch_ns=0)
 
 
 async def affinity(world: World) -> None:
@@ -72,12 +73,12 @@ async def affinity(world: World) -> None:
         for worker in cluster.workers:
             # Tasks take their whole grace period to stop.
             worker.host.behavior = TaskBehavior(ignores_signal=1.0)
-        shop = _Shop(cluster, await start_cluster(cluster))
+        shop = Shop(cluster, await start_cluster(cluster))
         await _follow(shop, [worker.name for worker in cluster.workers])
         await _separate(shop, [worker.name for worker in cluster.workers])
 
 
-async def _follow(shop: _Shop, nodes: list[str]) -> None:
+async def _follow(shop: Shop, nodes: list[str]) -> None:
     web = _service("web", same("db"), replicas=2)
     await shop.deploy(_stack(web, _service("db", at=f"=={nodes[4]}"), order=("db", "web")))
     await shop.deploy(_stack(web, _service("db", at=f"=={nodes[3]}")))
@@ -90,7 +91,7 @@ async def _follow(shop: _Shop, nodes: list[str]) -> None:
     await shop.deploy(_stack(_service("web", same("db"), at=f"=={nodes[0]}"), _service("db")))
 
 
-async def _separate(shop: _Shop, nodes: list[str]) -> None:
+async def _separate(shop: Shop, nodes: list[str]) -> None:
     for name in nodes[2:]:
         await shop.client.nodes.update(name, availability=Availability.PAUSE)
     web, db = _service("web", replicas=2), _service("db", replicas=2)
@@ -114,11 +115,14 @@ async def _separate(shop: _Shop, nodes: list[str]) -> None:
     await shop.deploy(_stack(_service("web", different("db"), replicas=2), db))
 
 
-class _Shop:
+class Shop:
+    """Deploys a stack with affinity rules."""
+
     def __init__(self, cluster: SimCluster, client: Cluster) -> None:
         self.cluster, self.client = cluster, client
 
     async def deploy(self, stack: StackSpec, within_s: float = STEP_S) -> None:
+        """Deploy a stack, and wait until its services satisfy their rules."""
         await self.client.stacks.deploy(stack)
         await self.cluster.world.eventually(
             UNSATISFIED, lambda: self._is_satisfied(stack), within_s=within_s
@@ -128,12 +132,15 @@ class _Shop:
         if (leader := self.cluster.leader()) is None:
             return False
         view = leader.store.tables
-        if any(row.update and row.update.state.is_active for row in view.all(Stack)):
+        stored = view.named(Stack, stack.name)
+        if stored is None or (stored.update and stored.update.state.is_active):
             return False
-        if {row.spec.task for row in view.all(Service)} != {spec.task for spec in stack.services}:
+        services = [row for row in view.all(Service) if row.stack_id == stored.id]
+        if {row.spec.task for row in services} != {spec.task for spec in stack.services}:
             return False
-        tasks, rules = [task for task in view.all(Task) if not task.is_terminal], list_rules(view)
-        is_done = all(task.is_wanted for task in tasks) and all_converged(self.cluster)
+        tasks = [t for row in services for t in view.tasks_of_service(row.id) if not t.is_terminal]
+        is_done, rules = all(task.is_wanted for task in tasks), list_rules(view)
+        is_done &= all(service_view(view, row).is_converged for row in services)
         return is_done and not any(any(list_violations(view, task, rules)) for task in tasks)
 
 
@@ -153,23 +160,34 @@ async def affinity_storm(world: World) -> None:
     """Change a stack and its nodes at random, while machines and leaders fail."""
     with errors_are_problems(world):
         cluster, rng = SimCluster(world), world.rng("affinity storm")
-        shop = _Shop(cluster, await start_cluster(cluster))
-        await shop.deploy(_stack(*rng.sample(SPECS, len(SPECS)), order=("web", "db")))
+        shop = Shop(cluster, await start_cluster(cluster))
+        await deploy_first(shop, rng)
         healed_at = 0.0
         for _ in range(ACTIONS):
             if world.now() > healed_at:
                 healed_at = world.now() + LONGEST_OUTAGE_S
                 inject_random_outage(world, cluster, rng)
             with contextlib.suppress(ClientError):
-                await _act(shop)
+                await act(shop)
             await asyncio.sleep(rng.uniform(0.0, 4.0))
         await asyncio.sleep(max(healed_at - world.now(), 0.0))
         for worker in cluster.workers:
             await shop.client.nodes.update(worker.name, availability=Availability.ACTIVE)
-        await shop.deploy(_stack(*(with_release(spec, "last") for spec in SPECS)), SETTLED_S)
+        await deploy_last(shop)
 
 
-async def _act(shop: _Shop) -> None:
+async def deploy_first(shop: Shop, rng: Random) -> None:
+    """Deploy the services of the storm, listed in a random order."""
+    await shop.deploy(_stack(*rng.sample(SPECS, len(SPECS)), order=("web", "db")))
+
+
+async def deploy_last(shop: Shop) -> None:
+    """Deploy a good release with the original rules."""
+    await shop.deploy(_stack(*(with_release(spec, "last") for spec in SPECS)), SETTLED_S)
+
+
+async def act(shop: Shop) -> None:
+    """Take one random action. Raises ClientError if a request fails."""
     client, rng = shop.client, shop.cluster.world.rng(f"action at {shop.cluster.world.now()}")
     node, spec = rng.choice(shop.cluster.workers).name, rng.choice(SPECS)
     match rng.choice(("release", "rules", "constrain", "scale", "drain", "rollback")):

@@ -41,6 +41,7 @@ from tests.sim.environment.world import Scenario, World
 from tests.sim.scenarios.returning_nodes import all_converged, inject_fault
 from tests.sim.scenarios.updates import start_cluster
 
+STACK = "base"
 ROUNDS = 4
 SETTLED_WITHIN_S = 100.0
 # Shorter than a long fault, which must not count against it.
@@ -62,7 +63,7 @@ class Operation(enum.Enum):
     INCOMPATIBLE_UPDATE = "an update that fails halfway, and makes every stop unsafe"
 
 
-_RANDOM_OPERATIONS = tuple(Operation)[: tuple(Operation).index(Operation.FORCED_UPDATE)]
+RANDOM_OPERATIONS = tuple(Operation)[: tuple(Operation).index(Operation.FORCED_UPDATE)]
 
 
 class Fault(enum.Enum):
@@ -100,6 +101,7 @@ ONE_SERVICE = Layout(services=1, replicas=3, has_leader=True)
 PARALLEL = Layout(services=1, replicas=3, parallelism=0)
 SERVICE_PER_MEMBER = Layout(services=3, replicas=1)
 MOVABLE = Layout(1, 5, max_unavailable=2, parallelism=0, has_volumes=False, has_leader=True)
+RANDOM_LAYOUTS = (ONE_SERVICE, PARALLEL, SERVICE_PER_MEMBER, MOVABLE)
 CLUSTER_READINESS = Layout(services=1, replicas=3, parallelism=0, needs_all=True)
 CHECKED = Layout(services=1, replicas=3, has_stop_check=True)
 CHECKED_GROUP = Layout(services=3, replicas=1, max_unavailable=2, has_stop_check=True)
@@ -118,7 +120,7 @@ class Round:
 async def budgets(world: World) -> None:
     """Run random rounds on a random layout."""
     rng = world.rng("budget rounds")
-    layout = rng.choice((ONE_SERVICE, PARALLEL, SERVICE_PER_MEMBER, MOVABLE))
+    layout = rng.choice(RANDOM_LAYOUTS)
     await scripted(layout, *(_draw_round(rng) for _ in range(ROUNDS)))(world)
 
 
@@ -134,7 +136,7 @@ def scripted(layout: Layout, *rounds: Round) -> Scenario:
             if any(Fault.ISOLATION in current.faults for current in rounds):
                 for worker in cluster.workers:
                     worker.overlay = overlay
-            operator = _Operator(cluster, await start_cluster(cluster), model, layout)
+            operator = MemberOperator(cluster, await start_cluster(cluster), model, layout)
             await operator.deploy()
             await operator.settle()
             for current in rounds:
@@ -172,14 +174,16 @@ SCRIPTED = {
 
 def _draw_round(rng: Random) -> Round:
     return Round(
-        operations=tuple(rng.choices(_RANDOM_OPERATIONS, k=rng.choice((1, 1, 2, 3)))),
+        operations=tuple(rng.choices(RANDOM_OPERATIONS, k=rng.choice((1, 1, 2, 3)))),
         faults=tuple(rng.sample(_TEMPORARY_FAULTS, k=rng.choice((0, 1, 1, 2)))),
         fault_at_s=rng.uniform(-8.0, 12.0),
         fault_s=rng.uniform(*FAULT_S),
     )
 
 
-class _Operator:
+class MemberOperator:
+    """Deploys and disrupts the clustered application."""
+
     def __init__(
         self, cluster: SimCluster, client: Cluster, model: MemberModel, layout: Layout
     ) -> None:
@@ -204,11 +208,9 @@ class _Operator:
         for operation in current.operations:
             # A request may be rejected because of an earlier one, or lost in a failover.
             with contextlib.suppress(ClientError):
-                await self._request(operation)
+                await self.request(operation)
         await asyncio.sleep(max(current.fault_at_s + current.fault_s, 0.0))
-        for name in sorted(self._drained):
-            await self._client.nodes.update(name, availability=Availability.ACTIVE)
-        self._drained.clear()
+        await self.activate()
         others = set(current.operations) - {Operation.DRAIN}
         is_good_update = others in ({Operation.UPDATE}, {Operation.FORCED_UPDATE})
         if is_good_update and current.fault_at_s <= 0:
@@ -217,10 +219,16 @@ class _Operator:
         else:
             await self._repair()
 
+    async def activate(self) -> None:
+        """Activate the nodes that were drained."""
+        for name in sorted(self._drained):
+            await self._client.nodes.update(name, availability=Availability.ACTIVE)
+        self._drained.clear()
+
     async def deploy(self, bad: Bad | None = None) -> None:
         self._release += 1
         services = tuple(with_release(self._spec(n), f"r{self._release}", bad) for n in self._names)
-        await self._client.stacks.deploy(StackSpec(name="shop", services=services))
+        await self._client.stacks.deploy(StackSpec(name=STACK, services=services))
 
     async def settle(self) -> None:
         await self._world.eventually(
@@ -286,7 +294,7 @@ class _Operator:
             disruption_budget=None if budget == DisruptionBudget() else budget,
         )
 
-    async def _request(self, operation: Operation) -> None:
+    async def request(self, operation: Operation) -> None:
         members = self._model.list_available()
         machines = sorted({member.worker.name for member in members})
         match operation:
@@ -323,7 +331,7 @@ class _Operator:
             await asyncio.sleep(HEALTHY_DEADLINE_NS / SECOND_NS)
             self._model.is_overridden = True
         if operation is not Operation.UPDATE:
-            await self._client.budgets.override(OverrideScope.STACK, "shop")
+            await self._client.budgets.override(OverrideScope.STACK, STACK)
 
     async def _drain(self, names: Sequence[str]) -> None:
         """Drain several nodes at the same time."""

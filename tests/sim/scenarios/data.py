@@ -15,19 +15,17 @@ from skep.client.errors import ClientError
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import ResolveImage
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import Placement, StackSpec
-from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
+from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
 from tests.sim.cluster.database_stacks import IMMEDIATE_S, STOP_AFTER_S
 from tests.sim.cluster.databases import Kind, make_database, make_reader
-from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.lifecycle import cut_power, read_tables
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.operator_data import DataOperator
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import all_converged
 from tests.sim.scenarios.storms import describe_services
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
@@ -71,10 +69,8 @@ async def _run_databases(world: World, *, has_faults: bool, is_tampered: bool = 
             nemesis.heal()
         else:
             await acting
-        for worker in cluster.workers:
-            worker.host.behavior = TaskBehavior()
-            calm_plane(worker.plane_behavior)
-        await _repair(cluster, operator)
+        calm_workers(cluster)
+        await repair_databases(cluster, operator)
 
 
 async def unrecorded_volume(world: World) -> None:
@@ -180,7 +176,7 @@ async def _tamper(cluster: SimCluster, until: float) -> None:
             worker.volumes.remount_disk()
 
 
-async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
+async def repair_databases(cluster: SimCluster, operator: DataOperator) -> None:
     """Get all databases running again, so that their data is checked one last time."""
     errors: list[str] = []
     for _ in range(REPAIRS):
@@ -193,13 +189,22 @@ async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
             continue
         for _ in range(REPAIRED_WITHIN_S):
             await asyncio.sleep(1.0)
-            if all_converged(cluster):
+            if not _describe(cluster, operator):
                 return
     # After a crash loop, a task must stay healthy for a period that can outlast the attempts above.
     tasks = [task for task in read_tables(cluster).all(Task) if task.status.is_available]
     if period_ns := max((task.steady_after_ns for task in tasks), default=0):
         await asyncio.sleep(period_ns / SECOND_NS)
-        if not errors and all_converged(cluster):
+        if not errors and not _describe(cluster, operator):
             return
-    problems = (*errors, *describe_services(read_tables(cluster)))
+    problems = (*errors, *_describe(cluster, operator))
     raise Violation(f"not converged: {'; '.join(problems)}")
+
+
+def _describe(cluster: SimCluster, operator: DataOperator) -> list[str]:
+    """Describe why the operator's services have not converged."""
+    if (leader := cluster.leader()) is None:
+        return ["no leader"]
+    if not any(operator.owns(row.name) for row in leader.store.tables.all(Service)):
+        return ["no services"]
+    return describe_services(leader.store.tables, operator.owns)

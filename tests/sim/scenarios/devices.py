@@ -24,7 +24,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from tests.sim.checkers.devices import CARDS, DeviceModel
-from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
+from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.reverts import revert, take_snapshot
@@ -34,6 +34,7 @@ from tests.support.cdi import gpus
 
 WITHIN_S = 120.0
 STORM_S = 35.0
+NAMES = ("a", "b", "c", "d")
 # Long enough for the managers to place a task, if they were going to.
 PLACED_S = 1.0
 # A driver call can keep a process alive for longer than the managers wait for a predecessor.
@@ -172,30 +173,37 @@ async def device_storm(world: World) -> None:
         faults = asyncio.ensure_future(nemesis.run(STORM_S))
         while not faults.done():
             with contextlib.suppress(ClientError):
-                await _operate(cluster, client, model, rng)
+                await operate(cluster, client, model, rng)
             await asyncio.sleep(rng.expovariate(1.0))
         await faults
         nemesis.heal()
-        for worker in cluster.workers:
-            worker.host.behavior = TaskBehavior()
-            calm_plane(worker.plane_behavior)
-            model.plug(worker, CARDS)
-            await client.nodes.update(worker.name, availability=Availability.ACTIVE)
-        for view in await client.services.list():
+        calm_workers(cluster)
+        await use_all_cards(cluster, client, model)
+
+
+async def use_all_cards(cluster: SimCluster, client: Cluster, model: DeviceModel) -> None:
+    """Replace the storm's services with the service "last", which must get every card."""
+    for worker in cluster.workers:
+        model.plug(worker, CARDS)
+        await client.nodes.update(worker.name, availability=Availability.ACTIVE)
+    for view in await client.services.list():
+        if view.service.name in NAMES:
             with contextlib.suppress(ClientError):
                 await client.services.remove(view.service.name)
-        count = CARDS * len(cluster.workers)
-        await client.services.create(_spec("last", ONE_CARD, count + 1))
-        await world.eventually(
-            "every card is in use",
-            lambda: [p.assignment.spec.name for p in cluster.list_running()] == ["last"] * count,
-            within_s=WITHIN_S,
-        )
+    count = CARDS * len(cluster.workers)
+    await client.services.create(_spec("last", ONE_CARD, count + 1))
+
+    def are_in_use() -> bool:
+        names = (process.task.service_name for process in cluster.list_running())
+        return [name for name in names if name in (*NAMES, "last")] == ["last"] * count
+
+    await cluster.world.eventually("every card is in use", are_in_use, within_s=WITHIN_S)
 
 
-async def _operate(cluster: SimCluster, client: Cluster, model: DeviceModel, rng: Random) -> None:
+async def operate(cluster: SimCluster, client: Cluster, model: DeviceModel, rng: Random) -> None:
+    """Take one random action. Raises ClientError if a request fails."""
     tables, worker = read_tables(cluster), rng.choice(cluster.workers)
-    name = rng.choice(("a", "b", "c", "d"))
+    name = rng.choice(NAMES)
     service = tables.named(Service, name)
     spec = _spec(name, rng.choice(REQUESTS), rng.randint(1, 3), f"v{rng.randrange(3)}")
     order = rng.choice((None, None, *UpdateOrder))
@@ -204,7 +212,7 @@ async def _operate(cluster: SimCluster, client: Cluster, model: DeviceModel, rng
     )
     if name == "d":
         spec = replace(spec, mode=ServiceMode.GLOBAL, replicas=1)
-    tasks = [task for task in tables.all(Task) if task.is_available]
+    tasks = [task for task in tables.all(Task) if task.is_available and task.service_name in NAMES]
     match "create" if service is None else rng.choice(_OPERATIONS):
         case "create":
             await client.services.create(spec)

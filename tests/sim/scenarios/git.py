@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 
 import pytest
 
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.git import GitSource, GitState
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec, UpdatePolicy
-from skep.errors import Retryable
 from skep.manager.controllers.git.core.repositories import CommitStack
 from skep.manager.controllers.git.core.schedule import MAX_RETRY_S
-from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.following.status import evaluate_source
 from tests.sim.checkers.git import GitChecker, mark_of
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
-from tests.sim.cluster.lifecycle import read_tables
+from tests.sim.cluster.lifecycle import read_tables, write
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.cluster.reverts import revert, take_snapshot
 from tests.sim.environment.world import Violation, World
@@ -47,11 +44,14 @@ EPISODES = (
 )
 
 
-class _Team:
+class Team:
     """Pushes commits and runs commands, and tells the checker about them."""
 
-    def __init__(self, cluster: SimCluster, client: Cluster, git: FakeRepositories) -> None:
-        self.checker = GitChecker(lambda text: cluster.world.problem(f"violation: {text}"))
+    def __init__(
+        self, cluster: SimCluster, client: Cluster, git: FakeRepositories, name: str = "shop"
+    ) -> None:
+        self.checker = GitChecker(lambda text: cluster.world.problem(f"violation: {text}"), name)
+        self._name = name
         self._cluster, self._client, self._git = cluster, client, git
         self._stacks: dict[str, CommitStack] = {}
         self._count = 0
@@ -65,62 +65,75 @@ class _Team:
             case "good" | "bad":
                 self.push(Bad.CRASH if step == "bad" else None)
             case "readme":
-                self._commit(self._stacks[git.heads["shop"]])
+                self._commit(self._stacks[git.heads[self._name]])
             case "rewind":
-                before = git.heads["shop"]
-                git.heads["shop"] = [commit for commit in self._stacks if commit != before][-1]
+                before = git.heads[self._name]
+                git.heads[self._name] = [commit for commit in self._stacks if commit != before][-1]
                 self._note_move(before)
             case "manual":
                 response = await self._client.stacks.deploy(self._build_stack(None))
                 self.checker.manual_revision = response.stack.revision
             case "request":
                 self.checker.manual_revision = 0
-                self.checker.allowed[self.checker.marks[git.heads["shop"]]] += 1
-                await self.write(git.follow)
+                self.checker.allowed[self.checker.marks[git.heads[self._name]]] += 1
+                await self._follow()
             case "outage" | "recovery":
                 git.error = "connection refused" if step == "outage" else ""
             case "wait":
                 await asyncio.sleep(8.0)
 
-    async def write(self, change: Callable[[Transaction], None]) -> None:
-        while True:
-            with suppress(Retryable):
-                if leader := self._cluster.leader():
-                    return await leader.store.update(change)
-            await asyncio.sleep(0.2)
+    async def start(self) -> None:
+        """Push the first commit, follow the repository, and wait for the deploy."""
+        self.push()
+        await self._follow()
+        await self.wait_until_deployed()
+
+    async def request_poll(self) -> None:
+        """Call the webhook."""
+        await write(self._cluster, partial(request_poll, name=self._name))
+
+    async def _follow(self) -> None:
+        await write(self._cluster, partial(self._git.follow, name=self._name))
+
+    def check(self) -> None:
+        """Check the leader's state."""
+        if leader := self._cluster.leader():
+            self.checker.check(leader.store.tables, leader.store.version, leader.store.wall_ns)
 
     async def wait_until_deployed(self) -> None:
         def is_deployed() -> bool:
             leader = self._cluster.leader()
-            if leader is None or not (source := leader.store.tables.get(GitSource, "shop")):
+            if leader is None or not (source := leader.store.tables.get(GitSource, self._name)):
                 return False
             result = evaluate_source(leader.store.tables, source, leader.store.wall_ns)
-            return (result.state, result.commit) == (GitState.FOLLOWING, self._git.heads["shop"])
+            return (result.state, result.commit) == (
+                GitState.FOLLOWING,
+                self._git.heads[self._name],
+            )
 
         what = "the latest commit is deployed"
         await self._cluster.world.eventually(what, is_deployed, within_s=WITHIN_S)
 
     def _build_stack(self, bad: Bad | None) -> StackSpec:
         self._count += 1
-        return StackSpec(name="shop", services=(with_release(SERVICE, f"v{self._count}", bad),))
+        spec = with_release(replace(SERVICE, name=f"{self._name}_web"), f"v{self._count}", bad)
+        return StackSpec(name=self._name, services=(spec,))
 
     def _commit(self, stack: CommitStack) -> None:
         assert stack.spec is not None
-        before, commit = self._git.heads.get("shop", ""), self._git.push(stack)
+        before, commit = self._git.heads.get(self._name, ""), self._git.push(stack, self._name)
         self._stacks[commit], self.checker.marks[commit] = stack, mark_of(stack.spec)
         self._note_move(before)
 
     def _note_move(self, before: str) -> None:
-        mark = self.checker.marks[self._git.heads["shop"]]
+        mark = self.checker.marks[self._git.heads[self._name]]
         self.checker.allowed[mark] += mark != self.checker.marks.get(before)
 
 
-async def _start(cluster: SimCluster, git: FakeRepositories) -> tuple[Cluster, _Team]:
+async def _start(cluster: SimCluster, git: FakeRepositories) -> tuple[Cluster, Team]:
     client = await start_cluster(cluster)
-    team = _Team(cluster, client, git)
-    team.push()
-    await team.write(git.follow)
-    await team.wait_until_deployed()
+    team = Team(cluster, client, git)
+    await team.start()
     return client, team
 
 
@@ -130,10 +143,10 @@ async def following(world: World) -> None:
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         cluster = SimCluster(world, workers=1)
         _, team = await _start(cluster, git := FakeRepositories(patch))
-        world.always(lambda: _check(cluster, team.checker))
+        world.always(team.check)
         for step in (step for steps in rng.sample(EPISODES, len(EPISODES)) for step in steps):
             await team.act(step)
-            await team.write(request_poll)
+            await team.request_poll()
             # The deploy's transactions follow within milliseconds of the server's response.
             delay_s = git.delay_s + rng.uniform(-0.01, 0.05)
             if rng.random() < 0.2:
@@ -145,18 +158,13 @@ async def following(world: World) -> None:
         await team.wait_until_deployed()
 
 
-def _check(cluster: SimCluster, checker: GitChecker) -> None:
-    if leader := cluster.leader():
-        checker.check(leader.store.tables, leader.store.version, leader.store.wall_ns)
-
-
 async def after_revert(world: World) -> None:
     """Revert the managers, which must not deploy anything until an admin resumes the cluster."""
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         cluster = SimCluster(world, workers=1)
         client, team = await _start(cluster, FakeRepositories(patch))
         team.push()
-        await team.write(request_poll)
+        await team.request_poll()
         snapshot = take_snapshot(cluster)
         await team.wait_until_deployed()
         # The managers have a commit to deploy before they can learn that they were reverted.

@@ -29,8 +29,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
 )
 from skep.domain.spec.storage import SHARED, Mount, MountKind
-from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
-from tests.sim.cluster.engine import TaskBehavior
+from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
 from tests.sim.cluster.groups import build_member, converge, list_problems
 from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.operator_services import MILLI_CPU_NANO, Bad, draw_restart, with_release
@@ -40,7 +39,7 @@ from tests.sim.scenarios import storms
 from tests.sim.scenarios.moves import start_transfer
 from tests.sim.scenarios.updates import start_cluster
 
-STACK = "shop"
+STACK = "apps"
 WORKERS = 3
 STORM_S = 25.0
 REPLICAS_LIMIT = 3
@@ -75,7 +74,7 @@ async def _run(world: World, *, is_calm: bool) -> None:
             worker.volumes.connect_storage()
             worker.volumes.notes += ((PEER_PORT_ATTRIBUTE, "7400"),)
             worker.work_on_volume = partial(start_transfer, cluster, worker)
-        operator = _Operator(cluster, await start_cluster(cluster), world.rng("groups"))
+        operator = GroupOperator(cluster, await start_cluster(cluster), world.rng("groups"))
         await operator.deploy()
         await converge(cluster, storms.CONVERGED_WITHIN_S)
         if is_calm:
@@ -84,9 +83,7 @@ async def _run(world: World, *, is_calm: bool) -> None:
             nemesis = make_nemesis(cluster)
             await asyncio.gather(operator.run(world.now() + STORM_S), nemesis.run(STORM_S))
             nemesis.heal()
-        for worker in cluster.workers:
-            worker.host.behavior = TaskBehavior()
-            calm_plane(worker.plane_behavior)
+        calm_workers(cluster)
         await operator.repair()
         await converge(cluster, storms.CONVERGED_WITHIN_S)
 
@@ -98,7 +95,7 @@ def _draw_mounts(name: str, rng: Random) -> tuple[Mount, ...]:
     return (rng.choice(choices),) if rng.random() < 0.5 else ()
 
 
-class _Operator:
+class GroupOperator:
     """Makes random requests, any of which may be rejected or lost."""
 
     def __init__(self, cluster: SimCluster, client: Cluster, rng: Random) -> None:
@@ -137,7 +134,7 @@ class _Operator:
             spec,
             task=task,
             update=policy,
-            ports=(Port(target=80, published=8080),) if name == "vpn" else (),
+            ports=(Port(target=80, published=9080),) if name == "vpn" else (),
             disruption_budget=DisruptionBudget(max_unavailable=1) if rng.random() < 0.15 else None,
         )
 
@@ -168,7 +165,7 @@ class _Operator:
                 self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
                 await self.deploy()
                 await self._wait_for_deploy()
-                if all(row.is_updated for row in read_tables(self._cluster).all(Service)):
+                if all(row.is_updated for row in self._list_services()):
                     return
             await asyncio.sleep(5.0)
         world.trace.note("operator", "no deploy has succeeded")
@@ -211,12 +208,12 @@ class _Operator:
             raise Violation(f"{error}: {'; '.join(list_problems(self._cluster))}") from None
 
     def _is_deploying(self) -> bool:
-        tables = read_tables(self._cluster)
-        updates = (
-            *(stack.update for stack in tables.all(Stack)),
-            *(service.update for service in tables.all(Service)),
-        )
+        stack = read_tables(self._cluster).named(Stack, STACK)
+        updates = (stack and stack.update, *(service.update for service in self._list_services()))
         return any(update is not None and update.state.is_active for update in updates)
+
+    def _list_services(self) -> list[Service]:
+        return [row for row in read_tables(self._cluster).all(Service) if row.name in MEMBERS]
 
     async def deploy(self) -> None:
         """Deploy the current specs."""

@@ -28,7 +28,7 @@ DIGEST = "sha256:" + "a" * 64
 REPAIRED_WITHIN_S = 12.0
 
 
-class _Images:
+class Images:
     """The registry, and the live machines that have the image."""
 
     def __init__(self, cluster: SimCluster) -> None:
@@ -37,7 +37,7 @@ class _Images:
         self._cluster = cluster
         for worker in cluster.workers:
             worker.engines, worker.attributes = ENGINES, ((PORT_ATTRIBUTE, "5000"),)
-            worker.directed = partial(self._keep, worker)
+            worker.directed = partial(self.keep, worker)
             worker.host.pull = partial(self._pull, worker)
 
     def power_off(self, worker: Worker) -> None:
@@ -58,7 +58,8 @@ class _Images:
         if not self._fetch(worker):
             raise Retryable("neither the registry nor a peer serves the image")
 
-    def _keep(self, worker: Worker, directive: NodeDirective) -> None:
+    def keep(self, worker: Worker, directive: NodeDirective) -> None:
+        """Fetch and report the copies that a machine is told to keep."""
         leader = self._cluster.leader()
         for copy in directive.cached_images:
             if leader is not None and not copy.is_known and self._fetch(worker):
@@ -72,7 +73,7 @@ async def image_copies(world: World) -> None:
     """With the registry down, lose the node with the second copy, and then the task's node."""
     with errors_are_problems(world):
         cluster = SimCluster(world, workers=WORKERS)
-        images = _Images(cluster)
+        images = Images(cluster)
         client = await start_cluster(cluster)
         run = RunSpec(image=f"registry.test/web@{DIGEST}", command=("web",))
         await client.services.create(ServiceSpec(name="web", task=TaskSpec(run=run, engine=DOCKER)))

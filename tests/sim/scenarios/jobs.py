@@ -12,7 +12,7 @@ from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.jobs import GapReason, JobStatus, Overlap, Run, RunState, Schedule
+from skep.domain.spec.jobs import GapReason, JobStatus, Overlap, RunState, Schedule
 from skep.domain.spec.service import RestartPolicy, RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.database.raft.core.model import Settings
 from tests.sim.cluster.cluster import MANAGERS, SETTINGS, WORKERS, SimCluster, errors_are_problems
@@ -67,7 +67,7 @@ async def clocks_set_back(world: World) -> None:
         cluster = SimCluster(world)
         client = await start_cluster(cluster)
         begin_ns = EPOCH_NS + int(world.now() * SECOND_NS)
-        spec = _job(tuple(Overlap).index(Overlap.FORBID))
+        spec = build_job(tuple(Overlap).index(Overlap.FORBID))
         await client.services.create(spec)
         first_at_ns = (begin_ns // MINUTE_NS + 1) * MINUTE_NS
         for number, minutes in enumerate((0.01, 3.01, 4.01, 2.99, 4.01)):
@@ -93,7 +93,7 @@ async def repaired_jobs(world: World) -> None:
         forbid = tuple(Overlap).index(Overlap.FORBID)
         specs = []
         for number, bad in enumerate((Bad.CRASH, Bad.START, Bad.PLACE)):
-            spec = replace(_job(forbid), name=f"job{number}")
+            spec = replace(build_job(forbid), name=f"job{number}")
             await client.services.create(with_release(spec, "first", bad))
             unlimited = replace(spec.task, restart=RestartPolicy(max_attempts=0))
             specs.append(replace(spec, name=f"unlimited{number}", task=unlimited))
@@ -179,7 +179,7 @@ async def _jobs_on_time(
         client = await start_cluster(cluster)
         begin_ns = EPOCH_NS + int(world.now() * SECOND_NS)
         for number in range(jobs):
-            await client.services.create(_job(number))
+            await client.services.create(build_job(number))
         deadline = world.now() + trouble_s
         while world.now() < deadline:
             _inject_fault(world, cluster, rng, offsets_s)
@@ -190,7 +190,8 @@ async def _jobs_on_time(
         return await _check(world, client, begin_ns)
 
 
-def _job(number: int) -> ServiceSpec:
+def build_job(number: int) -> ServiceSpec:
+    """Return a job that runs every minute. The number selects its overlap policy."""
     schedule = Schedule(
         cron="* * * * *",
         overlap=tuple(Overlap)[number % len(Overlap)],
@@ -240,18 +241,13 @@ async def _check(world: World, client: Cluster, begin_ns: int) -> int:
         job = view.service.job or JobStatus()
         count += len(job.runs)
         _check_times(world, view.service, job, (begin_ns, end_ns))
-        if view.service.spec.schedule and view.service.spec.schedule.overlap is not Overlap.ALLOW:
-            _check_overlap(world, view.service, job.runs)
+        check_runs(world, view.service, job)
     return count
 
 
 def _check_times(world: World, service: Service, job: JobStatus, span: tuple[int, int]) -> None:
     begin_ns, end_ns = span
     planned = [run.planned_at_ns for run in job.runs if run.planned_at_ns is not None]
-    # A run with a new spec inherits the scheduled time of the run that it replaces.
-    last = [run.planned_at_ns for run in job.runs if run.state is not RunState.REPLACED]
-    if len(set(last)) < len(last):
-        world.problem(f"violation: {service.name} had two runs for one scheduled time")
     skipped = {
         time_ns
         for gap in job.gaps
@@ -266,7 +262,14 @@ def _check_times(world: World, service: Service, job: JobStatus, span: tuple[int
         world.problem(f"violation: {service.name} has missed its runs at {late_s}")
 
 
-def _check_overlap(world: World, service: Service, runs: tuple[Run, ...]) -> None:
-    for before, after in itertools.pairwise(run for run in runs if not run.is_waiting):
+def check_runs(world: World, service: Service, job: JobStatus) -> None:
+    """Check that no scheduled time has two runs, and that runs overlap only if they may."""
+    # A run with a new spec inherits the scheduled time of the run that it replaces.
+    last = [run.planned_at_ns for run in job.runs if run.state is not RunState.REPLACED]
+    if len(set(last)) < len(last):
+        world.problem(f"violation: {service.name} had two runs for one scheduled time")
+    if service.spec.schedule is None or service.spec.schedule.overlap is Overlap.ALLOW:
+        return
+    for before, after in itertools.pairwise(run for run in job.runs if not run.is_waiting):
         if before.finished_at_ns is None or before.finished_at_ns > after.started_at_ns:
             world.problem(f"violation: {service.name} runs {before} alongside {after}")

@@ -11,8 +11,7 @@ import contextlib
 
 from skep.client.errors import ClientError
 from skep.domain.rows.nodes import Availability
-from tests.sim.cluster.cluster import MANAGERS, calm_plane, make_nemesis
-from tests.sim.cluster.engine import TaskBehavior
+from tests.sim.cluster.cluster import MANAGERS, calm_workers, make_nemesis
 from tests.sim.environment.world import World
 from tests.sim.operations.scene import TARGETS, Scene, open_scene
 from tests.sim.operations.starters import back_up_all, get_starter, list_kinds
@@ -31,12 +30,10 @@ async def operation_storm(world: World) -> None:
         nemesis, requests = make_nemesis(scene.cluster), list[asyncio.Task[None]]()
         faults, rng = scene.spawn(nemesis.run(STORM_S)), world.rng("operations")
         while not faults.done():
-            requests.append(scene.spawn(_act(scene, len(requests))))
+            requests.append(scene.spawn(request_operation(scene, len(requests))))
             await asyncio.sleep(rng.uniform(0.0, 2.0))
         nemesis.heal()
-        for worker in scene.cluster.workers:
-            worker.host.behavior = TaskBehavior()
-            calm_plane(worker.plane_behavior)
+        calm_workers(scene.cluster)
         await asyncio.gather(*requests)
         await wait_for_operations(scene.cluster, ENDED_WITHIN_S)
         await world.eventually(
@@ -44,7 +41,8 @@ async def operation_storm(world: World) -> None:
         )
 
 
-async def _act(scene: Scene, number: int) -> None:
+async def request_operation(scene: Scene, number: int) -> None:
+    """Start or cancel a random operation, or activate a node."""
     rng, client = scene.world.rng(f"request {number}"), scene.client
     names, draw = [worker.name for worker in scene.cluster.workers], rng.random()
     with contextlib.suppress(ClientError):

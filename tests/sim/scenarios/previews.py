@@ -23,6 +23,7 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.domain.spec.storage import Mount, MountKind
+from skep.manager.database.store.core.tables import Tables
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
@@ -46,9 +47,9 @@ async def previews(world: World) -> None:
         cluster = SimCluster(world, has_storage=True)
         client = await start_cluster(cluster)
         await client.networks.create(NetworkSpec(name="proxy"))
-        await client.stacks.deploy(_build_stack("shop"))
+        await client.stacks.deploy(build_stack("shop"))
         preview = PreviewSpec(stack="shop", name="pr-7", allow=("network:proxy",))
-        await client.stacks.deploy(_build_stack(PREVIEW), lifetime_s=LIFETIME_S, preview=preview)
+        await client.stacks.deploy(build_stack(PREVIEW), lifetime_s=LIFETIME_S, preview=preview)
         await wait_for_services(cluster)
         await _try_to_share(cluster, client)
         leader = cluster.leader()
@@ -62,12 +63,13 @@ async def previews(world: World) -> None:
         await world.eventually("only production is left", has_expired, within_s=2 * LIFETIME_S)
 
 
-def _build_stack(name: str) -> StackSpec:
+def build_stack(name: str) -> StackSpec:
+    """Return a stack with a bind mount, and an alias on the network "proxy"."""
     return StackSpec(name=name, services=(ServiceSpec(name=f"{name}_db", task=TASK),))
 
 
 async def _try_to_share(cluster: SimCluster, client: Cluster) -> None:
-    stack = _build_stack(PREVIEW)
+    stack = build_stack(PREVIEW)
     (spec,) = stack.services
     with suppress(FailedPrecondition):
         await client.services.update(spec.name, spec)
@@ -77,11 +79,16 @@ async def _try_to_share(cluster: SimCluster, client: Cluster) -> None:
         await client.stacks.deploy(stack, lifetime_s=LIFETIME_S)
     leader = cluster.leader()
     assert leader is not None
-    for revision in leader.store.tables.all(Revision):
+    check_isolation(leader.store.tables, spec.name)
+
+
+def check_isolation(tables: Tables, service: str) -> None:
+    """Check that no revision of a preview's service has the alias or the bind mount."""
+    for revision in tables.all(Revision):
         task = revision.spec.task
         has_alias = any(use.network == "proxy" and use.aliases for use in task.networks)
         has_bind = any(mount.kind is MountKind.BIND for mount in task.run.mounts)
-        if revision.spec.name == spec.name and (has_alias or has_bind):
+        if revision.spec.name == service and (has_alias or has_bind):
             raise Violation("a preview has production's alias or directory")
 
 

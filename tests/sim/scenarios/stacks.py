@@ -11,7 +11,7 @@ import asyncio
 from random import Random
 
 from skep.client.errors import ClientError
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
@@ -52,7 +52,7 @@ async def releases(world: World) -> None:
         client = await start_cluster(cluster)
         for number in range(RELEASES):
             # The first release is good, so that there is something to roll back to.
-            spec = _draw(rng, number, can_fail=number > 0)
+            spec = draw_release(rng, number, can_fail=number > 0)
             try:
                 await client.stacks.deploy(spec)
             except ClientError as error:
@@ -64,13 +64,16 @@ async def releases(world: World) -> None:
                 await asyncio.sleep(rng.uniform(0.5, 20.0))
             inject_random_outage(world, cluster, rng)
         await wait_for_update(world, cluster)
-        await client.stacks.deploy(_draw(rng, RELEASES, can_fail=False))
+        await client.stacks.deploy(draw_release(rng, RELEASES, can_fail=False))
         await wait_for_update(world, cluster)
         check_stack_consistent(world, cluster)
 
 
-def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
-    """Return a release in which some services change and at most one is bad."""
+def draw_release(rng: Random, number: int, *, can_fail: bool, prefix: str = "") -> StackSpec:
+    """Return a release in which some services change and at most one is bad.
+
+    A `prefix` such as "blog_" names the stack and its services.
+    """
     policy = UpdatePolicy(
         monitor_ns=SECOND_NS,
         healthy_deadline_ns=20 * SECOND_NS,
@@ -88,7 +91,7 @@ def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
         )
         restart = RestartPolicy(condition=RestartCondition.NONE) if is_job else RestartPolicy()
         spec = ServiceSpec(
-            name=name,
+            name=prefix + name,
             mode=ServiceMode.REPLICATED_JOB if is_job else ServiceMode.REPLICATED,
             replicas=1 if is_job else rng.randint(1, 2),
             task=TaskSpec(
@@ -101,25 +104,30 @@ def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
         )
         release = f"r{number if rng.random() < 0.7 or name == bad else 0}"
         services.append(with_release(spec, release, Bad.CRASH if name == bad else None))
-    return StackSpec(name="shop", services=tuple(services), dependencies=DEPENDENCIES)
+    needs = (replace(d, service=prefix + d.service, on=prefix + d.on) for d in DEPENDENCIES)
+    name = prefix.removesuffix("_") or "shop"
+    return StackSpec(name=name, services=tuple(services), dependencies=tuple(needs))
 
 
-def _stack(cluster: SimCluster) -> Stack | None:
+def _stack(cluster: SimCluster, name: str) -> Stack | None:
     leader = cluster.leader()
-    return None if leader is None else next(iter(leader.store.tables.all(Stack)), None)
+    stacks = () if leader is None else leader.store.tables.all(Stack)
+    return next((stack for stack in stacks if name in ("", stack.name)), None)
 
 
-async def wait_for_update(world: World, cluster: SimCluster) -> None:
+async def wait_for_update(world: World, cluster: SimCluster, name: str = "") -> None:
+    """Wait until the update of the named stack, or of the only stack, has finished."""
+
     def is_over() -> bool:
-        stack = _stack(cluster)
+        stack = _stack(cluster, name)
         return stack is not None and stack.update is not None and not stack.update.state.is_active
 
     await world.eventually("the update finishes", is_over, within_s=OVER_WITHIN_S)
 
 
-def check_stack_consistent(world: World, cluster: SimCluster) -> None:
+def check_stack_consistent(world: World, cluster: SimCluster, name: str = "") -> None:
     """Check that after a completed update or rollback, all services match the stack's spec."""
-    stack, leader = _stack(cluster), cluster.leader()
+    stack, leader = _stack(cluster, name), cluster.leader()
     if stack is None or stack.update is None or leader is None:
         return
     if stack.update.state not in (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED):

@@ -4,27 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Callable
 
 from skep.domain.base import NodeId
+from skep.domain.groups import owner_in
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.authority import NODE_LIFETIME_S, Authority
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.store import Store
 from skep.manager.workloads.resources.core.status import service_view
-from tests.sim.checkers.connectivity import list_connectivity_problems
+from skep.netproxy.core.holding import HOLDER_ID
+from tests.sim.checkers.connectivity import is_held, list_connectivity_problems
 from tests.sim.cluster import operator_networks, operator_storage
 from tests.sim.cluster.cluster import (
     SimCluster,
-    calm_plane,
+    calm_workers,
     errors_are_problems,
     lose_most_workers,
     make_nemesis,
     run_operator,
 )
-from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.operator_services import has_host_port, is_as_acknowledged
 from tests.sim.cluster.overlay import Overlay
@@ -89,20 +92,17 @@ async def _storm(
         operator.has_hooks = has_hooks
         if has_mass_loss:
             nemesis.later(STORM_S / 3, lambda: lose_most_workers(cluster, nemesis))
-        _schedule_daemon_faults(cluster, nemesis)
+        schedule_daemon_faults(cluster, nemesis)
         await nemesis.run(STORM_S)
         nemesis.heal()
         overlay.loss.clear()
         overlay.delays_s.clear()
-        for worker in cluster.workers:
-            worker.host.behavior = TaskBehavior()
-            worker.host.daemon.resume()
-            calm_plane(worker.plane_behavior)
+        calm_workers(cluster)
         await converge(cluster, operator)
         await empty(cluster, operator)
 
 
-def _schedule_daemon_faults(cluster: SimCluster, nemesis: Nemesis) -> None:
+def schedule_daemon_faults(cluster: SimCluster, nemesis: Nemesis) -> None:
     """Stop or suspend Docker daemons, or make them forget their containers, during a storm."""
     rng = cluster.world.rng("daemons")
     if not cluster.has_storage or rng.random() >= FAMILY_SHARE:
@@ -182,6 +182,18 @@ async def empty(cluster: SimCluster, operator: Operator) -> None:
 
 def list_convergence_problems(cluster: SimCluster, operator: Operator) -> list[str]:
     """Describe why the cluster has not converged. An empty list means that it has."""
+    problems, leader = list_operator_problems(cluster, operator), cluster.leader()
+    if leader is None or operator.waits_for or operator.has_stack_work():
+        return problems
+    return (
+        problems
+        + list_machine_problems(cluster, leader.store.tables)
+        + list_replication_problems(cluster)
+    )
+
+
+def list_operator_problems(cluster: SimCluster, operator: Operator) -> list[str]:
+    """Describe what the operator waits for, and what differs from its acknowledged writes."""
     if operator.waits_for:
         problems = _slots(cluster, operator)
         return [f"the operator waits for {operator.waits_for}", *problems]
@@ -190,15 +202,23 @@ def list_convergence_problems(cluster: SimCluster, operator: Operator) -> list[s
     leader = cluster.leader()
     if leader is None or len(cluster.up_managers()) < len(cluster.managers):
         return ["no leader, or not all managers are up"]
+    tables = leader.store.tables
+    return [
+        *_services(operator, tables),
+        *operator_networks.list_network_problems(operator.networks, tables, operator.is_foreign),
+        *operator_storage.list_storage_problems(operator.storage, tables),
+    ]
+
+
+def list_replication_problems(cluster: SimCluster) -> list[str]:
+    """Describe the managers and netproxies that differ from the leader, which must exist."""
+    leader = cluster.leader()
+    assert leader is not None
     problems = [
         f"{name} is at {node.store.version}, the leader at {leader.store.version}"
         for name, node in cluster.managers.items()
         if node.store.version != leader.store.version
     ]
-    problems += _services(operator, leader.store.tables)
-    problems += operator_networks.list_network_problems(operator.networks, leader.store.tables)
-    problems += operator_storage.list_storage_problems(operator.storage, leader.store.tables)
-    problems += list_machine_problems(cluster, leader.store.tables)
     problems += list_netproxy_problems(cluster, leader.store)
     if not problems:
         states = {b"".join(node.store.snapshot()) for node in cluster.up_managers()}
@@ -208,7 +228,7 @@ def list_convergence_problems(cluster: SimCluster, operator: Operator) -> list[s
 
 def _services(operator: Operator, tables: Tables) -> list[str]:
     """Describe the services that differ from their acknowledged spec or are missing tasks."""
-    services = {service.name: service for service in tables.all(Service)}
+    services = {row.name: row for row in tables.all(Service) if not operator.is_foreign(row.name)}
     problems = []
     if services.keys() != operator.wanted.keys():
         problems.append(f"services are {sorted(services)}, expected {sorted(operator.wanted)}")
@@ -247,9 +267,12 @@ def _slots(cluster: SimCluster, operator: Operator) -> list[str]:
     ]
 
 
-def describe_services(tables: Tables) -> list[str]:
-    """Describe the services that have not converged."""
-    services = (row for row in tables.all(Service) if not service_view(tables, row).is_converged)
+def describe_services(
+    tables: Tables, is_selected: Callable[[str], bool] = lambda _: True
+) -> list[str]:
+    """Describe the services that have not converged, among those with a selected name."""
+    rows = (row for row in tables.all(Service) if is_selected(row.name))
+    services = (row for row in rows if not service_view(tables, row).is_converged)
     return [_describe_service(service, tables) for service in services]
 
 
@@ -301,6 +324,12 @@ def list_machine_problems(cluster: SimCluster, tables: Tables) -> list[str]:
     return problems
 
 
+def _is_attached(spec: ServiceSpec) -> bool:
+    """Return whether a service's tasks have their own network namespace."""
+    mode = spec.task.run.container.network_mode
+    return mode != "host" and not owner_in(mode)
+
+
 def list_netproxy_problems(cluster: SimCluster, store: Store) -> list[str]:
     """Describe the netproxies that are behind the store or route to the wrong tasks."""
     serving: list[tuple[Task, bool]] = []
@@ -315,12 +344,14 @@ def list_netproxy_problems(cluster: SimCluster, store: Store) -> list[str]:
         expected = {
             task.id for task, is_local in serving if not is_local or task.node_id == worker.name
         }
+        if any(row.ports and is_held(row) for row in store.tables.all(Service)):
+            expected.add(HOLDER_ID)
         if version != store.version or targets(worker.plane.listeners) != expected:
             problems.append(
                 f"netproxy of {worker.name} is at version {version}, the store at {store.version}"
             )
         node = store.tables.get(Node, worker.name)
         if node is not None:
-            running = worker.host.running()
+            running = {row.task.id for row in worker.host.assignments() if _is_attached(row.spec)}
             problems += list_connectivity_problems(store.tables, node, worker.kernel, running)
     return problems

@@ -53,43 +53,65 @@ async def traffic_storm(world: World) -> None:
     """Run random actions, then end the faults and verify the result."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
-        load, routers = Load(cluster), SimRouters(cluster)
-        load.cpus["s_web"], load.queues[QUEUE_URL] = 0.7, 0
-        routers.error_ratio = lambda _, revision, __: 0.01 if revision % 3 else 1 / 3
+        load = add_traffic(cluster)
         client = await start_cluster(cluster)
+        operator, healed_at = TrafficOperator(cluster, client, load), 0.0
+        await operator.deploy()
+        for _ in range(ACTIONS):
+            if world.now() > healed_at:
+                healed_at = world.now() + LONGEST_OUTAGE_S
+                inject_random_outage(world, cluster, operator.rng)
+            await operator.act()
+        operator.reset_load()
+        await asyncio.sleep(max(healed_at - world.now(), 0.0))
+        await operator.settle()
+        for _ in range(2):
+            moved = await run_rebalance(client)
+        nodes = Counter(process.machine for process in cluster.list_running())
+        if moved or max(nodes.values()) - min(nodes.values()) > 1:
+            raise Violation(f"the nodes are not balanced: {nodes}, {moved} moved")
+        await operator.verify()
+
+
+def add_traffic(cluster: SimCluster) -> Load:
+    """Add load and routers to a cluster that has not booted. Every third revision has errors."""
+    load, routers = Load(cluster), SimRouters(cluster)
+    load.cpus["s_web"], load.queues[QUEUE_URL] = 0.7, 0
+    routers.error_ratio = lambda _, revision, __: 0.01 if revision % 3 else 1 / 3
+    return load
+
+
+class TrafficOperator:
+    """Runs a stack with canaries, autoscaling and a service that scales to zero."""
+
+    def __init__(self, cluster: SimCluster, client: Cluster, load: Load) -> None:
+        self._cluster, self._client, self._load = cluster, client, load
+        self.rng = cluster.world.rng("traffic storm")
+        self._docs = SleepClients(cluster, "s_docs")
+
+    async def deploy(self) -> None:
+        """Deploy the router and the stack, and schedule rebalancing."""
+        client = self._client
         await client.networks.create(NetworkSpec(name="front"))
         await client.services.create(ROUTER)
         await client.stacks.deploy(STACK)
         await client.stacks.wait(STACK.name, timeout_s=SETTLED_S)
         await client.operations.schedule(OperationKind.REBALANCE, interval_s=10)
-        storm = _Storm(cluster, client, load)
-        await storm.run()
-        await storm.settle()
-        await storm.verify()
 
-
-class _Storm:
-    def __init__(self, cluster: SimCluster, client: Cluster, load: Load) -> None:
-        self._cluster, self._client, self._load = cluster, client, load
-        self._world, self._rng = cluster.world, cluster.world.rng("traffic storm")
-        self._docs = SleepClients(cluster, "s_docs")
-        self._healed_at = 0.0
-
-    async def run(self) -> None:
+    async def act(self) -> None:
+        """Take one random action, and pause."""
         actions = (self._release, self._decide, self._change_load, self._drain, self._visit)
-        for _ in range(ACTIONS):
-            if self._world.now() > self._healed_at:
-                self._healed_at = self._world.now() + LONGEST_OUTAGE_S
-                inject_random_outage(self._world, self._cluster, self._rng)
-            with contextlib.suppress(ClientError):
-                await self._rng.choice(actions)()
-            await asyncio.sleep(self._rng.uniform(0.0, 6.0))
+        with contextlib.suppress(ClientError):
+            await self.rng.choice(actions)()
+        await asyncio.sleep(self.rng.uniform(0.0, 6.0))
+
+    def reset_load(self) -> None:
+        """Return to the load that `settle` expects."""
+        self._load.cpus["s_web"], self._load.queues[QUEUE_URL] = 0.7, 0
 
     async def settle(self) -> None:
-        """Deploy a good release, and promote until it is complete."""
+        """Deploy a good release, promote it, and wait for the counts that the load needs."""
         client = self._client
-        self._load.cpus["s_web"], self._load.queues[QUEUE_URL] = 0.7, 0
-        await asyncio.sleep(max(self._healed_at - self._world.now(), 0.0))
         for worker in self._cluster.workers:
             await client.nodes.update(worker.name, availability=Availability.ACTIVE)
         specs = (replace(with_release(s, "last"), canary=POLICIES[1]) for s in SPECS)
@@ -104,15 +126,11 @@ class _Storm:
             await client.stacks.wait(STACK.name, timeout_s=SETTLED_S)
             for name in (await client.stacks.status(STACK.name)).awaiting_promotion:
                 await client.services.promote(name)
+        await wait_for_counts(self._cluster, s_web=2, s_api=3, s_docs=0, s_mail=0)
 
     async def verify(self) -> None:
-        cluster, client = self._cluster, self._client
-        await wait_for_counts(cluster, s_web=2, s_api=3, s_docs=0, s_mail=0)
-        for _ in range(2):
-            moved = await run_rebalance(client)
-        nodes = Counter(process.machine for process in cluster.list_running())
-        if moved or max(nodes.values()) - min(nodes.values()) > 1:
-            raise Violation(f"the nodes are not balanced: {nodes}, {moved} moved")
+        """Wake the sleeping service, and check that only the last release runs."""
+        cluster = self._cluster
         await self._docs.visit(cluster.workers[0], 1.0)
         expected = {spec.name: with_release(spec, "last").task.run for spec in SPECS}
         for spec in (process.assignment.spec for process in cluster.list_running()):
@@ -120,37 +138,37 @@ class _Storm:
                 raise Violation(f"{spec.name} still runs an earlier release")
 
     def _with_new_release(self, spec: ServiceSpec) -> ServiceSpec:
-        bad = Bad.CRASH if self._rng.random() < 0.15 else None
-        spec = with_release(spec, f"r{self._rng.randrange(10**6)}", bad)
-        return replace(spec, canary=self._rng.choice(POLICIES))
+        bad = Bad.CRASH if self.rng.random() < 0.15 else None
+        spec = with_release(spec, f"r{self.rng.randrange(10**6)}", bad)
+        return replace(spec, canary=self.rng.choice(POLICIES))
 
     async def _release(self) -> None:
-        if self._rng.random() < 0.3:
+        if self.rng.random() < 0.3:
             specs = tuple(map(self._with_new_release, SPECS))
             await self._client.stacks.deploy(replace(STACK, services=specs))
         else:
-            await self._client.services.change(self._rng.choice(SPECS).name, self._with_new_release)
+            await self._client.services.change(self.rng.choice(SPECS).name, self._with_new_release)
 
     async def _decide(self) -> None:
-        if self._rng.random() < 0.2:
-            await self._client.services.rollback(self._rng.choice(SPECS).name)
+        if self.rng.random() < 0.2:
+            await self._client.services.rollback(self.rng.choice(SPECS).name)
             return
         for spec in SPECS:
-            await canaries.decide(self._client, spec.name, self._rng)
+            await canaries.decide(self._client, spec.name, self.rng)
 
     async def _change_load(self) -> None:
-        self._load.cpus["s_web"] = self._rng.choice((0.2, 0.7, 1.8))
-        self._load.queues[QUEUE_URL] = self._rng.choice((0, 0, 25))
-        await self._client.services.scale("s_api", self._rng.randint(1, 5))
+        self._load.cpus["s_web"] = self.rng.choice((0.2, 0.7, 1.8))
+        self._load.queues[QUEUE_URL] = self.rng.choice((0, 0, 25))
+        await self._client.services.scale("s_api", self.rng.randint(1, 5))
 
     async def _drain(self) -> None:
-        node = self._rng.choice(self._cluster.workers).name
+        node = self.rng.choice(self._cluster.workers).name
         await self._client.nodes.update(node, availability=Availability.DRAIN)
-        await asyncio.sleep(self._rng.uniform(0.0, 5.0))
+        await asyncio.sleep(self.rng.uniform(0.0, 5.0))
         await self._client.nodes.update(node, availability=Availability.ACTIVE)
         await self._client.operations.start(OperationKind.REBALANCE)
 
     async def _visit(self) -> None:
         # A connection may fail here, because its task's node or release may be the faulty one.
         with contextlib.suppress(OSError):
-            await self._docs.visit(self._rng.choice(self._cluster.workers))
+            await self._docs.visit(self.rng.choice(self._cluster.workers))

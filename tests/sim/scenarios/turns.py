@@ -55,29 +55,44 @@ async def taking_turns(world: World) -> None:
         for worker in cluster.workers:
             worker.host.behavior = TaskBehavior(ignores_signal=0.5)
         cluster.boot()
-        admin = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
-        for spec in SPECS:
-            request = CreateServiceRequest(request_id=spec.name, spec=with_release(spec, "0"))
-            await call_until_definite(caller, "CreateService", request)
+        caller = await create_jobs(cluster)
         deadline = world.now() + DURATION_S
-        changing = admin.spawn("changes", _change(world, caller, deadline))
-        stopping = admin.spawn("stops", _interfere(cluster, caller, stopped_by_users, deadline))
+        changing = caller.tasks.spawn("changes", change_jobs(world, caller, deadline))
+        stopping = caller.tasks.spawn(
+            "stops", interfere(cluster, caller, stopped_by_users, deadline)
+        )
         while world.now() < deadline:
             await asyncio.sleep(rng.uniform(2.0, 10.0))
             await disconnect_random_worker(world, cluster, rng)
         await changing
         await stopping
-        for number, spec in enumerate(SPECS):
-            last = UpdateServiceRequest(
-                request_id=f"last-{number}", ref=spec.name, spec=with_release(spec, "last")
-            )
-            await call_until_definite(caller, "UpdateService", last)
-        await world.eventually("all jobs done", lambda: _are_done(cluster), within_s=DONE_WITHIN_S)
-        await caller.close()
+        await finish_jobs(cluster, caller)
 
 
-async def _change(world: World, caller: Caller, until: float) -> None:
+async def create_jobs(cluster: SimCluster) -> Caller:
+    """Create the jobs, and return the caller of their users."""
+    env = cluster.world.node("people").boot()
+    caller = Caller(cluster.control_addresses, env, CALL_DEADLINE_S)
+    for spec in SPECS:
+        request = CreateServiceRequest(request_id=spec.name, spec=with_release(spec, "0"))
+        await call_until_definite(caller, "CreateService", request)
+    return caller
+
+
+async def finish_jobs(cluster: SimCluster, caller: Caller) -> None:
+    """Give each job a good release, and wait until it has completed."""
+    for number, spec in enumerate(SPECS):
+        last = UpdateServiceRequest(
+            request_id=f"last-{number}", ref=spec.name, spec=with_release(spec, "last")
+        )
+        await call_until_definite(caller, "UpdateService", last)
+    await cluster.world.eventually(
+        "all jobs done", lambda: _are_done(cluster), within_s=DONE_WITHIN_S
+    )
+    await caller.close()
+
+
+async def change_jobs(world: World, caller: Caller, until: float) -> None:
     """Change and run jobs, and temporarily drain machines."""
     rng, number = world.rng("changes"), 0
     while world.now() < until:
@@ -92,7 +107,7 @@ async def _change(world: World, caller: Caller, until: float) -> None:
         )
 
 
-async def _interfere(
+async def interfere(
     cluster: SimCluster, caller: Caller, by_hand: set[TaskId], until: float
 ) -> None:
     """Update jobs just as a task is about to start, and stop running tasks."""
@@ -101,7 +116,8 @@ async def _interfere(
     while world.now() < until:
         await asyncio.sleep(POLL_INTERVAL_S)
         leader = cluster.leader()
-        for task in () if leader is None else tuple(leader.store.tables.all(Task)):
+        tasks = () if leader is None else leader.store.tables.all(Task)
+        for task in [task for task in tasks if task.service_name in NAMES]:
             number += 1
             request_id = f"interference-{number}"
             is_starting = (
@@ -151,7 +167,8 @@ def _availability(request_id: str, node: str, *, drain: bool) -> UpdateNodeReque
 def _are_done(cluster: SimCluster) -> bool:
     """Return whether each job's latest run has completed and no run is active."""
     leader = cluster.leader()
-    services = () if leader is None else tuple(leader.store.tables.all(Service))
+    rows = () if leader is None else leader.store.tables.all(Service)
+    services = [row for row in rows if row.name in NAMES]
     return bool(services) and all(
         service.job is not None
         and not service.job.active
@@ -176,3 +193,4 @@ SPECS = (
     _job("many", replicas=3, max_concurrent=2),
     _job("everywhere", mode=ServiceMode.GLOBAL_JOB),
 )
+NAMES = frozenset(spec.name for spec in SPECS)

@@ -37,10 +37,10 @@ from tests.sim.scenarios.updates import start_cluster
 
 STEPS = 24
 SETTLED_S = 120.0
-NAME = "shop"
+NAME = "blog"
 CANARIES = {
     "api": CanaryPolicy(strategy=UpdateStrategy.CANARY, share=25),
-    "web": CanaryPolicy(strategy=UpdateStrategy.BLUE_GREEN, keep_old_ns=SECOND_NS),
+    "site": CanaryPolicy(strategy=UpdateStrategy.BLUE_GREEN, keep_old_ns=SECOND_NS),
 }
 OPTIONAL = "extra"
 NAMES = (*CANARIES, "front", "worker", OPTIONAL)
@@ -52,7 +52,7 @@ async def undecided(world: World) -> None:
     """Take random steps, and then deploy and promote a release of all services."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
-        operator = _Operator(cluster, await start_cluster(cluster), world.rng("undecided"))
+        operator = ReleaseOperator(cluster, await start_cluster(cluster), world.rng("undecided"))
         await operator.release_all()
         for _ in range(STEPS):
             await operator.take_step()
@@ -75,7 +75,7 @@ def _build_spec(name: str, rng: Random) -> ServiceSpec:
     )
 
 
-class _Operator:
+class ReleaseOperator:
     """Edits a stack file and the running services, and tells the checker what it asks for."""
 
     def __init__(self, cluster: SimCluster, client: Cluster, rng: Random) -> None:
@@ -89,6 +89,14 @@ class _Operator:
 
     async def take_step(self) -> None:
         """Take one random action, and usually wait for its effects."""
+        rng = self._rng
+        await self.act()
+        if rng.random() < 0.1:
+            inject_random_outage(self._cluster.world, self._cluster, rng)
+        await (self._settle() if rng.random() < 0.8 else asyncio.sleep(rng.uniform(0.0, 2.0)))
+
+    async def act(self) -> None:
+        """Take one random action."""
         rng = self._rng
         actions = {
             self._deploy: 10,
@@ -104,9 +112,6 @@ class _Operator:
         self._cluster.world.trace.note("operator", f"step {self._step}: {action.__name__}")
         with contextlib.suppress(FailedPrecondition, NotFound):
             await action()
-        if rng.random() < 0.1:
-            inject_random_outage(self._cluster.world, self._cluster, rng)
-        await (self._settle() if rng.random() < 0.8 else asyncio.sleep(rng.uniform(0.0, 2.0)))
 
     async def release_all(self) -> None:
         """Give all services a good version, and promote it."""
@@ -151,7 +156,9 @@ class _Operator:
         is_partial = names is not NAMES
         spec = select_services(spec, names, no_deps=True) if is_partial else spec
         stacks, live = await self._client.stacks.list(), await self._read_services()
-        listed = [service for stack in stacks for service in stack.spec.services]
+        listed = [
+            service for stack in stacks if stack.name == NAME for service in stack.spec.services
+        ]
         marks = list_marks(spec.services) - list_marks((*listed, *(s.spec for s in live.values())))
         if not is_partial:
             marks |= {
@@ -243,7 +250,7 @@ class _Operator:
 
     async def _read_services(self) -> dict[str, Service]:
         rows = (view.service for view in await self._client.services.list())
-        return {row.name: row for row in rows if not row.is_removing}
+        return {row.name: row for row in rows if row.name in NAMES and not row.is_removing}
 
     async def _settle(self) -> None:
         def is_settled() -> bool:
@@ -251,7 +258,9 @@ class _Operator:
                 return False
             stack = leader.store.tables.named(Stack, NAME)
             update = None if stack is None else stack.update
-            services = {row.name: row for row in leader.store.tables.all(Service)}
+            services = {
+                row.name: row for row in leader.store.tables.all(Service) if row.name in NAMES
+            }
             awaiting = {name for name, row in services.items() if row.is_awaiting_promotion}
             is_active = update is not None and update.state.is_active
             names = set(() if update is None else update.awaiting_promotion)
