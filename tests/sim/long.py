@@ -43,6 +43,7 @@ SCENARIOS = {
     "store-molasses": "tests.sim.database.store_scenarios:molasses",
     "store-deposed": "tests.sim.database.store_scenarios:deposed",
     "cluster": "tests.sim.scenarios.storms:storm",
+    "mixed": "tests.sim.mixed.scenario:mixed",
     "datagrams": "tests.sim.scenarios.storms:storm_with_datagrams",
     "calm": "tests.sim.scenarios.storms:calm",
     "hooks": "tests.sim.scenarios.storms:storm_with_hooks",
@@ -217,10 +218,18 @@ def fresh_seed() -> int:
     return time.time_ns() // 1_000 % 1_000_000_000
 
 
+def print_features(features: Counter[str]) -> None:
+    """Print how often each tracked feature was exercised, and which ones never were."""
+    if features:
+        counts = sorted(features.items())
+        print("features: " + ", ".join(f"{name} {count}" for name, count in counts if count))
+        print("idle features: " + (", ".join(name for name, n in counts if not n) or "none"))
+
+
 def run_for(names: list[str], minutes: float, seed0: int) -> int:
     """Run seeds of the named scenarios until time is up, and return the number of failures."""
     started_at = time.monotonic()
-    faults = Counter[str]()
+    faults, features = Counter[str](), Counter[str]()
     virtual_s = 0.0
     failures: list[str] = []
     seeds = Counter[str]()
@@ -231,6 +240,7 @@ def run_for(names: list[str], minutes: float, seed0: int) -> int:
             try:
                 report = simulate(name, scenario(name), seed)
                 faults += report.faults
+                features.update(report.features)
                 virtual_s += report.virtual_s
             except SeedFailed as failure:
                 failures.append(f"{name} seed {seed}")
@@ -244,6 +254,7 @@ def run_for(names: list[str], minutes: float, seed0: int) -> int:
     )
     print(f"virtual hours: {virtual_s / 3600:.2f}, {virtual_s / elapsed_s:.0f} times real time")
     print("faults: " + ", ".join(f"{kind} {count}" for kind, count in sorted(faults.items())))
+    print_features(features)
     print(f"violations: {len(failures)}")
     for failed in failures:
         name, _, number = failed.partition(" seed ")
@@ -311,6 +322,7 @@ def main() -> int:
         if args.trace:
             print("\n".join(report.lines))
         print(f"{name}: seed {args.seed}: {report.virtual_s:.1f} virtual s, {report.digest}")
+        print_features(report.features)
     return 0
 
 

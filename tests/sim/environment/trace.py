@@ -27,6 +27,8 @@ class Trace:
         self._lines: deque[str] = deque(maxlen=None if is_full else LINES_KEPT)
         self.count = 0
         self.faults: Counter[str] = Counter()
+        self.features: Counter[str] = Counter()
+        """How often each feature was exercised, in scenarios that track it. Includes zeros."""
 
     def note(self, kind: str, text: str) -> None:
         """Record an event, such as note("disk", "m1 sync log 0.004")."""

@@ -322,6 +322,7 @@ class Report:
     digest: str
     virtual_s: float
     faults: Counter[str]
+    features: Counter[str]
     lines: tuple[str, ...]
 
 
@@ -346,7 +347,7 @@ def simulate(name: str, scenario: Scenario, seed: int, *, is_full_trace: bool = 
         world.trace.note("end", f"order={world.loop.order_digest}")
         digest, virtual_s = world.trace.digest, world.now() - started_at
         lines = tuple(world.trace.lines(world.trace.count))
-        return Report(seed, digest, virtual_s, world.trace.faults, lines)
+        return Report(seed, digest, virtual_s, world.trace.faults, world.trace.features, lines)
 
     try:
         return run(seed, main())

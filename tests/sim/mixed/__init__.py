@@ -1,0 +1,1 @@
+"""One scenario that runs the workloads of all features in the same cluster."""

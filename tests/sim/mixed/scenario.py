@@ -1,0 +1,128 @@
+"""The workloads of many features share one cluster, under all fault types.
+
+Each seed chooses its workloads (swarm testing). They drain the same nodes, move each other's
+volumes, and are evacuated, rebooted and rebalanced together. Afterward, each workload checks its
+services, and the whole cluster must converge.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from skep.client import connect
+from skep.domain import fencing
+from skep.domain.base import SECOND_NS
+from skep.domain.rows.nodes import Availability
+from tests.sim.cluster import groups
+from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
+from tests.sim.cluster.database_stacks import STOP_AFTER_S
+from tests.sim.cluster.operator_data import DataOperator
+from tests.sim.environment.world import Violation, World
+from tests.sim.mixed.features import track_features
+from tests.sim.mixed.stage import Stage
+from tests.sim.mixed.workloads import WORKLOADS
+from tests.sim.operations.machines import patch_restic
+from tests.sim.scenarios import storms
+from tests.sim.scenarios.claims import wait_for_operations
+from tests.sim.scenarios.operation_storm import ENDED_WITHIN_S
+from tests.sim.scenarios.updates import start_cluster
+
+STORM_S = 60.0
+# The probability of each workload, of which a seed draws one. Small mixes are fast, and leave the
+# cluster quiet enough for slow features to complete.
+SHARES = (0.35, 0.6, 0.8, 1.0)
+MIN_WORKLOADS = 3
+FAULT_FREE_PROBABILITY = 0.15
+# Longer than the storm and the recovery from it, so that every request has a definite outcome.
+CALL_DEADLINE_S = 180.0
+# Every wait of a workload has a shorter limit, so this only detects a hung client.
+RUN_WITHIN_S = 2 * ENDED_WITHIN_S
+
+
+async def mixed(world: World) -> None:
+    """Run a random subset of the workloads."""
+    rng, names = world.rng("mix"), list[str]()
+    share = rng.choice(SHARES)
+    while len(names) < MIN_WORKLOADS:
+        names = [name for name in WORKLOADS if rng.random() < share]
+    await run_workloads(world, names, has_faults=rng.random() >= FAULT_FREE_PROBABILITY)
+
+
+async def run_workloads(world: World, names: Sequence[str], *, has_faults: bool) -> None:
+    """Run the named workloads in one cluster."""
+    with errors_are_problems(world), patch_restic(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(fencing, "DEFAULT_STOP_AFTER_NS", STOP_AFTER_S * SECOND_NS)
+        cluster = SimCluster(world, has_storage=True)
+        for worker in cluster.workers:
+            worker.volumes.connect_storage(network_mount=worker is not cluster.workers[-1])
+        track_features(cluster)
+        world.trace.features.update({f"workload {name}": int(name in names) for name in WORKLOADS})
+        world.trace.note("mix", f"{' '.join(names)} has_faults={has_faults}")
+        stage = Stage(cluster, patch, len(names))
+        async with asyncio.timeout(RUN_WITHIN_S):
+            workloads = (WORKLOADS[name](stage) for name in names)
+            await asyncio.gather(_direct(stage, has_faults=has_faults), *workloads)
+        await _converge(cluster)
+
+
+async def _direct(stage: Stage, *, has_faults: bool) -> None:
+    """Boot the cluster, inject faults and repair it, between the phases of the workloads."""
+    cluster, world = stage.cluster, stage.world
+    await stage.pause()
+    await start_cluster(cluster)
+    env = world.node("admin").boot()
+    stage.client = connect(cluster.control_addresses, env=env, deadline_s=CALL_DEADLINE_S)
+    stage.scene.client = stage.client
+    await stage.pause()
+
+    await stage.pause()
+    world.trace.note("mix", "storm")
+    stage.until = world.now() + STORM_S
+    await stage.pause()
+    if has_faults:
+        nemesis = make_nemesis(cluster)
+        storms.schedule_daemon_faults(cluster, nemesis)
+        await nemesis.run(STORM_S)
+        nemesis.heal()
+        calm_workers(cluster)
+
+    await stage.pause()
+    world.trace.note("mix", "repair")
+    calm_workers(cluster)
+    await _repair(stage)
+    world.trace.note("mix", "verify")
+    await stage.pause()
+
+
+async def _repair(stage: Stage) -> None:
+    """Activate all nodes, give up the data of removed nodes, and let all operations end."""
+    cluster, client = stage.cluster, stage.client
+
+    def are_ready() -> bool:
+        leader = cluster.leader()
+        sessions = leader.leader.dispatcher if leader else None
+        return sessions is not None and sessions.session_count == len(cluster.workers)
+
+    await stage.world.eventually("all nodes return", are_ready, within_s=storms.CONVERGED_WITHIN_S)
+    # An operation may need an active node, and may drain one.
+    for is_last in (False, True):
+        for worker in cluster.workers:
+            await client.nodes.update(worker.name, availability=Availability.ACTIVE)
+        await DataOperator(cluster, client).accept_losses()
+        if not is_last:
+            await wait_for_operations(cluster, ENDED_WITHIN_S)
+
+
+async def _converge(cluster: SimCluster) -> None:
+    """Wait until the machines, the netproxies and all managers agree with the leader."""
+    deadline = cluster.world.now() + storms.CONVERGED_WITHIN_S
+    while problems := groups.list_problems(cluster) or storms.list_replication_problems(cluster):
+        if cluster.world.now() > deadline:
+            raise Violation(f"not converged: {'; '.join(problems[:8])}")
+        await asyncio.sleep(storms.POLL_INTERVAL_S)
+    for node in cluster.managers.values():
+        node.store.tables.check_invariants()
+    await wait_for_operations(cluster, ENDED_WITHIN_S)
