@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from skep.domain.base import NodeId, TaskId
+from skep.domain import ingress
+from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.exposure import find_withheld, subtract
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.handovers import Exposure
@@ -279,7 +280,11 @@ class ClusterChecker:
         if node is None or spec is None or (self.is_reverted and not task.is_wanted):
             return
         before = self._nodes_before.get(node.id, node)
-        if not (_is_schedulable(node) or _is_schedulable(before)):
+        rows = (node, before)
+        if self._replaces_router(task, tables):
+            # The ingress router keeps its slot on a drained or paused node.
+            rows = (replace(node, availability=Availability.ACTIVE), before)
+        if not any(map(_is_schedulable, rows)):
             self._fail(f"{context}: placed on {node.name}, which is not schedulable")
         # One command may contain a placement, followed by a newer spec that does not apply to it.
         is_same_spec = task.service_id not in self._respecified
@@ -295,6 +300,12 @@ class ClusterChecker:
         slots = {t.slot for t in service_tasks if _max_replicas_per_node(t, tables) == limit}
         if is_same_spec and limit is not None and len(slots | {task.slot}) > limit:
             self._fail(f"{context}: {node.name} has slots {sorted(slots)} (limit: {limit})")
+
+    def _replaces_router(self, task: Task, tables: Tables) -> bool:
+        service = tables.get(Service, task.service_id)
+        others = (row for row in tables.tasks_of_service(task.service_id) if row.id != task.id)
+        is_router = service is not None and ingress.is_router(service.spec)
+        return is_router and any(row.node_id == task.node_id for row in others)
 
     def _check_slot(self, task: Task, tables: Tables) -> None:
         """Check that a slot has one desired task, or two during a replacement.
