@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -49,6 +50,8 @@ class ReleaseChecker:
         self.undone_step = 0
         """While the operator rolls back, the latest step that it means to undo."""
         self._withdrawn: set[Mark] = set()
+        self._failed: set[Mark] = set()
+        """The versions with a task that has failed, which injected faults also cause."""
         self._fail = fail
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
@@ -57,6 +60,10 @@ class ReleaseChecker:
             return
         created = [change.row for change in changes if change.old is None]
         names = {name for name, _ in self.steps}
+        for task in (change.row for change in changes if isinstance(change.row, Task)):
+            revision = tables.get(Revision, revision_id(task.service_id, task.revision))
+            if revision and task.status.state in (TaskState.FAILED, TaskState.REJECTED):
+                self._failed.add(version_of(revision.spec))
         notes = [
             row.note
             for row in created
@@ -113,7 +120,8 @@ class ReleaseChecker:
         was_running = [r.spec for r in before if isinstance(r, Service) and not r.is_removing]
         running = [row.spec for row in services if not row.is_removing]
         versions = map(version_of, (*was_running, *old_stack.spec.services))
-        doomed = (v for v in versions if v in self._withdrawn or v[1].startswith(Bad.CRASH.value))
+        excused = self._withdrawn | self._failed
+        doomed = (v for v in versions if v in excused or v[1].startswith(Bad.CRASH.value))
         limit = max(self.undone_step, *(self.steps.get(version, 0) for version in doomed), 0)
         lost = self._list_lost(was_running, running)
         lost |= self._list_lost(old_stack.spec.services, stack.spec.services)

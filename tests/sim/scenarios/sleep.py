@@ -26,6 +26,7 @@ from skep.netproxy.core.holding import HOLDER_ID
 from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems
 from tests.sim.cluster.engine import READY_CHECK
 from tests.sim.cluster.machine import Worker
+from tests.sim.environment.connection import IncarnationDead
 from tests.sim.environment.world import World
 from tests.sim.scenarios.backups import DESTINATION
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
@@ -80,9 +81,12 @@ class SleepClients:
             raise ConnectionRefusedError(LOST)
         if (task_id := listener.candidates[0].task_id) == HOLDER_ID:
             gate = worker.sockets.gates[listener.service_id]
-            connections, number = await gate.connect(
-                None, listener.target, lambda task: self._dial(task.task_id)
-            )
+            try:
+                connections, number = await gate.connect(
+                    None, listener.target, lambda task: self._dial(task.task_id)
+                )
+            except IncarnationDead:
+                raise ConnectionResetError("the node's netproxy is down") from None
         else:
             connections, number = await self._dial(task_id)
         await asyncio.sleep(open_s)
