@@ -147,6 +147,7 @@ PARTS: Mapping[str, Part] = {
     "benches": Part(needs_root=False),
     "faults": Part(("deploy/test-cluster", "run"), ("cluster",)),
     "seeds": _simulate("--minutes", MINUTES),
+    "mixed": _simulate("--scenario", "mixed", "--minutes", MINUTES),
     **{name: _simulate("--ablations", shard) for name, shard in _ABLATIONS.items()},
     "tables": _simulate("--tables"),
     "docker": Part(
@@ -304,7 +305,7 @@ SUITES: Mapping[str, Suite] = {
     "benchmarks": Suite("the benchmarks", ("benches",)),
     "soak": Suite(
         "code that fails only under sustained load or with rare input",
-        ("load", "fuzz", "fuzz-manager", "fuzz-netproxy"),
+        ("mixed", "load", "fuzz", "fuzz-manager", "fuzz-netproxy"),
     ),
     "ci": Suite("anything, before you submit it; .ci/run runs this suite", _GROUPS),
 }
