@@ -124,6 +124,8 @@ class NodeNetwork:
         self._is_saved = True
         # Tasks that were removed but could not be detached yet.
         self._leaving: dict[TaskId, Attached] = {}
+        # A handler outlives its canceled call briefly, so a detach must stop the earlier attaches.
+        self._pending_attaches: dict[object, TaskId] = {}
         self._results: dict[TaskId, AttachResult] = {}
         # Set when the last task leaves a network that is still in the data plane. The managers may
         # never send another update that would remove it.
@@ -244,37 +246,49 @@ class NodeNetwork:
         """Attach a task to its networks.
 
         Raises:
-            CallError: UNAVAILABLE if a network, service or owner is not known on this node yet.
+            CallError: UNAVAILABLE if a network, service or owner is not known on this node yet,
+                or if the task is detached while this call waits.
             Retryable: A local operation failed.
         """
         if request.joins:
             async with self._lock:
                 return await self._join(request)
-        with contextlib.suppress(TimeoutError):
-            await self._env.clock.within(NETWORK_WAIT_S, self._await_networks(request))
-        async with self._lock:
-            if (missing := self._missing_network(request)) is not None:
-                reason = f"network {missing} is not known on this node yet"
-                raise CallError(Code.UNAVAILABLE, reason)
-            current = self.attached.by_task.get(request.task_id)
-            request = with_current_address(request, current, self._snapshot)
-            request = request if current is None else request.with_needs_of(current.request)
-            if request.names:
-                # This may be the stack's first task on this node.
-                stacks = self.attached.stacks() | stacks_of(request)
-                self.zones = self._names.zones(self._snapshot, stacks)
-            vips = tuple((name, self._address_of(request, name)) for name in sorted(request.names))
-            existing = (*self.attached.by_task.values(), *self._leaving.values())
-            if stale := conflicting_tasks(request, existing):
-                # An address belongs to one task at a time, so these tasks have exited.
-                log.warning("attached=stale tasks=%s", ",".join(stale))
-                await self._detach(stale)
-            previous = self.attached.by_task.get(request.task_id)
-            previous = previous or self._leaving.get(request.task_id)
-            if previous is not None and previous.request.attachments != request.attachments:
-                # The task has inherited its slot's addresses before it started.
-                await self._detach((request.task_id,))
-            return await self._attach(request, vips)
+        call = object()
+        self._pending_attaches[call] = request.task_id
+        try:
+            with contextlib.suppress(TimeoutError):
+                await self._env.clock.within(NETWORK_WAIT_S, self._await_networks(request))
+            async with self._lock:
+                if call not in self._pending_attaches:
+                    raise CallError(Code.UNAVAILABLE, "the task was detached during this request")
+                return await self._attach_or_replace(request)
+        finally:
+            self._pending_attaches.pop(call, None)
+
+    async def _attach_or_replace(self, request: AttachRequest) -> AttachResponse:
+        """Attach a task, after detaching whatever still has its addresses."""
+        if (missing := self._missing_network(request)) is not None:
+            reason = f"network {missing} is not known on this node yet"
+            raise CallError(Code.UNAVAILABLE, reason)
+        current = self.attached.by_task.get(request.task_id)
+        request = with_current_address(request, current, self._snapshot)
+        request = request if current is None else request.with_needs_of(current.request)
+        if request.names:
+            # This may be the stack's first task on this node.
+            stacks = self.attached.stacks() | stacks_of(request)
+            self.zones = self._names.zones(self._snapshot, stacks)
+        vips = tuple((name, self._address_of(request, name)) for name in sorted(request.names))
+        existing = (*self.attached.by_task.values(), *self._leaving.values())
+        if stale := conflicting_tasks(request, existing):
+            # An address belongs to one task at a time, so these tasks have exited.
+            log.warning("attached=stale tasks=%s", ",".join(stale))
+            await self._detach(stale)
+        previous = self.attached.by_task.get(request.task_id)
+        previous = previous or self._leaving.get(request.task_id)
+        if previous is not None and previous.request.attachments != request.attachments:
+            # The task has inherited its slot's addresses before it started.
+            await self._detach((request.task_id,))
+        return await self._attach(request, vips)
 
     async def _join(self, dependent: AttachRequest) -> AttachResponse:
         """Prepare an owner's namespace for a dependent. A namespace is never created for it."""
@@ -310,6 +324,8 @@ class NodeNetwork:
         Raises:
             Retryable: A local operation failed.
         """
+        pending = self._pending_attaches.items()
+        self._pending_attaches = {call: id_ for call, id_ in pending if id_ not in task_ids}
         async with self._lock:
             await self._detach(task_ids)
 
