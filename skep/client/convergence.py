@@ -40,6 +40,13 @@ MAX_TIMEOUT_S = 4 * 3600.0
 
 ROLLBACK_FINISHED = frozenset({UpdateState.ROLLBACK_COMPLETED, UpdateState.ROLLBACK_PAUSED})
 ROLLBACK_STATES = ROLLBACK_FINISHED | {UpdateState.ROLLBACK_STARTED}
+# Problems that are unlikely to end until a user acts.
+_LASTING_PROBLEMS = (
+    ProblemCode.NO_NODE,
+    ProblemCode.PORT_HELD,
+    ProblemCode.NO_EXECUTABLE,
+    ProblemCode.NO_IMAGE,
+)
 
 # Service references, optionally mapped to the revision to wait for. None means the current
 # revision.
@@ -116,13 +123,13 @@ def is_unschedulable(view: ServiceView) -> bool:
 def is_stalled(view: ServiceView) -> bool:
     """Return whether a service is unconverged and has no update in progress.
 
-    This happens if no node is suitable, another process holds a port, or the update policy
-    tolerated failed slots.
+    This happens if no node is suitable, another process holds a port, the executable or the image
+    does not exist, or the update policy tolerated failed slots.
     """
     service = view.service
     if service.budget_wait or service.holds:
         return False
-    return service.is_updated or _has_problem(view, ProblemCode.NO_NODE, ProblemCode.PORT_HELD)
+    return service.is_updated or _has_problem(view, *_LASTING_PROBLEMS)
 
 
 def _has_problem(view: ServiceView, *codes: ProblemCode) -> bool:

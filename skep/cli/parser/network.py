@@ -132,7 +132,7 @@ def _add_create(network: Subparsers) -> None:
     )
 
 
-class IngressEnableOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
+class IngressEnableOptions(ClusterOptions, RolloutOptions):
     """Options for `skep ingress enable`."""
 
     node: list[str]
@@ -163,9 +163,8 @@ class IngressListOptions(ClusterOptions, ListOptions, StaleOptions):
 def ingress(ingress: Subparsers) -> None:
     """Add the commands of `skep ingress`."""
     text = "run the ingress router on every node, or update its settings"
-    enable = command(
-        ingress, "enable", "ingress.enable", IngressEnableOptions, text, target, waiting
-    )
+    enable = command(ingress, "enable", "ingress.enable", IngressEnableOptions, text, target)
+    waiting(enable, for_updates=True)
     enable.values("--node", "NODE", "run the router only on this node; can be repeated")
     enable.values(
         "--constraint",

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+
 import pytest
 
 from skep.cli.commands import ingress as commands
@@ -13,6 +16,7 @@ from skep.domain.checks.service import check_service
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.messages.files import SecretView
 from skep.domain.rows.objects import Service
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import (
     DOCKER,
     PROCESS,
@@ -22,6 +26,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
     TaskSpec,
 )
+from tests.support.inprocess import Hold, Reject, Run
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.build import node
 
@@ -142,6 +147,32 @@ def test_containerized_router_does_not_need_a_local_traefik(
     )
     shell.skep("ingress enable --engine docker -d")
     assert shell.out == "ingress\n"
+
+
+def test_enable_waits_for_a_slow_pull(shell: Shell) -> None:
+    cluster = shell.cluster
+    cluster.agents.script("ingress", Hold(TaskState.PREPARING))
+
+    async def finish_pull() -> None:
+        await asyncio.sleep(90)
+        cluster.agents.script("ingress", Run())
+
+    cluster.start()
+    cluster.spawn(finish_pull())
+    assert shell.skep("ingress enable --engine docker") == 0, shell.err
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        'executable "traefik" not found on this node',
+        'image "traefik:v3.7": registry docker.io has no such image',
+    ],
+)
+def test_enable_fails_early_if_the_router_is_missing(shell: Shell, error: str) -> None:
+    shell.cluster.agents.script("ingress", Reject(error))
+    assert shell.skep("ingress enable --program traefik") == 3
+    assert re.search(r"not converged after 6\d s", shell.err), shell.err
 
 
 def test_plan_and_deploy_name_the_stack_that_serves_part_of_a_host(shell: Shell) -> None:
