@@ -64,7 +64,7 @@ class Project:
 
 
 class Cluster:
-    """The manager n1 and the workers n2, n3 and so on, which all run tasks, and a client.
+    """The manager n1 and the nodes n2, n3 and so on, which all run tasks, and a client.
 
     The client is not a node. It has an administrator's credentials. Every engine has the
     `BUSYBOX` image.
@@ -74,15 +74,15 @@ class Cluster:
         *self.nodes, self.client = machines
         self.manager = self.nodes[0]
 
-    def create(self) -> None:
-        """Boot the machines and form the cluster."""
+    def create(self, role: str = "worker") -> None:
+        """Boot the machines and form the cluster. All nodes but n1 join with `role`."""
         with ThreadPoolExecutor() as pool:
             list(pool.map(_install, (*self.nodes, self.client)))
             manager = Project(self.manager, "/")
             manager.skep("init", "--advertise-addr", self.manager.address)
             self.manager.start_skep()
             eventually(lambda: manager.run("node", "ls").returncode == 0, DEADLINE_S, "a leader")
-            token = manager.skep("join-token", "worker", "--quiet").strip()
+            token = manager.skep("join-token", role, "--quiet").strip()
             list(pool.map(lambda worker: self._join(worker, token), self.nodes[1:]))
         self.add_user("laptop", "--role", "admin")
         Project(self.client, "/").skep("context", "use", "laptop")
@@ -123,9 +123,9 @@ def _install(machine: Machine) -> None:
 
 
 @contextlib.contextmanager
-def create_cluster(directory: Path, nodes: int = 3) -> Iterator[Cluster]:
+def create_cluster(directory: Path, nodes: int = 3, role: str = "worker") -> Iterator[Cluster]:
     """Run a cluster. The logs of its machines stay in `directory`."""
     with create_machines(directory, nodes + 1) as machines:
         cluster = Cluster(machines)
-        cluster.create()
+        cluster.create(role)
         yield cluster

@@ -30,7 +30,8 @@ _ENTRYPOINT = """#!/bin/sh -e
 mkdir -p "$PGDATA"
 chown postgres "$PGDATA" "$PGDATA/.."
 [ -e "$PGDATA/PG_VERSION" ] || su postgres -c "$BIN/initdb --auth=trust --no-sync $INITDB"
-exec su postgres -c "exec $BIN/postgres -k /tmp -c shared_buffers=8MB -c cluster_name=$DATABASE"
+OPTIONS="-h 0.0.0.0 -k /tmp -c shared_buffers=8MB -c cluster_name=$DATABASE"
+exec su postgres -c "exec $BIN/postgres $OPTIONS"
 """
 
 
@@ -42,7 +43,8 @@ def find_installation() -> Path | None:
 
 def build_images(installation: Path) -> bytes:
     """Return an archive for `docker load` with `IMAGE` and `IMAGE_WITH_VOLUME`."""
-    programs = [installation / "bin" / name for name in ("postgres", "initdb", "pg_isready")]
+    names = ("postgres", "initdb", "pg_isready", "pg_dump", "psql")
+    programs = [installation / "bin" / name for name in names]
     programs += [installation / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")]
     paths = {*programs, *(Path(path) for binary in programs for path in libraries(str(binary)))}
     share = Path("/usr/share/postgresql") / installation.name

@@ -115,9 +115,9 @@ class Machine:
     def _wait_for_docker(self) -> None:
         eventually(lambda: self.run("docker", "version").returncode == 0, DEADLINE_S, "dockerd")
 
-    def _stop_daemon(self, pid_file: str) -> None:
+    def _stop_daemon(self, pid_file: str, signal_name: str = "TERM") -> None:
         pid = self.path(pid_file).read_text().strip()
-        self.execute("kill", pid)
+        self.execute("kill", f"-{signal_name}", pid)
         self.execute("tail", f"--pid={pid}", "--sleep-interval=0.1", "-f", "/dev/null")
         self.path(pid_file).unlink(missing_ok=True)
 
@@ -130,6 +130,8 @@ class Machine:
             self._unshare = None
             # Closed sockets would retransmit their FINs.
             subprocess.run((*self.enter_network, "ss", "--kill", "--tcp"), capture_output=True)
+            # The kernel outlives the machine, but a real machine would boot without its cgroups.
+            _remove_cgroups([f"skep/{node_id}" for node_id in self.node_ids])
 
     def disconnect(self) -> None:
         """Unplug the network. Everything keeps running."""
@@ -139,9 +141,9 @@ class Machine:
         """Plug the network in again."""
         self._lab.cut(self.name, is_cut=False)
 
-    def start_skep(self) -> None:
-        """Start the daemons that `skep init` or `skep join` has configured."""
-        for program, module in MODULES.items():
+    def start_skep(self, *programs: str) -> None:
+        """Start daemons, by default all that `skep init` or `skep join` has configured."""
+        for program in programs or MODULES:
             config = self.path(f"/etc/skep/{program}.json")
             if not config.exists():
                 continue
@@ -150,6 +152,7 @@ class Machine:
                 config.write_text(json.dumps(settings))
                 self.node_ids.add(settings["node_id"])
             log = self._disk.with_name(f"{self.name}.{program}.log")
+            module = MODULES[program]
             command = f"{sys.executable} -P -m {module} --config /etc/skep/{program}.json"
             self.execute("sh", "-c", f"setsid {command} >>{log} 2>&1 & echo $! >/run/{program}.pid")
 
@@ -158,6 +161,10 @@ class Machine:
         for program in reversed(MODULES):
             if self.path(f"/run/{program}.pid").exists():
                 self._stop_daemon(f"/run/{program}.pid")
+
+    def kill_daemon(self, program: str) -> None:
+        """Send SIGKILL to one Skep daemon, and wait until it has exited."""
+        self._stop_daemon(f"/run/{program}.pid", "KILL")
 
     def disk_path(self, path: str) -> Path:
         """Return the host path of a file in /var/lib or /srv, even while the machine is off."""
@@ -217,8 +224,7 @@ def create_machines(directory: Path, count: int) -> Iterator[list[Machine]]:
             for machine in machines:
                 machine.power_off()
                 shutil.rmtree(directory / machine.name, ignore_errors=True)
-            node_ids = [node_id for machine in machines for node_id in machine.node_ids]
-            _remove_cgroups([lab.name, *(f"skep/{node_id}" for node_id in node_ids)])
+            _remove_cgroups([lab.name])
 
 
 def _remove_cgroups(names: Sequence[str]) -> None:
