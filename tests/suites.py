@@ -250,6 +250,12 @@ PARTS: Mapping[str, Part] = {
         targets=("package",),
         tools=(*_NSPAWN, "pebble"),
     ),
+    "three-nodes": Part(
+        _UNCAPTURED,
+        ("soak",),
+        environment={"SKEP_TEST_SOAK": MINUTES},
+        tools=("dockerd", "pg_lsclusters", "restic", "rsync"),
+    ),
     "load": Part(
         _UNCAPTURED,
         (
@@ -305,7 +311,7 @@ SUITES: Mapping[str, Suite] = {
     "benchmarks": Suite("the benchmarks", ("benches",)),
     "soak": Suite(
         "code that fails only under sustained load or with rare input",
-        ("mixed", "load", "fuzz", "fuzz-manager", "fuzz-netproxy"),
+        ("mixed", "three-nodes", "load", "fuzz", "fuzz-manager", "fuzz-netproxy"),
     ),
     "ci": Suite("anything, before you submit it; .ci/run runs this suite", _GROUPS),
 }
