@@ -7,6 +7,8 @@ else can run in a child process, which this module also implements (`python -m`)
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import pickle
 import signal
 import sys
@@ -51,8 +53,9 @@ class _Interrupted(BaseException):
 class ProcessSandbox:
     """The production `skep.runtime.env.Sandbox`. It must be used from the main thread."""
 
-    def __init__(self, child_cpu_s: int = CPU_LIMIT_S) -> None:
+    def __init__(self, child_cpu_s: int = CPU_LIMIT_S, child_niceness: int = NICENESS) -> None:
         self._child_cpu_s = child_cpu_s
+        self._child_niceness = child_niceness
         # Deadlines in monotonic time and in the thread's CPU time.
         self._deadlines: tuple[float, float] | None = None
         # Small servers do not have enough memory for several child processes.
@@ -93,7 +96,7 @@ class ProcessSandbox:
         """Call a function in a child process with limited CPU time and memory."""
         async with self._child:
             output, exit_code = await _run_child(
-                pickle.dumps((function, arguments)), self._child_cpu_s
+                pickle.dumps((function, arguments)), self._child_cpu_s, self._child_niceness
             )
         if exit_code == -signal.SIGXCPU:
             raise BudgetExceeded(f"needs more than {self._child_cpu_s} s of CPU time")
@@ -105,13 +108,13 @@ class ProcessSandbox:
         return cast("T", result)
 
 
-async def _run_child(job: bytes, cpu_limit_s: int) -> tuple[bytes, int]:
+async def _run_child(job: bytes, cpu_limit_s: int, niceness: int) -> tuple[bytes, int]:
     """Run the child process and return its output and exit code.
 
-    The child is killed if the caller is canceled.
+    If the deadline expires or the caller is canceled, the child is killed and reaped first.
     """
     child = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", __name__, str(cpu_limit_s)),
+        *(sys.executable, "-P", "-m", __name__, str(cpu_limit_s), str(niceness)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -123,12 +126,16 @@ async def _run_child(job: bytes, cpu_limit_s: int) -> tuple[bytes, int]:
         raise BudgetExceeded(f"takes longer than {DEADLINE_S:g} s") from None
     finally:
         if child.returncode is None:
-            child.kill()
+            # `child.kill` could reap the process without asyncio's knowledge.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(child.pid, signal.SIGKILL)
+            # `wait` would hang if the pipe is full of unread output.
+            await child.communicate()
 
 
-def _serve_job(cpu_limit_s: int) -> int:
+def _serve_job(cpu_limit_s: int, niceness: int) -> int:
     """Run the job from stdin, write its result or exception to stdout, and return the exit code."""
-    limit_resources(cpu_limit_s, MEMORY_LIMIT_BYTES, NICENESS)
+    limit_resources(cpu_limit_s, MEMORY_LIMIT_BYTES, niceness)
     function, arguments = pickle.load(sys.stdin.buffer)
     outcome: tuple[Any, Exception | None]
     try:
@@ -147,4 +154,4 @@ def _serve_job(cpu_limit_s: int) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(_serve_job(int(sys.argv[1])))
+    sys.exit(_serve_job(*map(int, sys.argv[1:])))

@@ -7,12 +7,17 @@ import contextlib
 import operator
 import os
 import signal
+from typing import Any
 
 import pytest
 
 from skep.errors import BudgetExceeded
 from skep.runtime import sandbox
 from skep.runtime.sandbox import ProcessSandbox
+
+# With the default niceness, a child may get 1% of a busy CPU, and reach its deadline before its
+# other limits.
+NICENESS = 1
 
 
 def test_a_function_is_interrupted_even_if_it_catches_exceptions() -> None:
@@ -36,8 +41,9 @@ def test_the_timer_stops_when_a_function_raises() -> None:
 
 def test_child_returns_results_and_exceptions() -> None:
     async def run() -> None:
-        box = ProcessSandbox()
+        box = ProcessSandbox(child_niceness=NICENESS)
         assert await box.run_isolated(os.getppid) == os.getpid()
+        assert await box.run_isolated(os.nice, 0) == min(os.nice(0) + NICENESS, 19)
         with pytest.raises(ValueError, match="canary"):
             await box.run_isolated(int, "canary")
 
@@ -55,5 +61,24 @@ def test_child_returns_results_and_exceptions() -> None:
     ids=["memory", "result", "cpu"],
 )
 def test_a_child_is_stopped_at_each_limit(job: tuple[object, ...], reason: str) -> None:
+    box = ProcessSandbox(child_cpu_s=1, child_niceness=NICENESS)
     with pytest.raises(BudgetExceeded, match=reason):
-        asyncio.run(ProcessSandbox(child_cpu_s=1).run_isolated(*job))  # type: ignore[arg-type]
+        asyncio.run(box.run_isolated(*job))  # type: ignore[arg-type]
+
+
+def test_a_child_is_reaped_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, the next child would start while this one still holds its memory."""
+    children, create = list[asyncio.subprocess.Process](), asyncio.create_subprocess_exec
+
+    async def create_and_record(*command: str, **options: Any) -> asyncio.subprocess.Process:
+        children.append(await create(*command, **options))
+        return children[-1]
+
+    async def run() -> None:
+        with pytest.raises(BudgetExceeded, match=r"longer than 0\.01 s"):
+            await ProcessSandbox(child_niceness=NICENESS).run_isolated(signal.pause)
+        assert [child.returncode for child in children] == [-signal.SIGKILL]
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", create_and_record)
+    monkeypatch.setattr(sandbox, "DEADLINE_S", 0.01)
+    asyncio.run(run())

@@ -53,6 +53,7 @@ from tests.unit.manager.api.webui.test_page import Browser, visit
 from tests.unit.manager.server import test_foreign as foreign
 from tests.unit.manager.server.stage import GET, Stage, running_manager
 from tests.unit.manager.server.test_deployers import first_response
+from tests.unit.test_sandbox import NICENESS
 
 T = TypeVar("T")
 CONTROL = "skep.v1.Control/"
@@ -239,7 +240,7 @@ class CountingSandbox(ProcessSandbox):
     """The real sandbox, with the names of the functions that it ran in a child."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(child_niceness=NICENESS)
         self.jobs: list[str] = []
 
     async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
@@ -254,6 +255,8 @@ def test_the_web_ui_parses_files_after_authorization_and_in_a_child(
     # The heap of a test process is large, so one garbage collection could exceed the real limits.
     monkeypatch.setattr(meter, "TIME_LIMIT_S", 60)
     monkeypatch.setattr(accounts, "INLINE_LIMIT_S", 60)
+    # Users are charged elapsed time, so a stall of two seconds would reject their next request.
+    monkeypatch.setattr(meter, "TIME_FACTOR", 0)
 
     async def script(browser: Browser) -> None:
         await browser.log_in(await browser.link(await browser.stage.user("vera", UserRole.VIEWER)))
