@@ -34,6 +34,15 @@ class ServiceUnderTest:
         """Return the IDs of the running tasks."""
         return {task.id for task in self.cluster.running(self.name)}
 
+    def find_busiest_worker(self) -> str:
+        """Return the worker with the most tasks.
+
+        Other workers may have none, because the scheduler avoids a node that is late with a
+        heartbeat, or that is still reported as isolated after an earlier test's fault.
+        """
+        tasks = self.cluster.reported_tasks(self.name)
+        return max(tasks, key=lambda node: len(tasks[node]))
+
     def wait_until_moved_off(self, node: str) -> None:
         """Wait until all tasks run on other nodes, and those nodes serve requests."""
 
@@ -67,28 +76,31 @@ def steady(cluster: ContainerCluster, engine: str) -> ServiceUnderTest:
 
 @pytest.mark.smoke
 def test_killed_worker(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
-    cluster.kill("w2")
-    steady.wait_until_moved_off("w2")
-    cluster.start("w2")
+    node = steady.find_busiest_worker()
+    cluster.kill(node)
+    steady.wait_until_moved_off(node)
+    cluster.start(node)
     steady.wait_until_recovered()
 
 
 def test_paused_worker(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     """The worker's tasks have been replaced by the time it resumes."""
-    cluster.pause("w3")
-    steady.wait_until_moved_off("w3")
-    cluster.unpause("w3")
+    node = steady.find_busiest_worker()
+    cluster.pause(node)
+    steady.wait_until_moved_off(node)
+    cluster.unpause(node)
     steady.wait_until_recovered()
 
 
 def test_disconnected_worker(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
-    held = cluster.actual_tasks_on("w1")
+    node = steady.find_busiest_worker()
+    held = cluster.actual_tasks_on(node)
     assert held
-    cluster.unplug("w1")
-    steady.wait_until_moved_off("w1")
+    cluster.unplug(node)
+    steady.wait_until_moved_off(node)
     # The worker cannot know that its tasks have been replaced.
-    assert cluster.actual_tasks_on("w1") == held
-    cluster.plug("w1")
+    assert cluster.actual_tasks_on(node) == held
+    cluster.plug(node)
     steady.wait_until_recovered()
 
 
