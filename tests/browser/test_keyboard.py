@@ -16,6 +16,12 @@ const isSeen = at !== document.body && at.checkVisibility() && bottom > 0 && top
   && getComputedStyle(at).outlineStyle !== "none";
 return isSeen ? (at.ariaLabel ?? at.innerText).trim() : "";
 """
+# Makes a page's controls appear well after its heading, as they do on a busy machine.
+DELAY_READS = """
+const send = window.fetch;
+window.fetch = (...request) =>
+  new Promise((done) => setTimeout(done, 2000)).then(() => send(...request));
+"""
 
 
 class KeyboardUser:
@@ -48,6 +54,8 @@ class KeyboardUser:
 
     def go_to(self, text: str) -> None:
         """Press Tab until the element with this label has focus."""
+        # A page's heading appears first. Tabbing before its controls load would skip them.
+        self._page.find("a, button, input, textarea", text)
         visited = []
         for _ in range(TABS_LIMIT):
             self._page.keys(TAB)
@@ -62,7 +70,7 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     user.press(TAB)
     user.find("demo_timecheck")
 
-    # The heading appears first. Tabbing before the links load would skip them.
+    # The menu has a link with the same label, which is there before this one.
     page.sees("Logs", within=".parts")
     user.go_to("Logs")
     user.press(ENTER)
@@ -73,7 +81,6 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     assert "App version" in line
 
     user.find("demo_timecheck")
-    page.sees("Edit")
     user.go_to("Restart: demo_timecheck")
     user.press(ENTER)
     page.sees("skep restart service/demo_timecheck", within="dialog")
@@ -124,6 +131,7 @@ def test_focus_survives_list_updates(page: Browser, shared: LocalCluster) -> Non
     shared.skep("service", "create", "-d", "--name", "broken", "--", "sh", "-c", "exit 3")
     page.sees("broken", "exit (3)", within=".services")
     assert user.focused() == "demo_web"
+    page.run(DELAY_READS)
     user.find("broken")
     user.go_to("Remove: broken")
     shared.sdk.services.remove("broken")
