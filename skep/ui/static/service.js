@@ -93,8 +93,10 @@ export function service(main, live, ref) {
       loader.refresh(RETRY_MS);
     },
   );
+  let id = live.named("service", ref)?.id;
   const update = (changes) => {
-    const id = live.named("service", ref)?.id;
+    // The last known ID identifies the change that removes the service.
+    id = live.named("service", ref)?.id ?? id;
     const isRelevant = (update) => update.id === id || (update.kind === "task" && (update.now ?? update.before).service === id);
     if (changes.some(isRelevant)) loader.refresh();
     if (changes.some((update) => update.id === id)) canary.update();
