@@ -33,6 +33,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.domain.tasktext import reveal
+from skep.worker.engine.docker.adapters.container import NO_DETAILS
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.images import BUSYBOX as BUSYBOX_FILE
@@ -98,6 +99,11 @@ class FaultCluster:
     def failed_tasks(self, service: Service) -> list[Task]:
         """Return the service's failed and rejected tasks."""
         return self.tasks(service, TaskState.FAILED, TaskState.REJECTED)
+
+    def was_reported_without_details(self, task: Task) -> bool:
+        """Return whether an agent reported a task's exit without waiting for a slow engine."""
+        logs = self.net.cluster.home.glob("*/logs/*agent*.log")
+        return any(f"task={task.id} why={NO_DETAILS!r}" in log.read_text() for log in logs)
 
     def wait_for_new_tasks(self, service: Service, count: int) -> None:
         """Wait until the service's latest revision has at least `count` tasks."""
@@ -306,7 +312,11 @@ def test_failing_service_reports_cause_and_backs_off(
     eventually(lambda: pauses()[-1] >= SECOND_NS, CONVERGED_S, "the restart delay has grown")
     delays = pauses()  # Another attempt may start at any moment.
     assert delays == sorted(delays)
-    for task in yard.failed_tasks(service):
+
+    def list_diagnosed() -> list[Task]:
+        return [t for t in yard.failed_tasks(service) if not yard.was_reported_without_details(t)]
+
+    for task in eventually(list_diagnosed, CONVERGED_S, "the engine has described a failure"):
         if expected.prediction and task.status.state is TaskState.REJECTED:
             assert expected.prediction in task.status.error
             continue

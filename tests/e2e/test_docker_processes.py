@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import shutil
 import signal
@@ -15,10 +16,12 @@ import pytest
 from skep.domain.base import TaskId, replace
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
-from skep.domain.spec.service import HealthCheck
+from skep.domain.spec.service import HealthCheck, Resources
 from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.tasktext import reveal
 from skep.errors import Retryable
-from skep.worker.engine.docker.adapters import processes
+from skep.worker.engine.docker.adapters import container, processes
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.protocol import ExistingState, HookRun, RunningTask
 from skep.worker.storage.core.copies import find_foreign_use
@@ -87,6 +90,47 @@ def test_tasks_exit_and_stop_without_the_engine(
         codes = [(await bench.wait_for_final_exit(f"t{n}")).exit_code for n in (1, 2, 3)]
         assert codes == [137, 0, 137]
 
+    on_bench(tmp_path, docker, body)
+
+
+async def hang(*_: object) -> None:
+    await asyncio.Event().wait()
+
+
+async def is_never_responding(*_: object) -> bool:
+    return False
+
+
+SLOW_STEPS = {
+    "ping": (container.EngineContainer, "is_responding", is_never_responding),
+    "inspection": (DockerApi, "inspect", hang),
+    "logs": (container, "last_lines", hang),
+}
+
+
+@pytest.mark.parametrize("step", SLOW_STEPS)
+def test_exit_is_reported_without_its_cause_if_the_engine_is_slow(
+    tmp_path: Path,
+    docker: Dockerd,
+    step: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """A task gets traffic until its exit is reported, so the agent logs why it gave up."""
+
+    async def body(bench: Bench) -> None:
+        script = "trap 'echo cannot fork; exit 2' TERM; echo up; sleep 1000 & wait"
+        await bench.run("t1", "sh", "-c", script, limits=Resources(pids=20))
+        await bench.wait_for_output("t1", "up")
+        pid = await pid_of(bench, T1)
+        with monkeypatch.context() as patch:
+            patch.setattr(*SLOW_STEPS[step])
+            os.kill(pid, signal.SIGTERM)
+            exit_ = await bench.wait_for_exit("t1")
+        assert "fork" not in reveal(exit_.reason)
+        assert f"task=t1 why={container.NO_DETAILS!r}" in caplog.text
+
+    caplog.set_level(logging.INFO, container.__name__)
     on_bench(tmp_path, docker, body)
 
 

@@ -49,6 +49,8 @@ LAST_OUTPUT_DEADLINE_S = 1.5
 OUT_OF_MEMORY_DEADLINE_S = 1.0
 # How often to query an engine that has not reported an exit that has happened.
 RETRY_PERIOD_S = 2.0
+# Logged for a task if its error may be missing the cause for that reason.
+NO_DETAILS = "the engine did not provide the details of the exit in time"
 # What Podman and Docker report if the process that monitored a container was killed too.
 _MISSED_CODES = (-1, 255)
 
@@ -181,6 +183,7 @@ class EngineContainer:
 
     def describe_exit(self, exit_code: int | None) -> Exit:
         task = self.task
+        log.info("task=%s why=%r", task.record.task_id, NO_DETAILS)
         # The exit code of a sandbox need not be that of its application.
         exit_code = None if self.has_custom_runtime else exit_code
         is_explained = self.engine.has_live_restore or task.is_stop_requested
@@ -263,11 +266,13 @@ class EngineContainer:
         """Add a reason to an exit status, based on the container's last log lines."""
         env, record = self.engine.env, self.task.record
         # The log driver may not store logs locally, and the engine may be unavailable again.
-        with contextlib.suppress(Retryable, Rejected, TimeoutError):
-            lines = await env.clock.within(
-                LAST_OUTPUT_DEADLINE_S,
-                last_lines(self.engine.api, env, record.container_id, errors.OUTPUT_LINES),
-            )
+        with contextlib.suppress(Retryable, Rejected):
+            reading = last_lines(self.engine.api, env, record.container_id, errors.OUTPUT_LINES)
+            try:
+                lines = await env.clock.within(LAST_OUTPUT_DEADLINE_S, reading)
+            except TimeoutError:
+                log.info("task=%s why=%r", record.task_id, NO_DETAILS)
+                lines = []
             if explanation := errors.explain_output(lines, record):
                 return replace(exit_, reason=explanation.text, cause=explanation.cause)
         if await self.engine.work.in_thread(_is_disk_full, log_path):
