@@ -14,14 +14,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import enum
 import gc
 import heapq
 import itertools
 import logging
 import random
 import zlib
-from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
@@ -47,31 +45,19 @@ class UnhandledErrors(Exception):
     """Errors in callbacks, or in tasks that were never awaited."""
 
 
-class OwnerState(enum.Enum):
-    """Whether an owner's callbacks run."""
-
-    RUNNING = "running"
-    HELD = "held"
-    DEAD = "dead"
-
-
 class Owner:
     """One incarnation of a simulated process. Its callbacks are paused or killed together."""
 
     def __init__(self, loop: SimulatedLoop, name: str) -> None:
         self.name = name
-        self.state = OwnerState.RUNNING
+        self.is_dead = False
+        self.is_held = False
         self.tasks: dict[SimulatedTask[Any], None] = {}
         self._loop = loop
         loop.owners.append(self)
-        self._held: list[asyncio.Handle] = []
+        self.deferred: list[_Handle] = []
         self._context = contextvars.Context()
         self._context.run(_OWNER.set, self)
-
-    @property
-    def is_dead(self) -> bool:
-        """Whether this incarnation has been killed."""
-        return self.state is OwnerState.DEAD
 
     def context(self) -> contextvars.Context:
         """Return a context that assigns everything scheduled in it to this owner."""
@@ -79,26 +65,18 @@ class Owner:
 
     def hold(self) -> None:
         """Pause the process, as SIGSTOP does. Due callbacks are deferred."""
-        if self.state is OwnerState.RUNNING:
-            self.state = OwnerState.HELD
+        self.is_held = not self.is_dead
 
     def resume(self) -> None:
         """Resume a paused process, and schedule its deferred callbacks."""
-        if self.state is OwnerState.HELD:
-            self.state = OwnerState.RUNNING
-            held, self._held = self._held, []
-            self._loop._ready.extend(held)
+        self.is_held = False
+        self._loop._ready.extend(self.deferred)
+        self.deferred.clear()
 
     def kill(self) -> None:
         """Kill this incarnation. Its tasks stay suspended forever."""
-        self.state = OwnerState.DEAD
-        self._held.clear()
-
-    def admits(self, handle: asyncio.Handle) -> bool:
-        """Return whether a due callback may run now. A paused owner defers it."""
-        if self.state is OwnerState.HELD:
-            self._held.append(handle)
-        return self.state is OwnerState.RUNNING
+        self.is_dead, self.is_held = True, False
+        self.deferred.clear()
 
 
 _OWNER: contextvars.ContextVar[Owner | None] = contextvars.ContextVar("owner", default=None)
@@ -109,11 +87,35 @@ def current_owner() -> Owner | None:
     return _OWNER.get()
 
 
+class _Handle:
+    """A scheduled callback. Replaces asyncio's handles, which cost several Python calls each."""
+
+    __slots__ = ("args", "callback", "context", "timer_loop")
+
+    def __init__(
+        self, callback: Any, args: tuple[Any, ...], context: contextvars.Context | None
+    ) -> None:
+        self.callback = callback
+        """None once the handle is canceled."""
+        self.args = args
+        self.context = contextvars.copy_context() if context is None else context
+        self.timer_loop: SimulatedLoop | None = None
+        """The loop, while the handle is in its heap of timers."""
+
+    def cancel(self) -> None:
+        if self.timer_loop is not None:
+            self.timer_loop._timer_cancelled_count += 1
+        self.callback, self.args, self.timer_loop = None, (), None
+
+    def cancelled(self) -> bool:
+        return self.callback is None
+
+
 class _Due(float):
     """A timer's due time. Comparing floats avoids a Python method call per heap comparison."""
 
-    __slots__ = ("timer",)
-    timer: asyncio.TimerHandle
+    __slots__ = ("handle",)
+    handle: _Handle
 
 
 class SimulatedTask(asyncio.Task[T]):
@@ -145,6 +147,9 @@ class SimulatedTask(asyncio.Task[T]):
 class SimulatedLoop(asyncio.BaseEventLoop):
     """The virtual-time event loop. If `step_trace` is set, it records every callback."""
 
+    # Every future calls this. `bool()` returns False without creating a Python frame.
+    get_debug = bool
+
     def __init__(self, seed: int) -> None:
         super().__init__()
         self.virtual_now = START_S
@@ -156,7 +161,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._order = random.Random(f"order:{seed}")
         self._serials = itertools.count(1)
         self._tasks: dict[SimulatedTask[Any], None] = {}
-        self._ready: deque[asyncio.Handle]
+        self._ready: list[_Handle] = []
         self._scheduled: list[_Due]
         self._timer_cancelled_count: int
         self._clock_resolution = 1e-9
@@ -177,19 +182,26 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Any, *args: Any, context: Any = None
-    ) -> asyncio.TimerHandle:
+    ) -> Any:
         due = _Due(when)
-        due.timer = timer = asyncio.TimerHandle(when, callback, args, self, context)
+        due.handle = handle = _Handle(callback, args, context)
+        handle.timer_loop = self
         heapq.heappush(self._scheduled, due)
-        timer._scheduled = True  # type: ignore[attr-defined]
-        return timer
+        return handle
+
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Any, *args: Any, context: Any = None
+    ) -> Any:
+        return self.call_at(self.virtual_now + delay, callback, *args, context=context)
 
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Any = None
-    ) -> asyncio.Handle:
-        handle = asyncio.Handle(callback, args, self, context)
+    ) -> Any:
+        handle = _Handle(callback, args, context)
         self._ready.append(handle)
         return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Any, *args: Any
@@ -198,60 +210,60 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def _run_once(self) -> None:
         self._collect_due()
-        batch = list(self._ready)
-        self._ready.clear()
+        batch, self._ready = self._ready, []
         if len(batch) > 1:
             self._order.shuffle(batch)
         self.order_digest = zlib.crc32(
             b"%d %.9f" % (len(batch), self.virtual_now), self.order_digest
         )
         for handle in batch:
-            if handle._cancelled:
+            owner = handle.context.get(_OWNER)
+            if handle.callback is None or (owner is not None and owner.is_dead):
                 continue
-            owner: Owner | None = handle._context.get(_OWNER)  # type: ignore[attr-defined]
-            if owner is None or owner.state is OwnerState.RUNNING or owner.admits(handle):
-                if self.step_trace is not None:
-                    self.step_trace.note("step", _describe(handle))
-                handle._run()
+            if owner is not None and owner.is_held:
+                owner.deferred.append(handle)
+                continue
+            if self.step_trace is not None:
+                self.step_trace.note("step", _describe(handle.callback))
+            try:
+                handle.context.run(handle.callback, *handle.args)
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException as error:
+                self.problems.append(f"Exception in {_describe(handle.callback)}: {error!r}")
         for check in self.after_each:
             check()
         # As in asyncio, a handle must not keep a finished task's frames alive. In Python 3.12,
         # those frames may refer to this one.
-        handle = None  # type: ignore[assignment]
+        del handle
         batch.clear()
 
     def _collect_due(self) -> None:
         """Move due timers to the ready queue, advancing time if nothing is ready."""
         scheduled, ready = self._scheduled, self._ready
         if self._timer_cancelled_count * 2 > len(scheduled) > HEAP_REBUILD_MINIMUM:
-            live = [due for due in scheduled if not due.timer._cancelled]
-            for due in scheduled:
-                due.timer._scheduled = not due.timer._cancelled  # type: ignore[attr-defined]
-            heapq.heapify(live)
-            self._scheduled = scheduled = live
+            scheduled[:] = [due for due in scheduled if due.handle.callback is not None]
+            heapq.heapify(scheduled)
             self._timer_cancelled_count = 0
         while scheduled:
             due = scheduled[0]
-            timer = due.timer
-            if not timer._cancelled and due > self.virtual_now:
-                if ready:
-                    break
-                self.virtual_now = timer.when()
-            heapq.heappop(scheduled)
-            timer._scheduled = False  # type: ignore[attr-defined]
-            if timer._cancelled:
+            handle = due.handle
+            if handle.callback is None:
                 self._timer_cancelled_count -= 1
             else:
-                ready.append(timer)
+                if due > self.virtual_now:
+                    if ready:
+                        break
+                    self.virtual_now = float(due)
+                handle.timer_loop = None
+                ready.append(handle)
+            heapq.heappop(scheduled)
         if not ready:
             raise WorldHalted("simulation is deadlocked: nothing is scheduled")
 
-    def _write_to_self(self) -> None:
-        pass
-
     def _note_problem(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        about = context.get("task") or context.get("future") or context.get("handle")
+        about = context.get("task") or context.get("future")
         name = about.get_name() if isinstance(about, asyncio.Task) else type(about).__name__
         self.problems.append(f"{context['message']}: {name}: {error!r}")
         del error, about
@@ -288,10 +300,7 @@ async def _settle(tasks: list[SimulatedTask[Any]]) -> None:
     await asyncio.wait([asyncio.gather(*tasks, return_exceptions=True)], timeout=_SETTLE_S)
 
 
-def _describe(handle: asyncio.Handle) -> str:
-    callback = handle._callback  # type: ignore[attr-defined]
-    if callback is None:
-        return "-"
+def _describe(callback: object) -> str:
     receiver = getattr(callback, "__self__", None)
     if isinstance(receiver, asyncio.Task):
         return receiver.get_name()

@@ -83,7 +83,7 @@ class SimNetwork:
     # ---------------------------------------------------------------- conditions for connections
 
     def now(self) -> float:
-        return self._loop.time()
+        return self._loop.virtual_now
 
     def delay_s(self, source: str, target: str) -> float:
         if source == target:
@@ -104,7 +104,8 @@ class SimNetwork:
 
     def after(self, delay_s: float, callback: Callable[[], None]) -> None:
         # Use a fresh context, because a packet in flight outlives its sender.
-        self._loop.call_later(delay_s, callback, context=contextvars.Context())
+        loop = self._loop
+        loop.call_at(loop.virtual_now + delay_s, callback, context=contextvars.Context())
 
     def keepalive_s(self) -> float:
         return self.behavior.keepalive_s * self._rng.uniform(0.5, 1.5)

@@ -19,7 +19,7 @@ from skep.runtime.env import Env, Monotonic, RandomIds, Timer, WallNs
 from tests.sim.environment.connection import IncarnationDead
 from tests.sim.environment.datagrams import DatagramNetwork, SimDatagrams
 from tests.sim.environment.disk import SimDisk
-from tests.sim.environment.loop import Owner, OwnerState, SimulatedLoop, run
+from tests.sim.environment.loop import Owner, SimulatedLoop, run
 from tests.sim.environment.network import EPOCH_NS, SimNetwork, SimTransport
 from tests.sim.environment.trace import Trace
 
@@ -55,15 +55,16 @@ class SimClock:
         self._pace = node.clock_pace
 
     def now(self) -> Monotonic:
-        return Monotonic(self._loop.virtual_now * self._pace + self._origin_s)
+        return self._loop.virtual_now * self._pace + self._origin_s  # type: ignore[return-value]
 
     def wall(self) -> WallNs:
-        return WallNs(EPOCH_NS + int((self._loop.time() + self._node.wall_offset_s) * 1e9))
+        return WallNs(EPOCH_NS + int((self._loop.virtual_now + self._node.wall_offset_s) * 1e9))
 
     def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
         self._check_alive()
         at = (when - self._origin_s) / self._pace
-        return self._loop.call_at(at, callback, context=self._owner.context())
+        timer: Timer = self._loop.call_at(at, callback, context=self._owner.context())
+        return timer
 
     async def sleep(self, delay_s: float) -> None:
         self._check_alive()
@@ -128,7 +129,7 @@ class SimNode:
     @property
     def is_paused(self) -> bool:
         """Whether the process is alive and paused."""
-        return self._owner is not None and self._owner.state is OwnerState.HELD
+        return self._owner is not None and self._owner.is_held
 
     @property
     def env(self) -> Env:
