@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
 import functools
 import random
+import threading
 import time
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from skep.api import codec
@@ -70,8 +72,8 @@ class InProcessCluster:
         """The managers by control address."""
         self.is_running = False
         self._loop = SimulatedLoop(SEED)
-        # Event loops do not nest, so the cluster's runs in a thread while the caller blocks.
-        self._thread = ThreadPoolExecutor(1, "in-process-cluster")
+        self._lock = threading.Lock()
+        self._context = contextvars.Context()
         self._world: World
         self._client: Env
         self._addresses: tuple[str, ...] = ()
@@ -89,8 +91,7 @@ class InProcessCluster:
         """Stop the cluster. Fails if a manager or an agent raised an unexpected exception."""
         problems = self._world.problems() if self.is_running else []
         self.is_running = False
-        self._thread.shutdown()
-        self._loop.dispose()
+        self._enter(self._loop.dispose)
         assert not problems, "\n".join(problems)
 
     async def _boot(self, count: int) -> None:
@@ -175,11 +176,26 @@ class InProcessCluster:
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the cluster's loop, and the cluster along with it."""
         self._ensure_started()
-        return self._thread.submit(self._loop.run_until_complete, coroutine).result()
+        return self._enter(lambda: self._loop.run_until_complete(coroutine))
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a background task on the cluster's loop."""
-        self._thread.submit(self._client.spawn, "background", coroutine).result()
+        self._enter(lambda: self._client.spawn("background", coroutine))
+
+    def _enter(self, function: Callable[[], T]) -> T:
+        """Call a function that uses the cluster's loop, while the caller's loop is suspended.
+
+        A dedicated thread would isolate the loops too, but switching to it for every call is slow.
+        """
+        loop = asyncio._get_running_loop()
+        task = loop and asyncio.current_task(loop)
+        with self._lock, contextlib.ExitStack() as stack:
+            if loop and task:
+                asyncio._leave_task(loop, task)
+                stack.callback(asyncio._enter_task, loop, task)
+            asyncio._set_running_loop(None)
+            stack.callback(asyncio._set_running_loop, loop)
+            return self._context.run(function)
 
     def now(self) -> float:
         """Return the virtual monotonic time, in seconds."""
