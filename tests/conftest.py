@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from tests.groups import GROUPS, get_group, is_outside_group
 
@@ -22,6 +23,11 @@ LONG_EXAMPLES = int(os.environ.get("EXAMPLES") or 2_000)
 settings.register_profile("quick", deadline=None, derandomize=True, database=None, max_examples=40)
 settings.register_profile("long", deadline=None, max_examples=LONG_EXAMPLES, print_blob=True)
 settings.load_profile(os.environ.get("SKEP_FUZZ", "quick"))
+if "SKEP_FUZZ" not in os.environ:
+    # Hypothesis otherwise parses every loaded module for constants to draw, which takes seconds per
+    # process and makes a test's examples depend on which other tests were collected.
+    assert hasattr(providers, "is_local_module_file")
+    providers.is_local_module_file = lambda path: False
 
 # With the default threshold, the CLI's unit tests spend 14% of their CPU time collecting garbage.
 gc.set_threshold(50_000)
