@@ -57,7 +57,7 @@ BUDGETS = {
         _returning(snapshot, "find_peers", []), SCRIPTED["group"], range(2), EXCEEDED
     ),
     "stops in the same command use up a group's budget": Ablation(
-        _reusing_plans, SCRIPTED["group drains"], range(16), EXCEEDED
+        _reusing_plans, SCRIPTED["group drains"], range(11, 27), EXCEEDED
     ),
     "a new leader does not trust stored availability": Ablation(
         _returning(availability, "is_unconfirmed", False), SCRIPTED["failover"], range(8), EXCEEDED

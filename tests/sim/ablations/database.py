@@ -184,13 +184,13 @@ DATABASE = {
     # A leader counts its own entries only once they are durable.
     "commit index limit": Ablation(commit_index_limit, "raft-blackouts", range(20), TWO_VERSIONS),
     "existing entries are not truncated": Ablation(
-        present_entries, "raft", range(13, 33), TWO_VERSIONS
+        present_entries, "raft", range(16, 36), TWO_VERSIONS
     ),
     # A read first confirms leadership with a majority.
     "ReadIndex": Ablation(
         read_index,
         only("partition", "one_way", "pause"),
-        range(12, 34),
+        range(13, 35),
         ("was acknowledged",),
     ),
     # The page cache is never trusted after a failed sync.
@@ -217,7 +217,7 @@ DATABASE = {
     "removal of lost members": Ablation(keep_lost_members, "alone", range(5), ("",)),
     "response terms": Ablation(ignore_response_terms, "raft-news", range(3, 13), TWO_VERSIONS),
     "one vote per voter": Ablation(
-        one_vote_per_voter, "raft-halves", range(12, 26), ("has two leaders", *TWO_VERSIONS)
+        one_vote_per_voter, "raft-halves", range(14, 28), ("has two leaders", *TWO_VERSIONS)
     ),
     # A snapshot with no new entries is not installed.
     "covered snapshots": Ablation(
@@ -226,7 +226,7 @@ DATABASE = {
     "PreVote": Ablation(pre_vote, "raft-return", range(5), ("has deposed",)),
     # No pre-vote is granted while in contact with a leader.
     "leader stickiness": Ablation(leader_stickiness, "raft-deaf", range(5), ("has deposed",)),
-    "term fence": Ablation(term_fence, "store-carousel", range(5, 13), ("not linearizable",)),
+    "term fence": Ablation(term_fence, "store-carousel", range(6, 14), ("not linearizable",)),
     # After a write with an unknown outcome, an empty command is committed first.
     "settled writes": Ablation(
         settled_writes, "store-molasses", range(11, 21), ("not linearizable",)
