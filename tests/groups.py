@@ -55,10 +55,11 @@ GROUPS = (
     Group("node", ("tests/unit",), "the worker and netproxy, without engines or the kernel"),
     Group("short_sim", ("tests/sim",), "a few simulated clusters", is_cpu_bound=True),
     Group("manager", ("tests/unit/manager",), "the manager's unit tests", is_cpu_bound=True),
+    Group("traces", ("tests/trace",), "the reconcilers, step by step", is_cpu_bound=True),
     Group(
         "core",
-        ("tests/unit", "tests/trace", "tests/pages", "tests/test_house_rules.py"),
-        "traces and all other unit tests",
+        ("tests/unit", "tests/pages", "tests/test_house_rules.py"),
+        "all other unit tests",
         is_cpu_bound=True,
     ),
 )
@@ -89,6 +90,7 @@ GROUP_BY_PATH = {
     "unit/manager/": "manager",
     "sim/test_cluster": "storms",
     "sim/": "raft",
+    "trace/": "traces",
     "": "core",
 }
 

@@ -133,7 +133,7 @@ _NSPAWN = ("systemd-nspawn", "debootstrap")
 _READS_DOCUMENTATION = r"\.md\b|\bPAGE(_PATHS)?\b|documented_dumps|figures\.json"
 
 _ABLATIONS = {f"ablations-{number}": f"{number}/3" for number in (1, 2, 3)}
-_FAST_GROUPS = ("core", "manager", "node", "short_sim", "deploy")
+_FAST_GROUPS = ("core", "traces", "manager", "node", "short_sim", "deploy")
 _ROOT_GROUPS = ("backup", "etcd", "mesh", "six_nodes")
 _GROUPS = (
     *_FAST_GROUPS,
