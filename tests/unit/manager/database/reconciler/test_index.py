@@ -16,6 +16,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object
 from skep.manager.database.reconciler import index as module
 from skep.manager.database.reconciler.index import LiveIndex
+from skep.manager.database.store.core.command import encode_command
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.window import ChangeWindow
@@ -85,6 +86,23 @@ def test_value_moved_between_rows_is_rolled_back_in_order() -> None:
     index.at(tx)
     index.write(tx, replace(node("n2"), name="a"))
     assert index.now().names == {"n1": "a"}
+
+
+def test_value_is_reused_in_the_command_that_releases_it() -> None:
+    """The command writes a row twice, and the index has already applied the second write."""
+    store, index = indexed_store(replace(node("n1"), name="a"))
+    first = Transaction(store.tables, store.wall_ns)
+    first.update(replace(node("n1"), name="a"))
+    second = Transaction(first, store.wall_ns)
+    second.update(replace(node("n1"), name="b"))
+    second.create(replace(node("n2"), name="a"))
+    command = encode_command(store.wall_ns, [*first.changes(), *second.changes()])
+    first.merge(second)
+    before = index.at(Transaction(first, store.wall_ns))
+    changes = store.database.apply(store.version + 1, command)
+    store.window.add(store.version, changes)
+    assert index.now() is before
+    assert before.names == {"n1": "b", "n2": "a"}
 
 
 def test_unread_index_keeps_up_with_commits(monkeypatch: pytest.MonkeyPatch) -> None:
