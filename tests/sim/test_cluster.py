@@ -32,6 +32,11 @@ pytestmark = pytest.mark.sim
 
 ROOT = Path(__file__).parent.parent.parent
 PROCESSES = 2
+# Allocating Python's objects on transparent huge pages saves about a tenth of the CPU time.
+HUGE_PAGES = {
+    "PYTHONMALLOC": "malloc",
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1:glibc.malloc.tcache_count=4000",
+}
 Job = tuple[str, Any]
 
 
@@ -45,7 +50,7 @@ def jobs(request: pytest.FixtureRequest) -> Iterator[dict[Job, Future[Any]]]:
             needed[callspec.params["job"]] = None
     context = multiprocessing.get_context("spawn")
     with (
-        mock.patch.dict(os.environ, PYTHONHASHSEED="1"),
+        mock.patch.dict(os.environ, PYTHONHASHSEED="1", **HUGE_PAGES),
         ProcessPoolExecutor(PROCESSES, mp_context=context, initializer=_quiet) as pool,
     ):
         yield {job: pool.submit(_run, job) for job in needed}
