@@ -44,6 +44,10 @@ OPEN_DEADLINE_S = 5.0
 # Drop a connection when sent data stays unacknowledged for this long. After an outage, TCP may
 # otherwise wait a minute before it retransmits.
 TCP_USER_TIMEOUT_MS = 15_000
+# An idle connection is probed at this interval, so that the timeout also applies to it. Otherwise
+# it would stay open forever after its peer has lost power. The interval is a fraction of the
+# timeout, so that a few lost probes do not close a connection.
+KEEPALIVE_S = 3
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +76,9 @@ class _TcpStream:
         connection = writer.get_extra_info("socket")
         if connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         name = writer.get_extra_info("peername") or writer.get_extra_info("sockname")
         self.peer = ":".join(map(str, name[:2])) if isinstance(name, tuple) else f"unix:{name}"
         tls: ssl.SSLObject | None = writer.get_extra_info("ssl_object")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import struct
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -18,6 +19,7 @@ from skep.runtime.env import Service, Stream
 
 LIMIT = 1_000_000
 DEADLINE_S = 60.0
+IP_MINTTL = 21
 
 
 def run(
@@ -124,6 +126,33 @@ def test_closed_stream_differs_from_broken_stream() -> None:
         assert sorted([await outcomes.get(), await outcomes.get()]) == ["broken", "closed"]
         with pytest.raises(StreamBroken):
             await stream.send(b"x")
+        await listener.close()
+
+    run(test())
+
+
+def test_idle_stream_breaks_when_the_peer_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tcp, "TCP_USER_TIMEOUT_MS", 1000)
+    monkeypatch.setattr(tcp, "KEEPALIVE_S", 1)
+
+    async def test() -> None:
+        is_waiting, is_broken = asyncio.Event(), asyncio.Event()
+
+        async def wait(stream: Stream) -> None:
+            is_waiting.set()
+            try:
+                await stream.receive()
+            except StreamBroken:
+                is_broken.set()
+
+        listener = await TcpTransport(LIMIT).listen("127.0.0.1:0", Service(streams={"wait": wait}))
+        host, _, port = listener.address.partition(":")
+        with socket.create_connection((host, int(port))) as peer:
+            peer.sendall(struct.pack(">IB", 4, 1) + b"wait")
+            await is_waiting.wait()
+            # The peer now drops all packets silently, like a machine that has lost power.
+            peer.setsockopt(socket.IPPROTO_IP, IP_MINTTL, 255)
+            await is_broken.wait()
         await listener.close()
 
     run(test())
