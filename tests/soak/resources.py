@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from skep.domain.address import CONTROL_PORT
 from tests.support.machines import MODULES
 from tests.support.servers import CGROUPS, Machine
 
@@ -18,6 +19,8 @@ Usage = Counter[str]
 DAEMONS = {**MODULES, "DNS": "skep.netproxy.dns.main"}
 # Thread pools, connections to other nodes and the allocator's arenas grow on demand, to a limit.
 ALLOWANCES = {"memory (KiB)": 10 * 1024, "descriptors": 10, "threads": 8}
+# gRPC closes the idle connections of a lost node only after 10 to 20 minutes.
+API_CONNECTIONS_ALLOWANCE = 20
 # The Raft log and the change history fill with each commit; see docs/contributing/benchmarks.md.
 MANAGER_KIB_PER_ENTRY = 4
 
@@ -25,6 +28,8 @@ MANAGER_KIB_PER_ENTRY = 4
 def measure(node: Machine) -> Usage:
     """Return what a node's daemons use, and the kernel objects and files that tasks need."""
     usage = measure_daemons(node)
+    usage["API connections"] = len(list_connections(node, f"sport = {CONTROL_PORT}"))
+    usage["manager descriptors"] -= usage["API connections"]
     mounts = [line.split() for line in node.path("/proc/1/mounts").read_text().splitlines()]
     # The machine also sees the mounts that other tests had under /tmp when it booted.
     usage["mounts"] = sum(fields[1].startswith(("/run/", "/var/lib/")) for fields in mounts)
@@ -54,6 +59,13 @@ def measure_daemons(node: Machine) -> Usage:
     return usage
 
 
+def list_connections(node: Machine, expression: str) -> list[str]:
+    """Return the established TCP connections that match a filter of `ss`."""
+    result = node.run("ss", "-Htn", "state", "established", expression)
+    assert result.returncode == 0, result.stdout.decode()
+    return result.stdout.decode().splitlines()
+
+
 def list_pids(node: Machine) -> dict[str, str]:
     """Return the process ID of each daemon."""
     return {name: process.name for name, process in _list_daemons(node)}
@@ -76,6 +88,8 @@ def find_leaks(first: Usage, last: Usage, log_entries: int) -> list[str]:
         limit = first[name] + ALLOWANCES.get(name.partition(" ")[2], 0)
         if name == "manager memory (KiB)":
             limit += MANAGER_KIB_PER_ENTRY * log_entries
+        elif name == "API connections":
+            limit += API_CONNECTIONS_ALLOWANCE
         if last[name] > limit:
             leaks.append(f"{name} grew from {first[name]} to {last[name]}; the limit is {limit}")
     return leaks

@@ -7,7 +7,9 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from random import Random
 
+from skep.domain.address import RAFT_PORT
 from tests.durability.cluster import ROLLED_BACK
+from tests.soak.resources import list_connections
 from tests.soak.site import BAD_VERSION, DB, PSQL, VOLUME, WEB, Site
 from tests.support.local_cluster import eventually
 from tests.support.servers import DEADLINE_S, Machine
@@ -192,6 +194,10 @@ def _lose(site: Site, node: Machine, fail: Callable[[], None], repair: Callable[
         return sum(map(len, replicas)) == site.replicas
 
     eventually(has_failed_over, DEADLINE_S, "the other nodes run all replicas")
+    for other in survivors:
+        ports = f"( sport = {RAFT_PORT} or dport = {RAFT_PORT} )"
+        if sockets := list_connections(other, f"dst {node.address} and {ports}"):
+            site.report(f"{other.name} is still connected to {node.name}: {sockets}")
     site.log(f"{node.name}: {repair.__name__}")
     absence.end = datetime.now(UTC) + timedelta(seconds=RETURN_S)
     repair()
