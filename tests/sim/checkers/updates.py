@@ -589,7 +589,10 @@ class UpdateChecker:
         return any(self._forbids_overlap(service, task) for task in tasks)
 
     def _forbids_overlap(self, service: Service, task: Task) -> bool:
-        spec = replace(self._spec_of(service, task), update=service.spec.update)
+        own = self._spec_of(service, task)
+        if service.spec.update.order is None and own.update.order is UpdateOrder.STOP_FIRST:
+            return True  # Only an explicit order overrides the one that the task has started with.
+        spec = replace(own, update=service.spec.update)
         is_retaining = task.retains_volumes and bool(task.status.volumes)
         has_storage = is_retaining and spec.update.order is None
         is_member = is_numbered(spec) and any(map(budget_of, (spec, service.spec)))

@@ -7,7 +7,7 @@ final state is known exactly. `StackModel` accounts for automatic stack rollback
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from random import Random
 from typing import TypeVar
 
@@ -209,8 +209,9 @@ class Operator:
     async def _create(self, caller: Caller) -> None:
         spec = self._new_spec("s")
         request = CreateServiceRequest(request_id=caller.ids.new_id(), spec=by_name(spec))
-        service = await self._call_until_definite(caller, "CreateService", request, Service)
-        await self._written(caller, service, spec)
+        with _unless_second_writer():
+            service = await self._call_until_definite(caller, "CreateService", request, Service)
+            await self._written(caller, service, spec)
 
     # ------------------------------------------------------------------------------- changes
 
@@ -410,18 +411,13 @@ class Operator:
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             prune=True,
         )
-        try:
+        with _unless_second_writer():
             response = await self._call_until_definite(
                 caller, "DeployStack", request, DeployStackResponse
             )
-        except FailedPrecondition as error:
-            # The new service would take over the volume of a pruned single replica.
-            if not _protects_writer(error):
-                raise
-            return
-        self.networks.wanted[STACK_NETWORK.name] = STACK_NETWORK
-        self._stack.record_deploy(services, response)
-        self.acknowledged += 1
+            self.networks.wanted[STACK_NETWORK.name] = STACK_NETWORK
+            self._stack.record_deploy(services, response)
+            self.acknowledged += 1
 
     async def _drain(self, caller: Caller) -> None:
         name = self._rng.choice(self._workers)
@@ -509,6 +505,16 @@ def _service_names(request: Struct) -> list[str]:
         case GetRequest() | RemoveRequest() | RollbackServiceRequest() | UpdateServiceRequest():
             return [request.ref]
     return []
+
+
+@contextlib.contextmanager
+def _unless_second_writer() -> Generator[None]:
+    """Accept that a new service with several replicas may not use a single writer's volume."""
+    try:
+        yield
+    except FailedPrecondition as error:
+        if not _protects_writer(error):
+            raise
 
 
 def _protects_writer(error: ClientError) -> bool:
