@@ -5,13 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from tests.browser.webdriver import Browser, browser
 from tests.support.commands import Commands
 from tests.support.local_cluster import ROOT, LocalCluster, local_cluster
+from tests.support.restoring import restoring
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -60,11 +61,23 @@ def window() -> Iterator[Browser]:
         yield instance
 
 
+@pytest.fixture(autouse=True)
+def reset_shared_fixtures(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Undo a test's changes to the shared cluster and browser, whether or not it passes."""
+    with ExitStack() as stack:
+        if "shared" in request.fixturenames:
+            stack.enter_context(restoring(request.getfixturevalue("shared")))
+        if "window" in request.fixturenames:
+            window = request.getfixturevalue("window")
+            stack.callback(window.block)
+            stack.callback(window.open, "about:blank")
+        yield
+
+
 @pytest.fixture
 def page(window: Browser, address: str) -> Iterator[Browser]:
     """The browser, opened on the overview. The test fails if the page logs an error."""
     window.resize(1440, 900)
-    window.open("about:blank")
     window.open(address)
     window.sees("Services", "demo_web")
     window.errors()

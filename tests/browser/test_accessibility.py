@@ -10,6 +10,7 @@ from tests.browser.steps import ESCAPE, go_to, list_missing_views
 from tests.browser.webdriver import Browser
 from tests.clients.programs import install_node_packages
 from tests.support.local_cluster import LocalCluster
+from tests.support.restoring import restoring
 
 AXE = "axe-core@4.14.1"
 # Maps each path to text that appears once the page has loaded.
@@ -67,12 +68,11 @@ def axe() -> str:
 def vault(shared: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Deploy a stack that gives the tables of hosts, volumes and backups a row."""
     (file := tmp_path_factory.mktemp("vault") / "compose.yaml").write_text(STACK)
-    shared.skep("stack", "deploy", "-c", str(file), "vault", within_s=120)
-    shared.skep("backup", "run", "vault_data", within_s=120)
-    shared.skep("config", "create", "notes", str(file))
-    yield
-    shared.sdk.configs.remove("notes")
-    shared.sdk.stacks.remove("vault")
+    with restoring(shared):
+        shared.skep("stack", "deploy", "-c", str(file), "vault", within_s=120)
+        shared.skep("backup", "run", "vault_data", within_s=120)
+        shared.skep("config", "create", "notes", str(file))
+        yield
 
 
 def test_every_view_is_checked() -> None:

@@ -56,7 +56,6 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
     page.sees("This service was removed", within="main")
     # The browser logs a failed request for the removed service.
     page.errors()
-    shared.skep("ingress", "disable", within_s=WITHIN_S)
 
 
 def test_service_filter_matches_substring(page: Browser, shared: LocalCluster) -> None:
@@ -69,5 +68,3 @@ def test_service_filter_matches_substring(page: Browser, shared: LocalCluster) -
     page.sees("No matching services.", within=".services")
     page.type("Filter services by name or stack", "")
     page.sees("demo_web", "red", within=".services")
-    for name in ("red", "green"):
-        shared.sdk.services.remove(name)

@@ -71,7 +71,6 @@ def test_cell_fills_when_task_starts_running(
     page.run(WATCH)
     (tmp_path / "ready").touch()
     eventually(lambda: any(a == b for a, b in moves(page)), 30, "a filling cell")
-    shared.skep("service", "rm", "filling")
 
 
 def test_reduced_motion_disables_animations(page: Browser, shared: LocalCluster) -> None:

@@ -112,7 +112,6 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     user.press(ENTER)
     page.sees("door", within="main table")
     assert user.focused() == "Create a secret"
-    shared.sdk.secrets.remove("door")
 
     user.find("Overview", "All services are healthy")
     user.go_to("demo_web")

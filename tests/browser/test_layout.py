@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.browser.webdriver import Browser
-from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.local_cluster import LocalCluster
 
 SERVICE = "accounting_monthly_invoice_renderer_for_customers"
 FILE = """
@@ -20,16 +19,13 @@ jobs:
 
 
 @pytest.fixture
-def broken(page: Browser, shared: LocalCluster, tmp_path: Path) -> Iterator[Browser]:
+def broken(page: Browser, shared: LocalCluster, tmp_path: Path) -> Browser:
     """The overview of a cluster with a crash loop and a manual job."""
     (tmp_path / "accounting.yml").write_text(FILE)
     shared.sdk.stacks.deploy_file(tmp_path / "accounting.yml")
     page.resize(1280, 900)
     page.sees("non-zero exit", within=".services")
-    yield page
-    page.open("about:blank")
-    shared.sdk.stacks.remove("accounting")
-    eventually(lambda: all(row.name != "accounting" for row in shared.sdk.stacks.list()), 30)
+    return page
 
 
 def edge(page: Browser, selector: str, side: str) -> float:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,17 +19,14 @@ jobs:
 
 
 @pytest.fixture
-def stack(page: Browser, shared: LocalCluster, tmp_path: Path) -> Iterator[Browser]:
+def stack(page: Browser, shared: LocalCluster, tmp_path: Path) -> Browser:
     """The browser, opened on the page of a new stack."""
     (tmp_path / "day.yml").write_text(FILE)
     shared.sdk.stacks.deploy_file(tmp_path / "day.yml")
     shared.sdk.stacks.wait("day", timeout_s=60)
     page.click("Stacks")
     page.click("day")
-    yield page
-    page.open("about:blank")
-    shared.sdk.stacks.remove("day")
-    eventually(lambda: all(row.name != "day" for row in shared.sdk.stacks.list()), 30)
+    return page
 
 
 def confirm(page: Browser, title: str, command: str) -> None:

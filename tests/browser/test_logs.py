@@ -5,30 +5,35 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.browser.steps import ENTER
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.restoring import restoring
 
 RELEASES = range(1, 9)
 # The lines have different timestamps, so that a truncated search can continue.
 NOISE = 'for i in 1 2 3; do seq -f "noise $$i-%g." 1000; sleep 1; done; exec sleep 86400'
 
 
-@pytest.fixture(scope="module", autouse=True)
-def releases(shared: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def deploy_releases(shared: LocalCluster, file: Path) -> None:
     """Deploy eight releases of the stack "blog"."""
-    file = tmp_path_factory.mktemp("blog") / "compose.yaml"
     for number in RELEASES:
         script = f"echo started {number}.; echo Timeout in release {number}. >&2; exec sleep 86400"
         app = {"command": ["sh", "-c", script], "deploy": {"update_config": {"monitor": "100ms"}}}
         noisy = {"command": ["sh", "-c", NOISE]}
         file.write_text(json.dumps({"services": {"app": app, "noisy": noisy}}))
         shared.skep("stack", "deploy", "-c", str(file), "blog")
-    yield
-    shared.sdk.stacks.remove("blog")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def releases(shared: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with restoring(shared):
+        deploy_releases(shared, tmp_path_factory.mktemp("blog") / "compose.yaml")
+        yield
 
 
 def open_stack(page: Browser) -> None:

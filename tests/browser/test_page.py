@@ -42,28 +42,22 @@ def test_autoscaled_service_shows_its_decisions(page: Browser, shared: LocalClus
     shared.skep(
         "service", "create", "--name", "mailer", "--autoscale-max", "3", *queue, "sleep", "999"
     )
-    try:
-        page.click("mailer")
-        page.sees("1 to 3 replicas", "autoscaled 1 -> 2: queue length is 2", within="main")
-    finally:
-        shared.skep("service", "rm", "mailer")
+    page.click("mailer")
+    page.sees("1 to 3 replicas", "autoscaled 1 -> 2: queue length is 2", within="main")
 
 
 def test_blue_green_release_is_promoted(page: Browser, shared: LocalCluster) -> None:
     strategy = ("--update-strategy", "blue-green", "--canary-keep-old", "0s")
     shared.skep("service", "create", "--name", "store", *strategy, "sleep", "999")
-    try:
-        shared.skep("service", "update", "store", "--env-add", "VERSION=2")
-        page.click("store")
-        page.click("Promote")
-        page.sees("skep service approve", within="dialog")
-        page.click("Promote", "dialog button")
-        eventually(lambda: shared.sdk.services.get("store").is_converged, 60)
-        assert shared.sdk.services.get("store").service.revision == 2
-        # The service's page would log a failed request once the service is removed.
-        page.click("Overview")
-    finally:
-        shared.skep("service", "rm", "store")
+    shared.skep("service", "update", "store", "--env-add", "VERSION=2")
+    page.click("store")
+    page.click("Promote")
+    page.sees("skep service approve", within="dialog")
+    page.click("Promote", "dialog button")
+    eventually(lambda: shared.sdk.services.get("store").is_converged, 60)
+    assert shared.sdk.services.get("store").service.revision == 2
+    # The service's page would log a failed request once the service is removed.
+    page.click("Overview")
 
 
 def test_rebalance_shows_plan_and_starts_a_run(page: Browser, shared: LocalCluster) -> None:
@@ -183,7 +177,6 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         window.sees("$", within=".xterm-rows")
         window.keys("id -un\ue007")
         window.sees("nobody", within=".xterm-rows")
-    shared.sdk.stacks.remove("shop")
     # The browser logs the request for the rejected file.
     window.errors()
 
@@ -195,7 +188,6 @@ def test_user_text_is_not_rendered_as_html(page: Browser, shared: LocalCluster) 
     page.click("sneaky")
     page.sees(SNEAKY, within=".lines")
     assert page.run("return document.querySelectorAll('main img').length") == 0
-    shared.sdk.services.remove("sneaky")
 
 
 def test_ui_follows_color_scheme(page: Browser) -> None:
@@ -285,5 +277,3 @@ def test_record_readme_animation(page: Browser, shared: LocalCluster, tmp_path: 
     record(lambda: len(frames) % 4 == 0)
     speed = ("-lossy", "-q", "70", "-d", str(int(FRAME_S * 600)))
     subprocess.run(("img2webp", *speed, *frames[:-1], "-o", PICTURE), check=True)
-    for name in services:
-        shared.sdk.services.remove(name)

@@ -12,7 +12,7 @@ from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 
 
-def test_stack_file_is_validated_and_deployed(page: Browser, shared: LocalCluster) -> None:
+def test_stack_file_is_validated_and_deployed(page: Browser) -> None:
     page.click("Stacks")
     page.click("Deploy a stack file")
     # The editor indents new lines automatically.
@@ -24,7 +24,6 @@ def test_stack_file_is_validated_and_deployed(page: Browser, shared: LocalCluste
     page.sees("hello_web", "2/2", "Converged", within="main")
     page.click("Edit")
     page.sees("no service will change", within=".plan")
-    shared.sdk.stacks.remove("hello")
     # The browser logs the request for the rejected file.
     page.errors()
 
@@ -75,7 +74,6 @@ def test_stack_rollback_restores_all_services(
     page.click("Restore", "dialog button")
     page.sees("Stack file (revision 3)", "release one", within="main")
     shared.sdk.stacks.wait("again", timeout_s=60)
-    shared.sdk.stacks.remove("again")
 
 
 def test_create_and_remove_secret(page: Browser) -> None:
@@ -115,9 +113,6 @@ def test_suggested_fix_can_be_applied_with_button(page: Browser, shared: LocalCl
     page.sees("w1 will get the label gpu=true", "skep node update w1 --label-add", within="dialog")
     page.click("Label a node gpu=true", "dialog button")
     page.sees("1 of 1 running", within="main")
-    page.click("Overview")
-    shared.sdk.services.remove("learner")
-    shared.skep("node", "update", "w1", "--label-rm", "gpu")
 
 
 def test_logs_can_be_filtered_by_task_and_time(page: Browser, shared: LocalCluster) -> None:
@@ -154,8 +149,6 @@ def test_link_opens_log_line(page: Browser, shared: LocalCluster) -> None:
         .getBoundingClientRect();
         return top > 0 && bottom < innerHeight"""
     eventually(lambda: page.run(is_visible), 10)
-    page.click("Overview")
-    shared.sdk.services.remove("counter")
 
 
 def test_terminal_runs_shell_in_task(page: Browser) -> None:
@@ -213,5 +206,3 @@ def test_unready_tasks_differ_from_unhealthy_tasks(page: Browser, shared: LocalC
         (markers / "hung").touch()
         page.sees("unhealthy", within="main .look.unhealthy")
         assert page.run("return document.querySelector('main .look.unready')") is None
-        page.click("Stacks")
-        shared.sdk.stacks.remove("pair")

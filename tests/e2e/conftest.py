@@ -20,6 +20,7 @@ from tests.support.netcluster import (
     net_cluster,
     unavailable_reason,
 )
+from tests.support.restoring import list_specs, restore_specs
 
 
 @pytest.hookimpl(wrapper=True)
@@ -57,15 +58,7 @@ def cluster(shared_cluster: LocalCluster, example_specs: dict[str, ServiceSpec])
     """The shared cluster, reset before each test to the state after `skep local up`."""
     if not is_cluster_healthy(shared_cluster):
         shared_cluster.skep("local", "up", "examples/timecheck.yaml", within_s=120.0)
-    for name, spec in example_specs.items():
-        # Writes nothing if nothing has changed.
-        shared_cluster.sdk.services.change(name, lambda _: spec)  # noqa: B023
-        # Tests kill tasks, and a slot that has restarted repeatedly takes minutes to count as
-        # stable.
-        for problem in shared_cluster.sdk.services.get(name).problems:
-            for slot in problem.slots if problem.restarts else ():
-                shared_cluster.sdk.tasks.restart(slot)
-    shared_cluster.sdk.wait_converged(tuple(example_specs), timeout_s=60.0)
+    restore_specs(shared_cluster, example_specs)
     return shared_cluster
 
 
@@ -77,11 +70,6 @@ def is_cluster_healthy(cluster: LocalCluster) -> bool:
         nodes = cluster.nodes()
         return all((node["status"], node["availability"]) == ("ready", "active") for node in nodes)
     return False
-
-
-def list_specs(cluster: LocalCluster) -> dict[str, ServiceSpec]:
-    """Return the service specs by name."""
-    return {view.service.name: view.service.spec for view in cluster.sdk.services.list()}
 
 
 @pytest.fixture(scope="package", params=SHARED_PLANES)
