@@ -82,7 +82,8 @@ ONE_MACHINE = {
                 skep deploy
                 sed -i s/nginx:1.27/nginx:1.29/ compose.yaml
                 skep deploy
-            """
+            """,
+            "skep service rollback web": "skep service update --image nginx:1.29 web",
         },
     ),
     "jobs.md": Scene(
