@@ -91,11 +91,10 @@ class Site:
     def request(self, server: str, path: str, *options: str) -> str:
         """Return the response body, or "" if the request or certificate validation fails."""
         at = f"{NAME}:443:{ADDRESSES[server]}"
-        curl = ("curl", "-sf", "--max-time", "10", "--cacert", self._root, "--resolve", at)
-        result = subprocess.run(
-            (*curl, *options, f"https://{NAME}{path}"), capture_output=True, text=True, check=False
-        )
-        return result.stdout
+        curl = ("curl", "-sSf", "--max-time", "10", "--cacert", str(self._root), "--resolve", at)
+        command = (*curl, *options, f"https://{NAME}{path}")
+        # Errors go to the test's report.
+        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
 
     def wait_until_serving(self, *servers: str) -> None:
         """Wait until all of these servers respond."""
