@@ -15,10 +15,23 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupResult
-from skep.domain.messages.checklist import ChecklistTopic, ClusterStatus
-from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupSeries, BackupSettings
+from skep.domain.messages.checklist import (
+    ChecklistResult,
+    ChecklistTopic,
+    ClusterStatus,
+    GetClusterStatusRequest,
+)
+from skep.domain.messages.managers import ListManagersResponse
+from skep.domain.rows.backups import (
+    CLUSTER_SERIES,
+    Backup,
+    BackupKind,
+    BackupSeries,
+    BackupSettings,
+    RepositoryLocation,
+)
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
-from skep.domain.rows.objects import Cluster
+from skep.domain.rows.objects import Cluster, Volume
 from skep.domain.rows.users import User
 from skep.domain.spec.backups import BackupPolicy
 from skep.errors import CallError, Code
@@ -26,6 +39,8 @@ from skep.manager.api.control.core import checklist
 from skep.manager.api.control.core.checklist import DAY_NS
 from skep.manager.cluster.certificates.core import expiry
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.catalog import get_series
+from skep.manager.operations.backups.core.runs import record_backup
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.restores import jobs
 from tests.support.inprocess import Run
@@ -111,6 +126,24 @@ def test_managers_must_be_reachable(shell: Shell) -> None:
     shell.cluster.advance(60)
     results = {topic: item["result"] for topic, item in read_items(shell).items()}
     assert results == dict.fromkeys(results, "unknown") | {"managers": "failed"}
+
+
+def test_leader_that_has_just_lost_its_quorum_passes_nothing(shell: Shell) -> None:
+    cluster = shell.cluster
+    cluster.start(managers=3)
+    raft = cluster.call("GetClusterStatus", GetClusterStatusRequest(), ClusterStatus).raft
+
+    def list_passed(raft: ListManagersResponse) -> list[ChecklistTopic]:
+        evidence = checklist.Evidence(cluster.tables, raft, cluster.wall_ns(), True, True)
+        items = checklist.evaluate_checklist(evidence)
+        return [item.topic for item in items if item.result is ChecklistResult.PASSED]
+
+    assert ChecklistTopic.NODES in list_passed(raft)
+    leader, *peers = raft.managers
+    silent = (replace(peer, is_reachable=False, metrics=None) for peer in peers)
+    assert list_passed(replace(raft, managers=(leader, *silent))) == []
+    # The other managers have moved on to a later term.
+    assert list_passed(replace(raft, term=raft.term - 1)) == []
 
 
 def test_full_disk_of_a_manager_is_reported(shell: Shell) -> None:
@@ -239,6 +272,7 @@ def test_each_backup_problem_fails_the_check(shell: Shell) -> None:
     cluster.freeze()
     series = next(row for row in cluster.all(BackupSeries) if row.volume)
     backup = next(row for row in cluster.all(Backup) if row.series_id == series.id)
+    database = next(row for row in cluster.all(Backup) if row.series_id == CLUSTER_SERIES)
     settings, service = cluster.all(BackupSettings)[0], cluster.service("shop_cache")
     nodes = replace(backup.repository, destination="nodes")
     cases: list[tuple[Any, dict[str, Any], str]] = [
@@ -248,10 +282,11 @@ def test_each_backup_problem_fails_the_check(shell: Shell) -> None:
         (series, {"overdue_at_ns": 1}, "have a problem"),
         (series, {"policy": None}, "no backup yet of shop_data"),
         (series, {"policy": replace(POLICY, destination="nodes")}, "do not survive"),
-        (series, {"repository": nodes}, "do not survive"),
+        (backup, {"repository": nodes}, "do not survive"),
         (series, {"verified_at_ns": cluster.wall_ns() - 91 * DAY_NS}, "no successful restore test"),
         (backup, {"is_corrupt": True}, "no backup yet of shop_data"),
-        (backup, {"taken_at_ns": cluster.wall_ns() - 9 * DAY_NS}, "was last backed up at"),
+        (backup, {"taken_at_ns": 1}, "no backup yet of shop_data"),  # Of an earlier volume.
+        (database, {"taken_at_ns": cluster.wall_ns() - 9 * DAY_NS}, "was last backed up at"),
         (service, {"spec": replace(service.spec, backup=None)}, "no backup yet of shop_scratch"),
     ]
     for row, fields, problem in cases:
@@ -267,3 +302,91 @@ def test_writable_bind_mount_fails_the_backup_check(shell: Shell) -> None:
     options = "-d --name files --engine docker --mount type=bind,source=/srv/files,target=/files"
     assert shell.skep(f"service create {options} nginx") == 0, shell.err
     assert check(shell, "backups").startswith("failed: /srv/files of files is not backed up")
+
+
+UNTESTED = "failed: no successful restore test in 90 days: shop_data (skep backup verify shop_data)"
+
+
+def back_up_again(shell: Shell, **fields: Any) -> None:
+    """Record the backup `b3` of shop_data."""
+    cluster = shell.cluster
+    cluster.advance(1)
+    first = next(row for row in cluster.all(Backup) if row.id == "b1")
+    backup = replace(first, id="b3", version=0, taken_at_ns=cluster.wall_ns(), size_bytes=1)
+
+    def record(tx: Transaction) -> None:
+        due_at_ns = get_series(tx, CLUSTER_SERIES).due_at_ns
+        record_backup(tx, replace(backup, **fields))
+        # The backup of the cluster that would follow needs a real destination.
+        tx.update(replace(get_series(tx, CLUSTER_SERIES), due_at_ns=due_at_ns))
+
+    cluster.write(record)
+    cluster.advance(1)
+
+
+@pytest.mark.usefixtures("run_job")
+@pytest.mark.parametrize(
+    "change",
+    [
+        {},
+        {"repository": RepositoryLocation(destination="other", path="data")},
+        {"kind": BackupKind.MIXED},
+    ],
+)
+def test_restore_test_counts_only_for_similar_backups(shell: Shell, change: dict[str, Any]) -> None:
+    assert shell.skep("backup verify shop_data") == 0, shell.err
+    back_up_again(shell, **change)
+    assert check(shell, "backups").startswith(UNTESTED if change else "passed")
+
+
+@pytest.mark.usefixtures("run_job")
+def test_restore_test_of_an_older_backup_does_not_count(shell: Shell) -> None:
+    back_up_again(shell)
+    assert shell.skep("backup verify shop_data --backup b1") == 0, shell.err
+    assert check(shell, "backups") == UNTESTED
+    assert shell.skep("backup verify shop_data") == 0, shell.err
+    assert check(shell, "backups").startswith("passed")
+
+
+@pytest.mark.usefixtures("run_job")
+def test_recreated_volume_needs_a_new_backup_and_restore_test(shell: Shell) -> None:
+    assert shell.skep("backup verify shop_data") == 0, shell.err
+    assert shell.skep("stack rm shop") == 0, shell.err
+    shell.cluster.advance(30)
+    assert shell.skep("volume rm --force shop_data") == 0, shell.err
+    deploy(shell, DATABASE)
+    shell.cluster.advance(5)
+    assert check(shell, "backups").startswith("failed: no backup yet of shop_data")
+    back_up_again(shell)
+    assert check(shell, "backups") == UNTESTED
+
+
+@pytest.mark.usefixtures("run_job")
+def test_each_copy_needs_a_restore_test(shell: Shell) -> None:
+    assert shell.skep("backup verify shop_data") == 0, shell.err
+    options = "-d --name logs --engine docker --mode global --mount source=logs,target=/logs"
+    assert shell.skep(f"service create {options} nginx") == 0, shell.err
+    cluster = shell.cluster
+    cluster.advance(5)
+    series = [row for row in cluster.all(BackupSeries) if row.volume == "logs"]
+    assert len(series) == 3
+    first = next(row for row in cluster.all(Backup) if row.id == "b1")
+    for number, row in enumerate(series):
+        fields = {"id": f"c{number}", "series_id": row.id, "taken_at_ns": cluster.wall_ns()}
+        cluster.put(replace(first, version=0, **fields))
+    for _ in series:
+        item = read_items(shell)["backups"]
+        assert item["message"] == "no successful restore test in 90 days: logs"
+        assert shell.skep(item["command"].removeprefix("skep ")) == 0, shell.err
+    assert check(shell, "backups").startswith("passed")
+
+
+@pytest.mark.usefixtures("run_job")
+def test_unused_volume_needs_a_backup(shell: Shell) -> None:
+    assert shell.skep("volume create empty") == 0, shell.err
+    assert shell.skep("stack rm shop") == 0, shell.err
+    shell.cluster.advance(30)
+    assert {row.name for row in shell.cluster.all(Volume)} == {"empty", "shop_data", "shop_scratch"}
+    assert check(shell, "backups").startswith("failed: shop_scratch is not backed up: no task uses")
+    assert shell.skep("volume rm --force shop_scratch") == 0, shell.err
+    assert check(shell, "backups").startswith("passed")

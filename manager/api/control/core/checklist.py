@@ -13,7 +13,7 @@ from skep.domain import ingress
 from skep.domain.base import SECOND_NS, lookup
 from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
-from skep.domain.rows.backups import BackupSeries
+from skep.domain.rows.backups import Backup, BackupSeries, UncoveredData
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
 from skep.domain.rows.objects import Cluster, Network, Service, Task, Volume
@@ -22,6 +22,7 @@ from skep.domain.spec.routing import routing_of
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core.catalog import is_of_earlier_volume
 from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.settings import get_settings
@@ -41,8 +42,17 @@ class Evidence(NamedTuple):
     raft: ListManagersResponse
     now_ns: int
     is_leader: bool
-    """Whether `view` is the leader's. Any other manager's may be outdated."""
     is_admin: bool
+
+    @property
+    def is_current(self) -> bool:
+        """Whether `view` is up to date. A leader keeps its role for a while after a partition."""
+        voters = [row for row in self.raft.managers if row.role is not ManagerRole.LEARNER]
+        confirmed = sum(
+            row.is_reachable and row.metrics is not None and row.metrics.term == self.raft.term
+            for row in voters
+        )
+        return self.is_leader and confirmed > len(voters) // 2
 
 
 class _Finding(NamedTuple):
@@ -63,7 +73,7 @@ def _unknown(message: str, command: str = "") -> _Finding:
     return _Finding(ChecklistResult.UNKNOWN, message, command)
 
 
-_NO_LEADER = _unknown("the leader is unreachable")
+_NO_LEADER = _unknown("no leader with a quorum is reachable")
 _ADMINS_ONLY = _unknown("only admins can check this")
 
 
@@ -77,7 +87,7 @@ def evaluate_checklist(evidence: Evidence) -> tuple[ChecklistItem, ...]:
 
 
 def _evaluate(topic: ChecklistTopic, evidence: Evidence) -> _Finding:
-    if not evidence.is_leader and topic not in _WITHOUT_LEADER:
+    if not evidence.is_current and topic not in _WITHOUT_LEADER:
         return _NO_LEADER
     if not evidence.is_admin and topic not in _FOR_ALL_USERS:
         return _ADMINS_ONLY
@@ -88,7 +98,7 @@ def _check_managers(evidence: Evidence) -> Iterator[_Finding]:
     managers = evidence.raft.managers
     if down := [row.name for row in managers if not row.is_reachable]:
         yield _failed(f"unreachable: {join_names(down)}", "systemctl restart skep-manager")
-    if not evidence.is_leader:
+    if not evidence.is_current:
         yield _NO_LEADER
     count = sum(row.role is not ManagerRole.LEARNER for row in managers)
     if count < MIN_MANAGERS:
@@ -116,57 +126,84 @@ def _check_backups(evidence: Evidence) -> Iterator[_Finding]:
     if settings.policy is None:
         problem = "no policy backs up all volumes and the cluster's database"
         yield _failed(problem, f"skep backup policy --schedule '{DEFAULT_SCHEDULE}'")
-    coverage = Coverage(view)
-    copies = [
-        copy
-        for volume in sorted(view.all(Volume), key=lambda volume: volume.name)
-        for copy in coverage.list_copies(volume)
-        if not copy.spec.is_disabled
-    ]
+    coverage, volumes = Coverage(view), sorted(view.all(Volume), key=lambda volume: volume.name)
+    copies = [copy for volume in volumes for copy in coverage.list_copies(volume)]
+    copies = [copy for copy in copies if not copy.spec.is_disabled]
     active = {(row.volume, row.node_name): row for row in view.all(BackupSeries) if row.policy}
     # The cluster's series has neither a volume nor a node.
     keys = [*((copy.volume.name, copy.node_name) for copy in copies), ("", "")]
     if missing := [key[0] or "the cluster" for key in keys if key not in active]:
         yield _failed(f"no backup yet of {join_names(missing)}", "skep backup run")
-    series = [active[key] for key in keys]
-    yield from _find_series_problems(evidence, series)
+    series, latest = [active[key] for key in keys], _find_latest_backups(view)
+    yield from _find_series_problems(evidence, series, latest)
     if not settings.is_key_saved:
         problem = "nobody has confirmed in the web UI that the recovery key is saved"
         yield _failed(problem, "skep ui")
-    oldest_ns = evidence.now_ns - MAX_VERIFICATION_AGE_DAYS * DAY_NS
-    volumes = {copy.volume.name for copy in copies}
-    verified = {row.volume for row in series if row.verified_at_ns > max(oldest_ns, 0)}
-    if names := sorted(volumes - verified):
+    oldest_ns = max(evidence.now_ns - MAX_VERIFICATION_AGE_DAYS * DAY_NS, 0)
+    if untested := [row for row in series if row.volume and row.verified_at_ns <= oldest_ns]:
+        first, names = untested[0], sorted({row.volume for row in untested})
+        has_siblings = sum(row.volume == first.volume for row in active.values()) > 1
+        selector = f" --backup {latest[first.id].id}" if has_siblings else ""
         problem = f"no successful restore test in {MAX_VERIFICATION_AGE_DAYS} days"
-        yield _failed(f"{problem}: {join_names(names)}", f"skep backup verify {names[0]}")
+        command = f"skep backup verify {first.volume}{selector}"
+        yield _failed(f"{problem}: {join_names(names)}", command)
+    saved = {row.volume_id for row in view.all(BackupSeries) if row.id in latest}
+    for gap in _find_gaps(view, coverage, volumes, saved):
+        name = " of ".join(filter(None, (gap.name, gap.service)))
+        yield _failed(f"{name} is not backed up: {gap.reason}", "skep backup status")
+    count = len({copy.volume.id for copy in copies})
+    yield _passed(f"the cluster and {pluralize(count, 'volume')} have verified backups")
+
+
+def _find_latest_backups(view: View) -> dict[str, Backup]:
+    """Return the latest good backup of each series, unless it is of an earlier volume."""
+    backups = sorted(view.all(Backup), key=lambda backup: backup.taken_at_ns)
+    latest = {backup.series_id: backup for backup in backups if not backup.is_corrupt}
+    return {key: row for key, row in latest.items() if not is_of_earlier_volume(view, row)}
+
+
+def _find_gaps(
+    view: View, coverage: Coverage, volumes: list[Volume], saved_ids: set[str]
+) -> Iterator[UncoveredData]:
+    """Yield the data that has no backup, except for that of services that opt out."""
+    for volume in volumes:
+        controlled = {copy.service.name for copy in coverage.list_copies(volume)}
+        for gap in coverage.find_gaps(volume):
+            if not gap.service:
+                # An unused volume does not change, so a backup of any age is enough.
+                if volume.id not in saved_ids and (volume.locations or volume.driver):
+                    yield gap
+            elif gap.service not in controlled and not _opts_out(view.named(Service, gap.service)):
+                yield gap
     for service in view.all(Service):
-        if not (service.spec.backup and service.spec.backup.is_disabled):
-            for gap in coverage.find_gaps(service):
-                problem = f"{gap.name} of {gap.service} is not backed up: {gap.reason}"
-                yield _failed(problem, "skep backup status")
-    yield _passed(f"the cluster and {pluralize(len(volumes), 'volume')} have verified backups")
+        if not _opts_out(service):
+            yield from coverage.find_gaps(service)
 
 
-def _find_series_problems(evidence: Evidence, series: list[BackupSeries]) -> Iterator[_Finding]:
+def _opts_out(service: Service | None) -> bool:
+    return bool(service and service.spec.backup and service.spec.backup.is_disabled)
+
+
+def _find_series_problems(
+    evidence: Evidence, series: list[BackupSeries], latest: dict[str, Backup]
+) -> Iterator[_Finding]:
     health = {row.series_id: row for row in list_health(evidence.view, evidence.now_ns)}
     for row in series:
         # The reason may quote a task, so it is left to `skep backup status`.
         if health[row.id].reason:
             yield _failed(f"the backups of {row.title} have a problem", "skep backup status")
     for row in series:
-        good_at_ns = health[row.id].last_good_at_ns
-        if good_at_ns is None:
+        if row.id not in latest:
             yield _failed(f"no backup yet of {row.title}", "skep backup run")
-        elif evidence.now_ns - good_at_ns > MAX_BACKUP_AGE_DAYS * DAY_NS:
-            problem = f"{row.title} was last backed up at {format_utc(good_at_ns)}"
+        elif evidence.now_ns - latest[row.id].taken_at_ns > MAX_BACKUP_AGE_DAYS * DAY_NS:
+            problem = f"{row.title} was last backed up at {format_utc(latest[row.id].taken_at_ns)}"
             yield _failed(problem, "skep backup run")
     for row in series:
-        # The repository reflects the latest run, which may predate a change of the policy.
-        destinations = [place.destination for place in (row.policy, row.repository) if place]
         problem = f"the backups of {row.title} do not survive losing the cluster"
-        if destinations[0] == NODES_DESTINATION:
+        if row.policy and row.policy.destination == NODES_DESTINATION:
             yield _failed(problem, "skep backup policy --destination NAME")
-        if NODES_DESTINATION in destinations:
+        # The latest backup may predate a change of the policy.
+        if latest[row.id].repository.destination == NODES_DESTINATION:
             yield _failed(problem, "skep backup run")
 
 
@@ -226,7 +263,7 @@ def _check_disks(evidence: Evidence) -> Iterator[_Finding]:
     for manager in managers:
         if manager.metrics and manager.metrics.disk_problem:
             yield _failed(manager.metrics.disk_problem, command)
-    if not evidence.is_leader:
+    if not evidence.is_current:
         yield _NO_LEADER
     nodes = [node for node in evidence.view.all(Node) if node.runs_tasks]
     for node in sorted(nodes, key=lambda node: node.name):

@@ -51,6 +51,37 @@ def find_latest_good(view: View, series_id: str) -> Backup | None:
     )
 
 
+def is_of_earlier_volume(view: View, backup: Backup) -> bool:
+    """Return whether a backup's volume has been replaced by a new volume with the same name."""
+    series = view.get(BackupSeries, backup.series_id)
+    volume = series and view.get(Volume, series.volume_id)
+    return volume is not None and backup.taken_at_ns < volume.created_at_ns
+
+
+def is_representative(view: View, backup: Backup, later: Backup) -> bool:
+    """Return whether a successful verification of a backup also vouches for a later backup."""
+    methods = {(row.kind, row.repository.destination) for row in (backup, later)}
+    return len(methods) == 1 and not is_of_earlier_volume(view, backup)
+
+
+def record_verification(
+    tx: Transaction, backup: Backup, requested_at_ns: int, *, has_passed: bool
+) -> None:
+    """Store a verification's result in the series, because finished operations are removed.
+
+    A success counts only if the backup was the latest when the verification was requested.
+    """
+    latest = find_latest_good(tx, backup.series_id) or backup
+    is_superseded = any(
+        row.taken_at_ns > backup.taken_at_ns and row.created_at_ns < requested_at_ns
+        for row in list_backups(tx, backup.series_id)
+        if not row.is_corrupt
+    )
+    if not has_passed or (not is_superseded and is_representative(tx, backup, latest)):
+        series = get_series(tx, backup.series_id)
+        tx.update(replace(series, verified_at_ns=tx.now_ns if has_passed else 0))
+
+
 def list_in_use(view: View) -> set[str]:
     """Return the IDs of the backups that are being restored or verified."""
     return {part.backup_id for _, restore in list_states(view, Restore) for part in restore.parts}

@@ -171,6 +171,8 @@ def record_backup(tx: Transaction, backup: Backup) -> None:
         )
     tx.create(anomalies.assess(tx, backup))
     series = catalog.get_series(tx, backup.series_id)
+    if latest is None or not catalog.is_representative(tx, latest, backup):
+        series = replace(series, verified_at_ns=0)
     tx.update(replace(series, overdue_at_ns=0, is_copy_succeeded=False))
     catalog.expire(tx, backup.series_id)
     cluster = tx.get(BackupSeries, CLUSTER_SERIES)

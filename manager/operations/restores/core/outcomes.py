@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.domain.base import replace
 from skep.domain.messages.backups import RetainedFiles
 from skep.domain.principal import Principal
-from skep.domain.rows.backups import Backup, BackupSeries
+from skep.domain.rows.backups import Backup
 from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
 from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.operations import OperationPhase, OperationWait
@@ -17,7 +17,11 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core.catalog import record_restore, record_succession
+from skep.manager.operations.backups.core.catalog import (
+    record_restore,
+    record_succession,
+    record_verification,
+)
 from skep.manager.operations.core.step import TEXT_LIMIT, Step
 from skep.manager.operations.restores.core import retained, runs
 from skep.manager.operations.restores.core.admission import drop_claims
@@ -208,8 +212,9 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
         warn(step, _describe_data(step))
     step.update(load_command="")
     step.finish(error, step.operation.warning)
-    if restore.target is RestoreTarget.SCRATCH and not (error and step.operation.canceled_by):
-        _record_verification(tx, part, has_passed=not error)
+    backup, is_canceled = tx.get(Backup, part.backup_id), error and step.operation.canceled_by
+    if restore.target is RestoreTarget.SCRATCH and backup is not None and not is_canceled:
+        record_verification(tx, backup, step.operation.created_at_ns, has_passed=not error)
     volume = tx.get(Volume, part.volume_id)
     if volume is None:
         return
@@ -223,13 +228,6 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
         _discard_new_volume(tx, restore, part, principal_of(step.operation.author))
     elif error and part.was_partial:
         _mark_partial(tx, restore, part)
-
-
-def _record_verification(tx: Transaction, part: RestorePart, *, has_passed: bool) -> None:
-    """Store the result in the series, because finished operations are eventually removed."""
-    backup = tx.get(Backup, part.backup_id)
-    if backup is not None and (series := tx.get(BackupSeries, backup.series_id)):
-        tx.update(replace(series, verified_at_ns=tx.now_ns if has_passed else 0))
 
 
 def _describe_data(step: Step[Restore]) -> str:
