@@ -24,8 +24,19 @@ COMMON = (
     _KEYRING,  # Verifies the packages of other Debian releases.
 )
 """Tools for every suite but `fast`. A test that needs a missing tool is skipped."""
-OPTIONAL = ("cc", "dnsmasq", "git", "gpg", "musl-gcc", "npm", "systemd-analyze")
-"""Tools that only a few tests need. To keep CI short, only a recording run installs them."""
+OPTIONAL = (
+    "cc",
+    "dig",
+    "dnsmasq",
+    "fish",
+    "git",
+    "gpg",
+    "musl-gcc",
+    "npm",
+    "systemd-analyze",
+    "zsh",
+)
+"""Tools that only a few tests need. To keep CI short, only a recording run requires them."""
 
 # The packages of the tools that have a different name.
 _PACKAGES = {
@@ -33,6 +44,7 @@ _PACKAGES = {
     "busybox": "busybox-static",
     "cc": "gcc libc6-dev",
     "chromedriver": "chromium chromium-driver",
+    "dig": "bind9-dnsutils",
     "dnsmasq": "dnsmasq-base",
     "dockerd": "docker.io",
     "glusterd": "glusterfs-server",
@@ -73,6 +85,15 @@ def install(tools: Iterable[str]) -> None:
         for package in packages:
             if subprocess.call((APT_INSTALL, package)):
                 print(f"failed to install {package}; the tests that need it will not run")
+
+
+def prepare_recording() -> str:
+    """Install the tools that tests are skipped without. Return what is still missing, or ""."""
+    if not is_root_on_debian():
+        return "requires root on Debian"
+    install((*COMMON, *OPTIONAL))
+    missing = list_missing((*COMMON, *OPTIONAL))
+    return f"requires {' '.join(missing)}" if missing else ""
 
 
 if __name__ == "__main__":

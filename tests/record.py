@@ -15,7 +15,7 @@ import os
 import re
 import stat
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -165,14 +165,28 @@ class Record:
             os.close(lock)
         return ""
 
-    def list_problems(self) -> Iterator[str]:
-        """Yield what blocks a release, followed by the command that fixes it."""
+    def list_problems(self, waived: Collection[str] = ()) -> Iterator[str]:
+        """Yield what blocks a release, followed by the command that fixes it.
+
+        `waived` names the parts, as `SUITE/PART`, that are accepted if they could not run.
+        """
         states = {qualify(part): self.get_state(part) for part in PARTS}
         blocking = [state for state in (MISSING, Outcome.FAILED, STALE) if state in states.values()]
         for state in blocking:
             yield f"{state} tests: {' '.join(name for name in states if states[name] == state)}"
-        if blocking:
+        not_run = {
+            qualify(part): entry.reason
+            for part in PARTS
+            if (entry := self.find(part)) and entry.outcome is Outcome.NOT_RUN
+            if qualify(part) not in waived
+        }
+        for reason in dict.fromkeys(not_run.values()):
+            names = (name for name in not_run if not_run[name] == reason)
+            yield f"not run: {' '.join(names)} ({reason})"
+        if blocking or not_run:
             yield f"run `make test SUITE={ALL}`, which runs only these parts, and commit {RECORD}"
+        if not_run:
+            yield "if no machine can run a part, release with ARGS=--without=SUITE/PART"
 
     def format_tables(self) -> str:
         """Return Markdown tables of the suites, the parts and the skipped tests."""

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
 
+from tests.support.suite import UNAVAILABLE_PREFIX
+
 # The limits that keep the summary on about two lines of a terminal.
 SUMMARY_REASONS = 4
 REASON_WIDTH = 60
@@ -55,6 +57,8 @@ def judge(status: int, duration_s: float, report: Path | None) -> Result:
         outcome, reason = Outcome.FAILED, NO_TESTS
     elif report and skipped.total() == len(tests):
         outcome, reason = Outcome.NOT_RUN, f"all tests were skipped: {'; '.join(skipped)}"
+    elif unavailable := [why for why in skipped if UNAVAILABLE_PREFIX in why]:
+        outcome, reason = Outcome.NOT_RUN, f"some tests were skipped: {'; '.join(unavailable)}"
     else:
         outcome, reason = Outcome.PASSED, ""
     return Result(outcome, reason, round(duration_s), len(tests), failed, dict(skipped))

@@ -253,9 +253,12 @@ class Run:
                 self._discard(name, "it tests the last commit, and there are uncommitted changes")
             elif is_selected_by(name, self._arguments):
                 runnable.append(name)
-        if self._record and runnable:
-            packages.install((*packages.COMMON, *packages.OPTIONAL))
-        elif {*runnable} - {*SUITES[DEFAULT].parts}:
+        # Without root or a tool, a part would pass by skipping its tests, and never run again.
+        if self._record and runnable and (obstacle := packages.prepare_recording()):
+            for name in runnable:
+                self._add(name, Result(Outcome.NOT_RUN, obstacle))
+            return
+        if {*runnable} - {*SUITES[DEFAULT].parts}:
             packages.install(packages.COMMON)
         if groups := [group for group in GROUPS if group.name in runnable]:
             run_groups(groups, self._arguments, self._add_group)

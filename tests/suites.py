@@ -219,7 +219,7 @@ PARTS: Mapping[str, Part] = {
     ),
     "tools": Part((*PYTEST, "--against", "skep"), ("clients",), tools=("dockerd",)),
     "swarm": Part(
-        (*_WITH_PACKAGES, "--or-installed", *_DOCKER, *PYTEST),
+        (*_WITH_PACKAGES, *_DOCKER, *PYTEST),
         ("swarm",),
         environment={"SKEP_TEST_SWARM": "1"},
     ),

@@ -1,6 +1,7 @@
 """Build all release artifacts into a directory that also serves as an apt repository.
 
     python deploy/release/build.py VERSION [--key KEY | --trial] [--arch amd64]... [--folder DIR]
+        [--without SUITE/PART]...
 
 The build is reproducible for a given commit, except for the signatures and the tarballs, which
 bundle Debian's current Python.
@@ -164,6 +165,12 @@ def main() -> None:
         "--trial", action="store_true", help="do not require checks, test results or a key"
     )
     parser.add_argument(
+        "--without",
+        action="append",
+        metavar="SUITE/PART",
+        help="accept that this part of the tests could not run",
+    )
+    parser.add_argument(
         "--arch",
         action="append",
         choices=wheels.MACHINES,
@@ -174,7 +181,7 @@ def main() -> None:
     )
     args = parser.parse_args()
     errors = list(problems(args.version))
-    if git("status", "--porcelain"):
+    if git("status", "--porcelain", "--untracked-files=normal"):
         errors.append(
             "there are uncommitted changes, which would be missing from the source archive"
         )
@@ -184,7 +191,7 @@ def main() -> None:
         )
     record = Record(ROOT)
     if not args.trial:
-        errors += record.list_problems()
+        errors += record.list_problems(args.without or ())
     if errors:
         sys.exit("\n".join(f"release: {error}" for error in errors))
     if not args.trial:

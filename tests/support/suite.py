@@ -33,10 +33,15 @@ _MERGED = ("bin", "lib", "lib32", "lib64", "sbin")
 _NETWORK_TIMEOUT_S = 30
 # The conventional exit status of a skipped test.
 UNAVAILABLE = 77
+UNAVAILABLE_PREFIX = "download unavailable: "
 
 
 class Unavailable(Exception):
-    """The packages cannot be downloaded. The message can be used as a skip reason."""
+    """The packages cannot be downloaded. As a skip reason, it marks the part as incomplete."""
+
+    def __str__(self) -> str:
+        """Return the message, with the prefix that the test runner looks for."""
+        return UNAVAILABLE_PREFIX + super().__str__()
 
 
 def suite_root(suite: str, packages: Sequence[str], arch: str = "") -> Path:
@@ -157,16 +162,9 @@ def _run(suite: str, *command: str) -> str:
 
 
 def main() -> int:
-    """Run a command with the packages of a suite.
-
-    If they cannot be downloaded, print a message and return UNAVAILABLE or, with `--or-installed`,
-    run the command with the installed packages.
-    """
+    """Run a command with the packages of a suite. Return UNAVAILABLE if the download fails."""
     separator = sys.argv.index("--") if "--" in sys.argv else 0
     suite, *packages = sys.argv[1:separator] or [""]
-    allow_installed = suite == "--or-installed"
-    if allow_installed:
-        suite, *packages = packages or [""]
     if not packages or os.geteuid() != 0:
         print(
             "usage (as root): python -m tests.support.suite SUITE PACKAGE... -- COMMAND...",
@@ -176,9 +174,6 @@ def main() -> int:
     try:
         root = suite_root(suite, packages)
     except Unavailable as error:
-        if allow_installed:
-            print(f"using the installed packages: {error}", flush=True)
-            os.execvp(sys.argv[separator + 1], sys.argv[separator + 1 :])
         print(f"skipped: {error}")
         return UNAVAILABLE
     unpacked = versions(root)

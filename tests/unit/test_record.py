@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests import packages, record, run, suites
+from tests.packages import prepare_recording
 from tests.record import RECORD, Record, Sources, find_selectors
 from tests.results import Outcome, Result
 from tests.suites import Part, Suite
@@ -55,6 +56,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         monkeypatch.setattr(module, "PARTS", parts)
         monkeypatch.setattr(module, "SUITES", table)
     monkeypatch.setattr(packages, "is_root_on_debian", lambda: False)
+    monkeypatch.setattr(packages, "prepare_recording", lambda: "")
     return tmp_path
 
 
@@ -186,6 +188,22 @@ def test_part_that_cannot_run_is_recorded_with_the_reason(
     assert run_and_list("ci/two") == (1, [])
 
 
+@pytest.mark.parametrize(
+    ("is_root", "reason"), [(False, "requires root on Debian"), (True, "requires no-such-tool")]
+)
+def test_no_part_is_recorded_as_passed_on_a_machine_that_would_skip_tests(
+    is_root: bool, reason: str, root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(packages, "prepare_recording", prepare_recording)
+    monkeypatch.setattr(packages, "is_root_on_debian", lambda: is_root)
+    monkeypatch.setattr(packages, "APT_INSTALL", "false")
+    monkeypatch.setattr(packages, "COMMON", ("sh",))
+    monkeypatch.setattr(packages, "OPTIONAL", ("no-such-tool",))
+    assert run_and_list("all") == (1, [])
+    assert next(Record(root).list_problems()) == f"not run: fast/one ci/two docs/pages ({reason})"
+    assert run_and_list("ci", recording=False) == (0, ["one", "two"])
+
+
 def test_part_that_cannot_run_does_not_hide_a_failure(root: Path) -> None:
     Record(root).add("one", FAILED)
     assert Record(root).add("one", NOT_RUN) == "it failed in an earlier run"
@@ -224,7 +242,7 @@ def test_release_requires_a_complete_and_current_record(root: Path) -> None:
     Record(root).add("one", FAILED)
     Record(root).add("pages", PASSED)
     write("docs/page.md")
-    assert [*Record(root).list_problems()] == [
+    assert [*Record(root).list_problems(["fast/one", "ci/two", "docs/pages"])] == [
         "missing tests: ci/two",
         "failed tests: fast/one",
         "stale tests: docs/pages",
@@ -232,7 +250,8 @@ def test_release_requires_a_complete_and_current_record(root: Path) -> None:
     ]
     for part, result in {"one": PASSED, "two": NOT_RUN, "pages": PASSED}.items():
         Record(root).add(part, result)
-    assert [*Record(root).list_problems()] == []
+    assert next(Record(root).list_problems()) == "not run: ci/two (requires root on Debian)"
+    assert [*Record(root).list_problems(["ci/two"])] == []
     tables = Record(root).format_tables()
     assert "| fast | passed | 3 | 1 | 1 min 1 s | " in tables
     assert "| ci | two: not run (requires root on Debian) | " in tables

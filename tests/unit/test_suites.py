@@ -14,6 +14,7 @@ from tests import packages
 from tests.groups import GROUPS, is_outside_group
 from tests.results import NO_TESTS, Outcome, Result, format_skips, format_summary, judge
 from tests.suites import ALL, DOCS, PARTS, ROOT, SUITES, qualify, select
+from tests.support.suite import Unavailable
 
 MAX_SUITES = 15
 
@@ -116,6 +117,7 @@ def test_skips_are_counted_by_reason_in_a_real_report(tmp_path: Path) -> None:
 
 
 SKIPPED = '<testcase><skipped message="requires root"/></testcase>'
+OFFLINE = f'<testcase><skipped message="{Unavailable("no route")}"/></testcase>'
 
 
 @pytest.mark.parametrize(
@@ -123,6 +125,12 @@ SKIPPED = '<testcase><skipped message="requires root"/></testcase>'
     [
         (0, f"<testcase/>{SKIPPED}", Outcome.PASSED, ""),
         (0, SKIPPED * 2, Outcome.NOT_RUN, "all tests were skipped: requires root"),
+        (
+            0,
+            f"<testcase/>{OFFLINE}",
+            Outcome.NOT_RUN,
+            "some tests were skipped: download unavailable: no route",
+        ),
         (5, SKIPPED, Outcome.NOT_RUN, "all tests were skipped: requires root"),
         (5, "", Outcome.FAILED, NO_TESTS),
         (0, "<testcase><error/></testcase>", Outcome.FAILED, "exit status 0"),

@@ -63,6 +63,21 @@ def test_sources_without_a_test_record_are_rejected_before_anything_is_built(
     assert "| engines/podman | missing |" in notes
 
 
+@pytest.mark.parametrize(("status", "error"), [("", "check"), ("?? new.py", "uncommitted")])
+def test_uncommitted_files_and_failing_checks_stop_a_release_with_a_complete_record(
+    status: str, error: str, release: ModuleType, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "make").symlink_to("/bin/false")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setattr(record.Record, "list_problems", lambda self, waived: ())
+    monkeypatch.setattr(release, "git", lambda *arguments: status)
+    output = tmp_path / "release"
+    monkeypatch.setattr("sys.argv", ["build.py", __version__, "--key=ID", f"--folder={output}"])
+    with pytest.raises((SystemExit, subprocess.CalledProcessError), match=error):
+        release.main()
+    assert not output.exists()
+
+
 def test_license_is_copied_if_it_exists(
     release: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
