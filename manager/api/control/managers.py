@@ -50,6 +50,8 @@ METRICS_METHOD = "skep.v1.Managers/GetManagerMetrics"
 # A healthy manager responds within milliseconds. An unresponsive one must not delay the list.
 METRICS_DEADLINE_S = 1.0
 FORWARD_DEADLINE_S = 3.0
+# How long a follower waits for the leader before it also checks on the managers itself.
+FALLBACK_DELAY_S = 0.5
 # With a quorum, a change completes within a second. Clients can retry for as long as they like.
 CHANGE_DEADLINE_S = 2.5
 # A busy cluster syncs a few hundred times per second, an idle one every few seconds.
@@ -90,8 +92,8 @@ class Managers:
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for client calls, their forwarded variants, and the metrics call."""
         handlers: dict[str, CallHandler] = {
-            **self._read("ListManagers", ListManagersRequest, self._list),
-            **self._read("GetClusterStatus", GetClusterStatusRequest, self._get_status),
+            **self._read("ListManagers", ListManagersRequest, lambda raft: raft),
+            **self._read("GetClusterStatus", GetClusterStatusRequest, self._build_status),
             METRICS_METHOD: self._report_metrics,
             **self._change("AddManager", AddManagerRequest, self._add),
             **self._change("RemoveManager", RemoveManagerRequest, self._remove),
@@ -102,27 +104,56 @@ class Managers:
     # --------------------------------------------------------------------------------- reads
 
     def _read(
-        self, name: str, kind: type[Struct], read: Callable[[], Awaitable[Struct]]
+        self, name: str, kind: type[Struct], build: Callable[[ListManagersResponse], Struct]
     ) -> dict[str, CallHandler]:
         method = f"{CONTROL}/{name}"
 
         async def handle_locally(data: bytes) -> bytes:
             codec.decode(kind, data)
-            return codec.encode(await read())
+            return codec.encode(build(await self._list()))
 
         async def handle(data: bytes) -> bytes:
-            if not self._leader.is_leader:
-                with suppress(CallError):
-                    return await self._leader.forward(method, data, deadline_s=FORWARD_DEADLINE_S)
-            return await handle_locally(data)
+            if self._leader.is_leader:
+                return await handle_locally(data)
+            codec.decode(kind, data)
+            response = await self._forward_or_list(method, data)
+            return response if isinstance(response, bytes) else codec.encode(build(response))
 
         return {method: handle, FORWARDED + method: handle_locally}
 
-    async def _get_status(self) -> ClusterStatus:
+    async def _forward_or_list(self, method: str, data: bytes) -> bytes | ListManagersResponse:
+        """Return the leader's response or, if the leader does not respond, this manager's list.
+
+        Waiting for a silent leader and then for the peers would outlast the client's attempt.
+        """
+        caller = current_caller.get()
+
+        async def forward() -> bytes | None:
+            # A spawned task need not inherit the caller. Without one, it acts as this manager.
+            current_caller.set(caller)
+            with suppress(CallError):
+                return await self._leader.forward(method, data, deadline_s=FORWARD_DEADLINE_S)
+            return None
+
+        forwarding = self._env.spawn("forward", forward())
+        delay = self._env.spawn("delay", self._env.clock.sleep(FALLBACK_DELAY_S))
+        try:
+            await asyncio.wait((forwarding, delay), return_when=asyncio.FIRST_COMPLETED)
+            if forwarding.done() and (response := forwarding.result()) is not None:
+                return response
+            local = await self._list()
+            if local.leader_id is None and not forwarding.done():
+                return local
+            return await forwarding or local
+        finally:
+            forwarding.cancel()
+            delay.cancel()
+
+    def _build_status(self, raft: ListManagersResponse) -> ClusterStatus:
         # The checks import the code of optional features.
         from skep.manager.api.control.core.checklist import Evidence, evaluate_checklist
 
-        raft, view = await self._list(), self._store.tables
+        view = self._store.tables
         is_admin = limited_user(view, current_caller.get()) is None
         evidence = Evidence(view, raft, self._env.wall(), self._leader.is_leader, is_admin)
         checklist = evaluate_checklist(evidence)

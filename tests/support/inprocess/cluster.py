@@ -333,6 +333,11 @@ class InProcessCluster:
         if wait:
             self.wait_until(lambda: self.node(name).state is NodeState.DOWN)
 
+    def hang_node(self, name: str) -> None:
+        """Suspend a worker or a manager. Calls to it time out instead of being refused."""
+        self._ensure_started()
+        self._world.nodes[name].pause()
+
     # Writing to the store
 
     def freeze(self) -> None:

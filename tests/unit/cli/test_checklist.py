@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from skep.client.calls import ATTEMPT_LIMIT_S
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupResult
 from skep.domain.messages.checklist import (
@@ -21,7 +22,7 @@ from skep.domain.messages.checklist import (
     ClusterStatus,
     GetClusterStatusRequest,
 )
-from skep.domain.messages.managers import ListManagersResponse
+from skep.domain.messages.managers import ListManagersRequest, ListManagersResponse
 from skep.domain.rows.backups import (
     CLUSTER_SERIES,
     Backup,
@@ -126,6 +127,24 @@ def test_managers_must_be_reachable(shell: Shell) -> None:
     shell.cluster.advance(60)
     results = {topic: item["result"] for topic, item in read_items(shell).items()}
     assert results == dict.fromkeys(results, "unknown") | {"managers": "failed"}
+
+
+@pytest.mark.parametrize("method", ["GetClusterStatus", "ListManagers"])
+def test_follower_responds_promptly_if_the_other_managers_hang(shell: Shell, method: str) -> None:
+    cluster = shell.cluster
+    cluster.start(managers=3)
+    cluster.run(cluster.leader.raft.transfer_leadership(2, deadline_s=5))
+    cluster.advance(5)
+    cluster.hang_node("m2")
+    cluster.hang_node("m3")
+    started_at = cluster.now()
+    if method == "ListManagers":
+        raft = cluster.call(method, ListManagersRequest(), ListManagersResponse)
+    else:
+        raft = cluster.call(method, GetClusterStatusRequest(), ClusterStatus).raft
+    assert [row.name for row in raft.managers if row.is_reachable] == ["m1"]
+    # The client may have spent one attempt on each of the other managers.
+    assert cluster.now() - started_at < 10 - 2 * ATTEMPT_LIMIT_S
 
 
 def test_leader_that_has_just_lost_its_quorum_passes_nothing(shell: Shell) -> None:
