@@ -179,8 +179,9 @@ def test_docker_restarts_without_failed_requests(topology: Topology) -> None:
         m1.start_docker()
         # An outage that is long enough for the agent to report it.
         m1.shell("systemctl stop docker")
-        eventually(lambda: '"docker.runtime"' not in m1.skep("node", "inspect", "m1"), WITHIN_S)
+        eventually(lambda: "Engine unavailable" in m1.skep("node", "ls"), WITHIN_S, "the outage")
         m1.start_docker()
+        eventually(lambda: "unavailable" not in m1.skep("node", "ls"), WITHIN_S, "its end")
         eventually(lambda: "(live-restore)" in m1.skep("node", "inspect", "m1"), WITHIN_S)
     assert set(statuses) == {"200"}
     assert list_tasks() == before
