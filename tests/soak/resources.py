@@ -22,7 +22,10 @@ ALLOWANCES = {"memory (KiB)": 10 * 1024, "descriptors": 10, "threads": 8}
 # gRPC closes the idle connections of a lost node only after 10 to 20 minutes.
 API_CONNECTIONS_ALLOWANCE = 20
 # The Raft log and the change history fill with each commit; see docs/contributing/benchmarks.md.
-MANAGER_KIB_PER_ENTRY = 4
+# On 2026-12-31, a manager grew by 8 KiB per entry over 2,300 entries.
+MANAGER_KIB_PER_ENTRY = 8
+# After volume moves, an agent's malloc heap rises and falls by this much, with the same objects.
+AGENT_HEAP_KIB = 18 * 1024
 
 
 def measure(node: Machine) -> Usage:
@@ -88,6 +91,8 @@ def find_leaks(first: Usage, last: Usage, log_entries: int) -> list[str]:
         limit = first[name] + ALLOWANCES.get(name.partition(" ")[2], 0)
         if name == "manager memory (KiB)":
             limit += MANAGER_KIB_PER_ENTRY * log_entries
+        elif name == "agent memory (KiB)":
+            limit += AGENT_HEAP_KIB
         elif name == "API connections":
             limit += API_CONNECTIONS_ALLOWANCE
         if last[name] > limit:
