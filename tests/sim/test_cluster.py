@@ -422,7 +422,7 @@ def test_canaries_scaling_and_rebalancing_together(jobs: dict[Job, Future[Any]],
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _jobs_for("mixed", 1003), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("mixed", 1008), ids=_name)
 def test_features_work_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 

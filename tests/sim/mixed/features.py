@@ -31,7 +31,8 @@ def _is_completed(kind: OperationKind, row: Operation) -> bool:
 
 
 def _has_canary(phase: CanaryPhase, row: Service) -> bool:
-    return row.canary is not None and row.canary.phase is phase
+    canary = row.update and row.update.canary
+    return canary is not None and canary.phase is phase
 
 
 def _is_running(row: Task) -> bool:
@@ -58,7 +59,6 @@ FEATURES: dict[str, tuple[type, Callable[[Any], object]]] = {
     "volume": (Volume, lambda _: True),
     "lost volume": (Volume, lambda row: bool(row.lost)),
     "preview": (Stack, lambda row: row.preview is not None),
-    "preview removal": (Stack, lambda row: row.preview is not None and row.is_removing),
     "deploy by a user": (StackRevision, lambda row: row.owner.endswith(USER.id)),
     "denied request": (AuditEntry, lambda row: bool(row.denial_reason)),
     "image update": (StackRevision, lambda row: IMAGE_UPDATE in row.author),
