@@ -20,7 +20,7 @@ from skep.manager.operations.recovery.core.database import OPERATION_ID, Cluster
 from skep.manager.operations.registry import load_driver
 from tests.sim.cluster import lifecycle
 from tests.sim.operations.machines import stamp
-from tests.sim.operations.scene import DESTINATION, TARGETS, WEB, Scene, Started, Target
+from tests.sim.operations.scene import DESTINATION, TARGETS, UNTRUTHFUL, WEB, Scene, Started, Target
 
 # Limits how long a rolling operation waits for a node, or objects to an interruption.
 TIMEOUT_S = 20.0
@@ -126,13 +126,19 @@ async def _start_transfer(
 async def _export(scene: Scene, target: Target) -> Started:
     chunks: list[bytes] = []
 
+    def has_current_data() -> bool:
+        return scene.machines.reads.get(b"".join(chunks).decode(), False)
+
     async def download(progress: Callable[[Operation | None], None]) -> None:
         async for chunk in scene.client.volumes.export(target.volume, progress=progress):
             chunks.append(chunk)
+        if not (scene.is_calm or has_current_data()):
+            scene.world.problem(f"violation: the export of {target.volume} {UNTRUTHFUL}")
 
     operation = await _start_transfer(scene, download)
-    # If the client is cut off, it reports that, although the leader has sent everything.
-    return Started(operation, lambda _: scene.machines.reads.get(b"".join(chunks).decode(), False))
+    # With faults, the data may arrive long after the leader has sent it, and is checked then. If
+    # the client is cut off, it reports that.
+    return Started(operation, lambda _: not scene.is_calm or has_current_data())
 
 
 def _replaces_data(scene: Scene, operation: Operation, volume: str, generation: int) -> Started:
