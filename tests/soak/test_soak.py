@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import os
 import secrets
@@ -21,11 +22,15 @@ from tests.durability.postgres import find_installation
 from tests.soak import resources, steps
 from tests.soak.site import BACKUP_PERIOD_MINUTES, VOLUME, Site, Writer
 from tests.support import dockerd, netns
+from tests.support.local_cluster import eventually
 from tests.support.s3 import s3_server
+from tests.support.servers import Machine
 
 MINUTES = float(os.environ.get("SKEP_TEST_SOAK") or 0)
 # For the setup, both measurements, and a first round that takes longer than MINUTES.
 OVERHEAD_S = 3600
+# An agent still has seven descriptors for each task shortly after the task has stopped.
+RELEASE_S = 60.0
 
 pytestmark = pytest.mark.skipif(not MINUTES, reason="set SKEP_TEST_SOAK to a number of minutes")
 
@@ -88,15 +93,27 @@ class Run:
                 site.make_leader(site.witness)
                 self._record_progress()
 
-    def measure(self) -> dict[str, resources.Usage]:
-        """Drain each node in turn, and return its resource usage."""
+    def measure(
+        self, baseline: dict[str, resources.Usage] | None = None
+    ) -> dict[str, resources.Usage]:
+        """Drain each node in turn, and return its usage once that is within the limits."""
         usage = {}
         for node in self._site.nodes:
             with steps.drained(self._site, node):
+                if baseline is not None:
+                    self._wait_for_release(node, baseline[node.name])
                 usage[node.name] = resources.measure(node)
                 stopped = len(self._site.list_containers(node, "--all"))
                 self._site.log(f"{node.name} has {stopped} stopped containers")
         return usage
+
+    def _wait_for_release(self, node: Machine, baseline: resources.Usage) -> None:
+        def is_released() -> bool:
+            return not resources.find_leaks(baseline, resources.measure(node), self.log_entries)
+
+        # The test reports what remains, after it has printed the table.
+        with contextlib.suppress(AssertionError):
+            eventually(is_released, RELEASE_S)
 
     def _record_progress(self) -> None:
         site = self._site
@@ -124,7 +141,7 @@ def test_soak(site: Site) -> None:
             run.warm_up()
             first = run.measure()
             run.take_steps(60 * MINUTES)
-            last = run.measure()
+            last = run.measure(first)
     finally:
         site.check_history()
         scheduled = len(site.backups) - site.manual_backups
