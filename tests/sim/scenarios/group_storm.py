@@ -209,7 +209,8 @@ class GroupOperator:
 
     def _is_deploying(self) -> bool:
         stack = read_tables(self._cluster).named(Stack, STACK)
-        updates = (stack and stack.update, *(service.update for service in self._list_services()))
+        owners = (stack, *self._list_services())
+        updates = (owner.update for owner in owners if owner is not None)
         return any(update is not None and update.state.is_active for update in updates)
 
     def _list_services(self) -> list[Service]:
