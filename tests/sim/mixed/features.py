@@ -31,7 +31,7 @@ def _is_completed(kind: OperationKind, row: Operation) -> bool:
 
 
 def _has_canary(phase: CanaryPhase, row: Service) -> bool:
-    canary = row.update and row.update.canary
+    canary = row.update.canary if row.update else None
     return canary is not None and canary.phase is phase
 
 
