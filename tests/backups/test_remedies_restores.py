@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shlex
 import tarfile
 from pathlib import Path
 
@@ -148,3 +150,39 @@ def test_backups_are_set_up_and_get_more_space(make_cluster: MakeCluster, s3: S3
     stack.skep("backup", "run", "shop")
     cluster.kill("w2")
     check_backup()
+
+
+def test_the_checklist_leads_to_backups_that_restore(
+    make_cluster: MakeCluster, s3: S3Server
+) -> None:
+    cluster = make_cluster()
+    cluster.environ.update(s3.manager.environ)
+    stack = Stack(cluster, "shop")
+    stack.deploy({"db": writer("db", "w1")})
+    (file := stack.directory("db", "w1") / "file").write_text("orders")
+
+    def read_item() -> dict[str, str]:
+        items = json.loads(cluster.skep("cluster", "status", "--format=json"))["checklist"]
+        return next(item for item in items if item["topic"] == "backups")
+
+    def follow(prefix: str) -> None:
+        item = read_item()
+        assert item["result"] == "failed"
+        assert item["command"].startswith(prefix), item
+        stack.skep(*shlex.split(item["command"].replace("NAME", "offsite"))[1:])
+
+    follow("skep backup policy --schedule")
+    stack.skep("backup", "policy", "--schedule=0 0 29 2 *")
+    follow("skep backup run")
+    stack.skep("backup", "destination", "set", "offsite", s3.url(), "--shared-credentials")
+    follow("skep backup policy --destination")
+    follow("skep backup run")
+    assert "recovery key" in read_item()["message"]
+    cluster.sdk.backup_policy.confirm_key()
+    follow("skep backup verify")
+    assert read_item()["result"] == "passed"
+
+    file.write_text("changed")
+    cluster.kill("w2")
+    stack.skep("backup", "restore", "shop_db", "-y")
+    assert file.read_text() == "orders"

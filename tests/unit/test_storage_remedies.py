@@ -68,6 +68,10 @@ REMEDIES = {
         "volume create --driver",
         "volume export",
     ),
+    "backups/test_remedies_restores.py::test_the_checklist_leads_to_backups_that_restore": (
+        "backup policy --destination",
+        "backup verify",
+    ),
     "backups/test_survivors.py::test_surviving_copies_win_over_their_backups": (
         "stack deploy --detach",
         "leave --force",
