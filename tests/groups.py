@@ -55,6 +55,7 @@ GROUPS = (
     Group("node", ("tests/unit",), "the worker and netproxy, without engines or the kernel"),
     Group("short_sim", ("tests/sim",), "a few simulated clusters", is_cpu_bound=True),
     Group("manager", ("tests/unit/manager",), "the manager's unit tests", is_cpu_bound=True),
+    Group("cli", ("tests/unit/cli",), "the CLI's unit tests", is_cpu_bound=True),
     Group("traces", ("tests/trace",), "the reconcilers, step by step", is_cpu_bound=True),
     Group(
         "core",
@@ -88,6 +89,7 @@ GROUP_BY_PATH = {
     "unit/worker/test_": "worker",
     "unit/worker/": "node",
     "unit/manager/": "manager",
+    "unit/cli/": "cli",
     "sim/test_cluster": "storms",
     "sim/": "raft",
     "trace/": "traces",

@@ -133,11 +133,11 @@ _NSPAWN = ("systemd-nspawn", "debootstrap")
 _READS_DOCUMENTATION = r"\.md\b|\bPAGE(_PATHS)?\b|documented_dumps|figures\.json"
 
 _ABLATIONS = {f"ablations-{number}": f"{number}/3" for number in (1, 2, 3)}
-_FAST_GROUPS = ("core", "traces", "manager", "node", "short_sim", "deploy")
+_FAST_GROUPS = ("core", "cli", "manager", "node", "short_sim", "deploy")
 _ROOT_GROUPS = ("backup", "etcd", "mesh", "six_nodes")
 _GROUPS = (
     *_FAST_GROUPS,
-    *("netproxy", "worker", "storms", "raft"),
+    *("netproxy", "worker", "traces", "storms", "raft"),
     *("clusters", "machines", "shared", "engine", "images", "containers", "relay"),
     *_ROOT_GROUPS,
 )
@@ -275,10 +275,10 @@ PARTS: Mapping[str, Part] = {
 }
 
 SUITES: Mapping[str, Suite] = {
-    DEFAULT: Suite("anything: unit tests, traces, a short simulation and a deploy", _FAST_GROUPS),
+    DEFAULT: Suite("anything: unit tests, a short simulation and a deploy", _FAST_GROUPS),
     "simulator": Suite(
         "the manager's logic, Raft, or anything that must survive a crash",
-        ("short_sim", "storms", "raft", "seeds", *_ABLATIONS, "tables"),
+        ("traces", "short_sim", "storms", "raft", "seeds", *_ABLATIONS, "tables"),
     ),
     "cluster": Suite(
         "the daemons, joining, or the node image",
