@@ -15,7 +15,7 @@ from tests.support.restoring import restoring
 AXE = "axe-core@4.14.1"
 # Maps each path to text that appears once the page has loaded.
 PAGES = {
-    "/": "Finish setting up",
+    "/": "Production checklist",
     "/wall": "demo_web",
     "/service/demo_web": "serving on",
     "/stack/demo": "Stack file",

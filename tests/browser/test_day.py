@@ -84,7 +84,7 @@ def test_a_whole_day(window: Browser, cluster: LocalCluster, s3: S3Server, tmp_p
     window.resize(1440, 1100)
     window.open("about:blank")
     window.open(cluster.skep("ui", "--link").strip())
-    window.sees("Finish setting up")
+    window.sees("Production checklist")
     window.errors()
     day = Day(window, cluster)
     with http_receiver() as receiver:
