@@ -283,12 +283,17 @@ class UpdateChecker:
         """Check that the release's serving tasks have passed a health check or the monitor
         period.
         """
-        serving = [
+        tasks = [
             task
             for task in self._tasks.get(new.id, {}).values()
-            if is_serving(task)
-            and task.revision == new.task_revision
-            and task.slot not in status.failed_slots
+            if task.revision == new.task_revision and task.slot not in status.failed_slots
+        ]
+        # An eviction may stop the task that proves the release in the same command.
+        serving = [task for task in tasks if is_serving(task)] or [
+            task
+            for task in tasks
+            if task.updated_at_ns >= new.updated_at_ns
+            and is_serving(replace(task, desired_state=DesiredState.RUNNING))
         ]
         if new.id in self._members:
             # An update does not wait for incomplete or additional instances.
@@ -343,8 +348,9 @@ class UpdateChecker:
     def _is_unplaceable(self, service: Service, slot: int) -> bool:
         """Return whether a slot's latest task cannot be placed.
 
-        That is the case if its previous node is unschedulable, full or unable to start it, or if
-        another slot holds the ports there, or if no node has its devices.
+        That is the case if its previous node is unschedulable, full or unable to start it, if
+        another slot holds the ports there, if no node has its devices, or if its constraints
+        exclude the node that has its data.
         """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
         if tasks[-1].owner_task_ids and not tasks[-1].status.is_up:
@@ -360,6 +366,10 @@ class UpdateChecker:
         if not placed or tasks[-1].node_id is not None:
             return not placed
         if (cause := tasks[-1].status.cause) and "free devices" in dict(cause.details):
+            return True
+        node = self._nodes.get(placed[-1])
+        is_excluded = node and not are_met(service.spec.task.placement.constraints, node)
+        if is_excluded and has_writable_storage(service.spec):
             return True
         return self._takes_no_tasks(placed[-1]) or (
             has_host_port(service.spec)
