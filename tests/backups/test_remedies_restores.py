@@ -163,7 +163,7 @@ def test_the_checklist_leads_to_backups_that_restore(
 
     def read_item() -> dict[str, str]:
         items = json.loads(cluster.skep("cluster", "status", "--format=json"))["checklist"]
-        return next(item for item in items if item["topic"] == "backups")
+        return dict(next(item for item in items if item["topic"] == "backups"))
 
     def follow(prefix: str) -> None:
         item = read_item()
