@@ -23,6 +23,7 @@ from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import (
     NetworkUse,
+    Placement,
     Resources,
     RestartCondition,
     RestartPolicy,
@@ -327,6 +328,20 @@ def test_failing_service_reports_cause_and_backs_off(
 
 def test_failed_services_leak_nothing(yard: FaultCluster, bad: dict[str, Service]) -> None:
     yard.remove_and_check_no_leaks(*bad.values())
+
+
+def test_rejected_replacement_leaks_nothing(yard: FaultCluster) -> None:
+    """Only a preflight container runs on the node of the replacement."""
+    spec = yard.spec("checked")
+
+    def pin(node: str) -> TaskSpec:
+        return replace(spec.task, placement=Placement(constraints=(f"node.hostname=={node}",)))
+
+    yard.create(replace(spec, task=pin("w1")))
+    service = yard.change(replace(spec, task=pin("w2")), command=("/bin/missing",))
+    (rejected, *_) = eventually(lambda: yard.failed_tasks(service), CONVERGED_S, "a task failed")
+    assert rejected.status.state is TaskState.REJECTED
+    yard.remove_and_check_no_leaks(service)
 
 
 def test_task_ignoring_stop_signal_is_killed_and_reported(yard: FaultCluster) -> None:

@@ -633,6 +633,9 @@ class DockerEngine:
         try:
             if task is None:
                 await self._remove_containers(task_id)
+                # The preflight container of a rejected task has created the parent cgroup.
+                if record := await self._work.in_thread(self._files.find_record, task_id):
+                    await self._prune(record.cgroup_parent)
                 await self._preparer.release(task_id)
                 await self._work.in_thread(self._files.remove_task, task_id)
                 return

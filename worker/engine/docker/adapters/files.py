@@ -113,6 +113,13 @@ class ContainerFiles:
                     quarantine.quarantine_path(root, path, reason)
         return records
 
+    def find_record(self, task_id: str) -> ContainerRecord | None:
+        """Return a task's saved record, or None if it is missing or unreadable."""
+        try:
+            return decode_record((self._paths.directory / task_id / RECORD_FILE).read_bytes())
+        except OSError:
+            return None
+
     def write(self, record: ContainerRecord) -> None:
         """Write a task's record. Raises Retryable on disk errors."""
         self._write_copy(record.task_id, record if record.started and not record.exit else None)
