@@ -62,7 +62,8 @@ class ReleaseChecker:
         names = {name for name, _ in self.steps}
         for task in (change.row for change in changes if isinstance(change.row, Task)):
             revision = tables.get(Revision, revision_id(task.service_id, task.revision))
-            if revision and task.status.state in (TaskState.FAILED, TaskState.REJECTED):
+            has_failed = task.status.state in (TaskState.FAILED, TaskState.REJECTED)
+            if revision and (has_failed or task.status.is_healthy is False):
                 self._failed.add(version_of(revision.spec))
         notes = [
             row.note
