@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -182,6 +183,41 @@ def test_a_deploy_during_a_rename_keeps_the_locations_of_additional_slots(stage:
     run(stage, 5, stalled=("postgres",))
     assert list_slots() == [1, 2, 3]
     stage.deploy(shop(renamed, service("web")), prune=True)
+    assert list_slots() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_an_heir_is_not_started_without_its_other_volume(stage: Stage, is_deleted: bool) -> None:
+    def locate(name: str) -> set[str]:
+        (volume,) = (row for row in stage.store.tables.all(Volume) if row.name == name)
+        return {at.node_id for at in volume.locations if at.service_name == "wiki"}
+
+    first, second = (Mount(kind=MountKind.VOLUME, source=n, target=f"/{n}") for n in "ab")
+    deploy(stage, db(1, mounts=(first,)), db(1, "wiki", mounts=(second,)))
+    homes = locate("b")
+    assert homes.isdisjoint(nodes_of(stage, "db"))
+    if is_deleted:
+        stage.deploy(shop(db(1, mounts=(first,))), prune=True)
+        run(stage)
+    stage.deploy(shop(db(2, "wiki", mounts=(first, second))), prune=True)
+    run(stage)
+    assert locate("b") == homes
+    assert nodes_of(stage, "wiki") <= homes
+    assert running(stage, "db")
+
+
+def test_an_existing_heir_keeps_the_locations_of_additional_slots(stage: Stage) -> None:
+    def list_slots() -> list[int]:
+        places = (at for row in stage.store.tables.all(Volume) for at in row.locations)
+        return sorted(at.slot for at in places if at.service_name == "wiki")
+
+    first, second = (
+        Mount(kind=MountKind.VOLUME, source="data", subpath=n, target=f"/{n}") for n in "ab"
+    )
+    wiki = partial(db, 1, "wiki", replicas=3, update=START_FIRST)
+    deploy(stage, db(1, mounts=(first,), update=START_FIRST), wiki(mounts=(second,)))
+    assert list_slots() == [1, 2, 3]
+    stage.deploy(shop(wiki(mounts=(first, second))), prune=True)
     assert list_slots() == [1, 2, 3]
 
 

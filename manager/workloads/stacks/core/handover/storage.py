@@ -83,8 +83,9 @@ def apply_renames(
     for rename in renames:
         old = rename.old
         if old.name in pruned:
-            is_merge = any(earlier.new.name == rename.new.name for earlier in applied)
-            _inherit_volumes(tx, rename, is_merge=is_merge or rename.new.name in old.heirs)
+            names = (*old.heirs, *(earlier.new.name for earlier in applied))
+            is_merge = rename.new.name in names or tx.named(Service, rename.new.name) is not None
+            _inherit_volumes(tx, rename, is_merge=is_merge)
             applied.append(rename)
         elif old.name not in stack.omitted and _may_write(old):
             raise failed_precondition(_describe_conflict(rename))
@@ -307,8 +308,9 @@ def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
 def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None:
     """Copy the volume locations of the old service's slots to the new service's slots.
 
-    With `is_merge`, the new service has already inherited in this deploy or in an unfinished one,
-    and keeps its locations for the slots that the old service does not have.
+    With `is_merge`, the new service exists or has already inherited, and keeps its locations for
+    the slots that the old service does not have. It always keeps its locations in the volumes that
+    the old service has not used.
     """
     old, new = rename.old.name, rename.new.name
     inherited = {volume.id for volume in rename.anonymous}
@@ -318,15 +320,16 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
             continue
         slots = {place.slot for place in volume.locations if place.service_name == old}
         slots |= {place.slot for place in volume.lost if place.service_name == old}
+        is_kept = is_merge or not slots
         places = [
             place
             for place in volume.locations
-            if place.service_name != new or (is_merge and place.slot not in slots)
+            if place.service_name != new or (is_kept and place.slot not in slots)
         ]
         lost = [
             place
             for place in volume.lost
-            if place.service_name != new or (is_merge and place.slot not in slots)
+            if place.service_name != new or (is_kept and place.slot not in slots)
         ]
         places += [
             replace(place, service_name=new) for place in places if place.service_name == old
