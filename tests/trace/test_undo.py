@@ -269,6 +269,25 @@ def test_rollback_removes_a_service_that_one_deploy_added_and_the_next_changed(
     assert not exists(stage, "extra")
 
 
+@pytest.mark.parametrize("has_unreleased", [False, True])
+@pytest.mark.parametrize(("web_version", "version"), [(CRASHING, 3), (3, CRASHING)])
+def test_rollback_restores_a_service_that_one_deploy_adopted_and_the_next_changed(
+    stage: Stage, web_version: int, version: int, has_unreleased: bool
+) -> None:
+    deploy(stage, web(1), service("extra", 1))
+    stage.deploy(shop(web(1)))
+    if has_unreleased:
+        request = UpdateServiceRequest(request_id="r", ref="extra", spec=service("extra", 9))
+        stage.store.commit(lambda tx: update_service(tx, request, stage.env.ids.new_id))
+        run(stage, stalled=("extra",))
+    stage.deploy(shop(web(2), service("extra", 2)))
+    run(stage, stalled=("web",))
+    deploy(stage, web(web_version), service("extra", version))
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert len(history(stage)[0].undoes) == 2
+    assert serving(stage, "web", "extra") == ["1", "1"]
+
+
 def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stage) -> None:
     deploy(undecided, api(2), web(3))
     deploy(undecided, api(2, labels=LABEL), web(CRASHING))

@@ -44,10 +44,7 @@ class ServiceReverter:
         self._current, self._result = by_name(stack.spec.services), by_name(undo.spec.services)
         changes = () if update is None else update.services
         own = (c for c in changes if c.revision in undo.deploys or c.name == self._failed)
-        self.changes = {
-            change.name: replace(change, before=None) if self._is_added(change.name) else change
-            for change in own
-        }
+        self.changes = {c.name: replace(c, before=self._find_before(c)) for c in own}
         touched = (name for step in undo.steps for specs in step for name in sorted(specs))
         self.names = tuple(dict.fromkeys((*self.changes, *touched)))
         self.specs: dict[str, ServiceSpec] = {}
@@ -65,19 +62,28 @@ class ServiceReverter:
         is_deployed = any(is_same_version(service.spec, spec) for spec in deployed)
         return is_deployed or service.name == self._failed
 
-    def _is_added(self, name: str) -> bool:
-        """Return whether an undone deploy has created a service, rather than adopted it.
+    def _find_before(self, change: ServiceChange) -> int | None:
+        """Return a service's revision before a change, or None if the change has created it.
 
-        If a later deploy has changed it, the update has only that change.
+        If one undone deploy has created or adopted the service, and a later one has changed it, the
+        update has only the later change.
         """
-        service = self._view.named(Service, name)
-        if service is None or name in self._result:
-            return False
+        service = self._view.named(Service, change.name)
         undone = (row for row in reversed(self._history) if row.number in self._undo.deploys)
-        first = next((row for row in undone if name in by_name(row.spec.services)), None)
-        numbers = [row.number for row in self._view.revisions_of(service.id)]
-        is_later = first is not None and service.created_at_ns >= first.created_at_ns
-        return is_later and min(numbers, default=0) >= min(self._undo.deploys)
+        first = next((row for row in undone if change.name in by_name(row.spec.services)), None)
+        if service is None or first is None or change.before is None or change.name in self._result:
+            return change.before
+        earlier = {
+            row.number: row.spec
+            for row in self._view.revisions_of(service.id)
+            if row.created_at_ns < first.created_at_ns or row.number < min(self._undo.deploys)
+        }
+        if service.created_at_ns >= first.created_at_ns and not earlier:
+            return None
+        if change.before in earlier:
+            return change.before
+        numbers = (n for n in earlier if released.was_released(self._view, service, earlier[n]))
+        return max(numbers, default=change.before)
 
     def _revert(self, service: Service) -> None:
         name, spec, change = service.name, service.spec, self.changes.get(service.name)
@@ -95,7 +101,9 @@ class ServiceReverter:
             # The deploy has adopted a service that the stack's previous spec did not list.
             row = self._view.get(Revision, revision_id(service.id, change.before or 0))
             is_unedited = any(is_same_definition(spec, s) for s in self._list_deployed(name))
-            spec = row.spec if row is not None and is_unedited else spec
+            if row is not None and is_unedited:
+                self.specs[name] = row.spec
+                return
         if (reverted := self._undo.revert(spec)) is None:
             self.conflicts.setdefault(name, describe_mix(name))
         self.specs[name] = reverted or service.spec
