@@ -324,10 +324,14 @@ class NodeNetwork:
         Raises:
             Retryable: A local operation failed.
         """
-        pending = self._pending_attaches.items()
-        self._pending_attaches = {call: id_ for call, id_ in pending if id_ not in task_ids}
+        self._reject_attaches(set(task_ids))
         async with self._lock:
             await self._detach(task_ids)
+
+    def _reject_attaches(self, task_ids: set[TaskId]) -> None:
+        """Make the pending attaches of some tasks fail."""
+        pending = self._pending_attaches.items()
+        self._pending_attaches = {call: id_ for call, id_ in pending if id_ not in task_ids}
 
     async def hold(self, task_ids: tuple[TaskId, ...]) -> tuple[TaskId, ...]:
         """Detach every task except `task_ids`, and return the tasks that must be attached again.
@@ -335,6 +339,7 @@ class NodeNetwork:
         Raises:
             Retryable: A local operation failed.
         """
+        self._reject_attaches(set(self._pending_attaches.values()).difference(task_ids))
         async with self._lock:
             was_recovering = self._forgotten.is_recovering
             orphaned = await self._plane.attached() - set(task_ids)

@@ -164,6 +164,9 @@ class TaskNetwork:
     async def _send_attach(self, request: AttachRequest) -> AttachResponse:
         try:
             async with self._lock:
+                # A detach does not wait for the lock, so it may have overtaken this request.
+                if not (request.joins or request.task_id in self._live):
+                    raise Retryable("networks: the task was detached during this request")
                 data = await self._call("Attach", codec.encode(request), CALL_DEADLINE_S)
         except CallError as error:
             raise Retryable(f"networks: {error.message}") from error

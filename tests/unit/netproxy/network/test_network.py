@@ -389,13 +389,16 @@ def test_task_waits_for_networks_that_are_not_known_yet(tmp_path: Path) -> None:
     run(tmp_path, steps)
 
 
-def test_detach_rejects_an_attach_that_is_waiting_for_its_network(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_hold", [False, True])
+def test_detach_rejects_an_attach_that_is_waiting_for_its_network(
+    tmp_path: Path, is_hold: bool
+) -> None:
     """The worker has canceled the attach, but its handler may learn of that only later."""
 
     async def steps(process: Process) -> None:
         waiting = asyncio.ensure_future(process.network.attach(request("t1", APP)))
         await asyncio.sleep(0)
-        await process.network.detach((TaskId("t1"),))
+        await (process.network.hold(()) if is_hold else process.network.detach((TaskId("t1"),)))
         await process.apply_services(DB)
         with pytest.raises(CallError, match="was detached"):
             await waiting

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.messages.attach import AttachmentResult, AttachResponse
+from skep.errors import Retryable
 from skep.runtime.env import Env, Service
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from tests.support.simulated import in_simulation
@@ -51,5 +53,36 @@ def test_canceled_detach_is_repeated() -> None:
         for _ in range(2):
             await network.detach(task.task.id)
             assert len(requests) == 2
+
+    in_simulation(body)
+
+
+def test_queued_attach_is_not_sent_after_the_detach() -> None:
+    """Nothing cancels the reattachment of a task when that task exits."""
+
+    async def body(env: Env) -> None:
+        task, methods = assignment(), list[str]()
+        is_holding, may_respond = asyncio.Event(), asyncio.Event()
+
+        async def handle(name: str, _: bytes) -> bytes:
+            methods.append(name)
+            if name == "HoldTasks":
+                is_holding.set()
+                await may_respond.wait()
+            return codec.encode(AttachResponse()) if name == "Attach" else RESULT
+
+        names = ("Attach", "Detach", "HoldTasks")
+        service = Service({f"skep.v1.Netproxy/{name}": partial(handle, name) for name in names})
+        await env.transport.listen(ADDRESS, service)
+        network = TaskNetwork(env, ADDRESS, KERNEL)
+        network.take_over((task.task.id,))
+        await is_holding.wait()
+        queued = env.spawn("attach", network.attach(task))
+        await env.clock.sleep(1.0)
+        await network.detach(task.task.id)
+        may_respond.set()
+        with pytest.raises(Retryable, match="was detached"):
+            await queued
+        assert methods == ["HoldTasks", "Detach"]
 
     in_simulation(body)
