@@ -23,7 +23,12 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, ServiceSpec, UpdateOrder
-from skep.domain.storage import forbids_overlap, has_writable_storage, storage_of
+from skep.domain.storage import (
+    forbids_overlap,
+    has_writable_storage,
+    storage_of,
+    writable_storage_of,
+)
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
@@ -84,6 +89,8 @@ class UpdateChecker:
     _history: dict[ServiceId, dict[int, Revision]] = field(default_factory=dict)
     _given_up: set[str] = field(default_factory=set)
     _successors: set[str] = field(default_factory=set)
+    _just_stopped: set[TaskId] = field(default_factory=set)
+    """The tasks that the current command has told to stop."""
     _has_user_request: bool = False
     _has_stack_revision: bool = False
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
@@ -120,6 +127,12 @@ class UpdateChecker:
             group = group_of(tables, service)
             rows = (tables.named(Service, name) for name in (group.members if group else ()))
             self._members.update(row.id for row in rows if row is not None)
+        self._just_stopped = {
+            change.row.id
+            for change in changes
+            if isinstance(change.old, Task) and isinstance(change.row, Task)
+            if change.old.is_wanted and not change.row.is_wanted
+        }
         touched: dict[ServiceId, None] = {}
         for change in changes:
             row = change.row
@@ -292,7 +305,7 @@ class UpdateChecker:
         serving = [task for task in tasks if is_serving(task)] or [
             task
             for task in tasks
-            if task.updated_at_ns >= new.updated_at_ns
+            if task.id in self._just_stopped
             and is_serving(replace(task, desired_state=DesiredState.RUNNING))
         ]
         if new.id in self._members:
@@ -369,7 +382,9 @@ class UpdateChecker:
             return True
         node = self._nodes.get(placed[-1])
         is_excluded = node and not are_met(service.spec.task.placement.constraints, node)
-        if is_excluded and has_writable_storage(service.spec):
+        is_pinned = any(storage.is_local for storage in writable_storage_of(service.spec))
+        # While the old task still serves, the slot has merely not been updated.
+        if is_excluded and is_pinned and not any(map(is_serving, tasks)):
             return True
         return self._takes_no_tasks(placed[-1]) or (
             has_host_port(service.spec)
@@ -600,7 +615,10 @@ class UpdateChecker:
 
     def _forbids_overlap(self, service: Service, task: Task) -> bool:
         own = self._spec_of(service, task)
-        if service.spec.update.order is None and own.update.order is UpdateOrder.STOP_FIRST:
+        started_at_ns = service.update.started_at_ns if service.update else 0
+        is_involved = not task.is_terminal or task.updated_at_ns >= started_at_ns
+        is_inherited = is_involved and service.spec.update.order is None
+        if is_inherited and own.update.order is UpdateOrder.STOP_FIRST:
             return True  # Only an explicit order overrides the one that the task has started with.
         spec = replace(own, update=service.spec.update)
         is_retaining = task.retains_volumes and bool(task.status.volumes)
