@@ -44,6 +44,7 @@ from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import FailureAction, ServiceSpec, StackSpec
+from skep.domain.writers import count_writers
 from skep.runtime.env import Env
 from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.cluster.operator_networks import STACK_NETWORK, Networks
@@ -209,7 +210,7 @@ class Operator:
     async def _create(self, caller: Caller) -> None:
         spec = self._new_spec("s")
         request = CreateServiceRequest(request_id=caller.ids.new_id(), spec=by_name(spec))
-        with _unless_second_writer():
+        with _unless_second_writer(spec):
             service = await self._call_until_definite(caller, "CreateService", request, Service)
             await self._written(caller, service, spec)
 
@@ -411,7 +412,7 @@ class Operator:
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             prune=True,
         )
-        with _unless_second_writer():
+        with _unless_second_writer(*services):
             response = await self._call_until_definite(
                 caller, "DeployStack", request, DeployStackResponse
             )
@@ -508,12 +509,14 @@ def _service_names(request: Struct) -> list[str]:
 
 
 @contextlib.contextmanager
-def _unless_second_writer() -> Generator[None]:
+def _unless_second_writer(*specs: ServiceSpec) -> Generator[None]:
     """Accept that a new service with several replicas may not use a single writer's volume."""
     try:
         yield
     except FailedPrecondition as error:
-        if not _protects_writer(error):
+        names = (spec.name for spec in specs if spec.task.run.mounts and count_writers(spec) > 1)
+        is_named = any(f"service {name!r} cannot run" in str(error) for name in names)
+        if not (is_named and _protects_writer(error)):
             raise
 
 
