@@ -71,7 +71,10 @@ class ReleaseChecker:
             if isinstance(row, StackRevision) and _has_service(row.spec, names)
         ] or [row.note for row in created if isinstance(row, Revision) and row.spec.name in names]
         if notes and all("rollback" in note for note in notes):
-            self._check_undo(changes, tables, names)
+            # A failed task is no reason for a user's rollback to undo more than was requested.
+            is_automatic = any(note.startswith("automatic") for note in notes)
+            excused = self._withdrawn | self._failed if is_automatic else self._withdrawn
+            self._check_undo(changes, tables, names, excused)
         for change in changes:
             if isinstance(change.row, Service):
                 self._check_spec(change.old, change.row)
@@ -110,7 +113,9 @@ class ReleaseChecker:
             if serving and not any(mark in self.released for mark, _ in tasks):
                 self._fail(f"{serving[0]} was never released, but has more than its share")
 
-    def _check_undo(self, changes: Sequence[Change], tables: Tables, owned: set[str]) -> None:
+    def _check_undo(
+        self, changes: Sequence[Change], tables: Tables, owned: set[str], excused: set[Mark]
+    ) -> None:
         """Check that a rollback keeps the marks of all steps after the one that it undoes."""
         olds = {change.row.id: change.old for change in reversed(changes)}
         stack = next(row for row in tables.all(Stack) if _has_service(row.spec, owned))
@@ -121,7 +126,6 @@ class ReleaseChecker:
         was_running = [r.spec for r in before if isinstance(r, Service) and not r.is_removing]
         running = [row.spec for row in services if not row.is_removing]
         versions = map(version_of, (*was_running, *old_stack.spec.services))
-        excused = self._withdrawn | self._failed
         doomed = (v for v in versions if v in excused or v[1].startswith(Bad.CRASH.value))
         limit = max(self.undone_step, *(self.steps.get(version, 0) for version in doomed), 0)
         lost = self._list_lost(was_running, running)
