@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from skep.domain.base import NetworkId, ServiceId, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import is_serving
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import AddressLease, Attachment, Network, Service, Task
 from skep.domain.rows.states import TaskState
@@ -133,12 +134,18 @@ class TrafficChecker:
                 self._left_places[place] = left
 
     def _forget_reused_by_starting(self, service_id: ServiceId, tables: Tables) -> None:
-        """Forget who had the addresses of starting tasks, once their service resolves to them."""
+        """Forget who had the addresses of starting tasks, once their service resolves to them.
+
+        A readiness check prevents that, and published ports never lead to a starting task.
+        """
         tasks = list(tables.tasks_of_service(service_id))
         for task in () if any(map(is_serving, tasks)) else tasks:
-            if task.is_wanted and task.status.state is TaskState.STARTING:
+            is_resolved = task.status.is_ready or task.status.listening is Listening.AWAITED
+            if task.is_wanted and task.status.state is TaskState.STARTING and is_resolved:
                 for place in self._left_places.keys() & _places(task.attachments):
-                    if self._left_places[place].task_id != task.id:
+                    network = tables.get(Network, place[0])
+                    is_ingress = network is not None and network.is_ingress
+                    if self._left_places[place].task_id != task.id and not is_ingress:
                         del self._left_places[place]
 
     def _forget_other_services(self, member: Task, tables: Tables) -> None:
