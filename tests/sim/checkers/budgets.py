@@ -11,8 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from skep.domain.base import TaskId
+from skep.domain.base import TaskId, replace
 from skep.domain.messages.session import Assignment
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Task
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -65,7 +66,7 @@ class MemberModel:
             until all members of that revision are gone.
         is_overridden: Whether the operator has allowed unsafe stops.
         is_uncertain: Returns whether random faults may have given the managers a wrong view of a
-            machine's members, in either direction.
+            machine's members, in either direction. They are then held to their own view.
     """
 
     def __init__(self, cluster: SimCluster, slots: int, max_unavailable: int) -> None:
@@ -178,7 +179,7 @@ class MemberModel:
         since = member.available_since
         return since is not None and self._world.now() - since >= CONFIRMED_S
 
-    def _may_seem_available(self, member: Member) -> bool:
+    def _may_seem_available(self, member: Member, rows: Sequence[Task]) -> bool:
         if self._is_available(member):
             return True
         if member.is_condemned or member.last_available_at is None:
@@ -186,7 +187,8 @@ class MemberModel:
         if self.was_lost_before_request and member.worker.name in self.lost:
             return False
         is_recent = self._world.now() - member.last_available_at < DETECTION_S
-        return is_recent or self.is_uncertain(member.worker)
+        is_reported = any(row.id == member.task.id and row.is_available for row in rows)
+        return is_recent or (is_reported and self.is_uncertain(member.worker))
 
     def _tick(self) -> None:
         now = self._world.now()
@@ -202,23 +204,27 @@ class MemberModel:
             self.elect()
         self._world.after(TICK_S, self._tick)
 
-    def _applied(self, changes: Sequence[Change], _: Tables) -> None:
+    def _applied(self, changes: Sequence[Change], tables: Tables) -> None:
         for change in changes:
             if isinstance(change.row, Task) and not change.row.is_wanted:
                 member = self._members.get(change.row.id)
                 if member is not None and not member.is_condemned:
-                    self._condemn(member)
+                    olds = [other.old for other in changes if isinstance(other.old, Task)]
+                    is_known = _was_known_available(change, tables)
+                    self._condemn(member, [*olds, *tables.all(Task)], is_known=is_known)
 
-    def _condemn(self, member: Member) -> None:
+    def _condemn(self, member: Member, rows: Sequence[Task], *, is_known: bool) -> None:
         is_disruption = self._is_available(member) and self._is_confirmed(member)
-        is_disruption &= not self.is_uncertain(member.worker)
+        is_disruption &= is_known or not self.is_uncertain(member.worker)
         member.is_condemned = True
         self.deposed += member is self.leader
         if self.has_stop_check and is_disruption and not self.is_overridden:
             if self._world.now() - self._safe_at > SAFE_FOR_S:
                 self._world.problem(f"violation: it is not safe to stop {member.task.name}")
             self._safe_at = -math.inf
-        remaining = {m.task.name for m in self._members.values() if self._may_seem_available(m)}
+        remaining = {
+            m.task.name for m in self._members.values() if self._may_seem_available(m, rows)
+        }
         is_covered = member.task.name in remaining
         if (
             is_disruption
@@ -229,3 +235,13 @@ class MemberModel:
                 f"violation: stopping {member.task.name} exceeds the disruption budget; "
                 f"available: {sorted(remaining)}"
             )
+
+
+def _was_known_available(change: Change, tables: Tables) -> bool:
+    """Return whether the managers considered a task available when they stopped it."""
+    old, new = change.old, change.row
+    if not (isinstance(old, Task) and isinstance(new, Task)):
+        return False
+    node = tables.get(Node, new.node_id or "")
+    is_available = old.is_available and replace(new, desired_state=old.desired_state).is_available
+    return is_available and node is not None and node.state is NodeState.READY
