@@ -6,23 +6,25 @@ import asyncio
 import contextlib
 import itertools
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from skep.client import FailedPrecondition, NotFound, connect
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.identity import Role
 from skep.domain.logs import LogFilter
 from skep.domain.messages.session import NodeDirective
 from skep.domain.options.option import with_value
-from skep.domain.rows.nodes import NodeDescription
-from skep.domain.rows.objects import Service
+from skep.domain.rows.nodes import Availability, Node, NodeDescription
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import Quota
 from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec
 from skep.manager.controllers.notifications.adapters import sender
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
 from skep.manager.workloads.images.core import checks
 from skep.runtime.env import Env
 from skep.worker.agent.agent import Agent
@@ -156,13 +158,15 @@ async def run_users(stage: Stage) -> None:
 async def run_jobs(stage: Stage) -> None:
     """Change and interrupt exclusive jobs, next to jobs on a schedule."""
     cluster, world, client = stage.cluster, stage.world, await stage.boot()
+    stoppable = cluster.stopped_by_users = set()
+    cluster.checker.observers.append(partial(_add_stoppable_jobs, stoppable))
     caller = await turns.create_jobs(cluster)
     scheduled = [jobs.build_job(number) for number in range(len(Overlap))]
     for spec in scheduled:
         await client.services.create(spec)
     until = await stage.storm()
     await asyncio.gather(
-        turns.change_jobs(world, caller, until), turns.interfere(cluster, caller, set(), until)
+        turns.change_jobs(world, caller, until), turns.interfere(cluster, caller, stoppable, until)
     )
     await stage.repair()
     await turns.finish_jobs(cluster, caller)
@@ -369,6 +373,17 @@ async def run_logs(stage: Stage) -> None:
             if lines != [log.origin.task_id.encode()]:
                 raise Violation(f"the retained log of {log.origin.task_id} is {lines}")
             stage.world.trace.features[RETAINED_LOG] += 1
+
+
+def _add_stoppable_jobs(ids: set[TaskId], changes: Sequence[Change], tables: Tables) -> None:
+    """Record the tasks that managers may stop, for other workloads and for their operations."""
+    for task in (change.row for change in changes if isinstance(change.row, Task)):
+        node = tables.get(Node, task.node_id or "")
+        is_removed = task.node_id is not None and node is None
+        is_drained = node is not None and node.availability is Availability.DRAIN
+        is_overdue = node and is_drained and (node.jobs_end_at_ns or 0) <= task.updated_at_ns
+        if task.service_name not in turns.NAMES or is_removed or is_overdue:
+            ids.add(task.id)
 
 
 def _call_with_each_agent(worker: Worker, call: Callable[[Worker, Agent], None]) -> None:
