@@ -67,9 +67,9 @@ def build_restored_database(
 
 
 def _acts_unattended(view: View) -> bool:
-    """Return whether a cluster sends notifications or makes releases without a user."""
-    has_updates = any(service.spec.auto_update for service in view.all(Service))
-    return has_updates or bool(view.count(NotificationChannel) or view.count(GitSource))
+    """Return whether a cluster sends notifications, runs jobs or makes releases without a user."""
+    has_timers = any(row.spec.auto_update or row.spec.is_scheduled for row in view.all(Service))
+    return has_timers or bool(view.count(NotificationChannel) or view.count(GitSource))
 
 
 def _last_user(view: View) -> TaskUser:

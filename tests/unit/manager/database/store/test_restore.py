@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.domain.base import ClusterId, NodeId, ServiceId, TaskId, VolumeId
+from skep.domain.base import ClusterId, NodeId, ServiceId, TaskId, VolumeId, replace
 from skep.domain.rows.authority import Certificate
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.nodes import Node
@@ -24,6 +24,7 @@ from skep.domain.rows.objects import (
     VolumeLocation,
 )
 from skep.domain.rows.users import User
+from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
@@ -71,6 +72,13 @@ def test_objects_tied_to_old_machines_are_dropped() -> None:
 def test_cluster_with_only_a_notification_channel_is_paused() -> None:
     old = backup_database()
     old.tables.put(NotificationChannel(id="ops", kind="webhook"))
+    assert is_cluster_paused(build_restored_database(old, ClusterId("new"), 64, 9).tables)
+
+
+def test_cluster_with_only_a_scheduled_job_is_paused() -> None:
+    old = backup_database()
+    spec = replace(SPEC, name="invoices", schedule=Schedule(cron="0 3 * * *"))
+    old.tables.put(Service(id=ServiceId("s2"), name=spec.name, spec=spec))
     assert is_cluster_paused(build_restored_database(old, ClusterId("new"), 64, 9).tables)
 
 
