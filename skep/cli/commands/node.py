@@ -278,7 +278,7 @@ async def resolve_duplicate(cluster: Cluster, options: NodeDuplicateOptions) -> 
     print(node.name)
     output.note(
         f"{node.current_machine.address} will become {node.name} when its agent next connects, "
-        "using the data on that machine (local volumes created after the copy start empty); "
+        "using the data on that machine (tasks wait if their data is missing or outdated); "
         f"{node.duplicates[-1].machine.address} is locked out"
     )
 

@@ -137,7 +137,7 @@ def _check_not_empty(request: HelperRequest, entry_count: int) -> None:
     if entry_count == 0 and (request.location.is_external or request.job.expects_files):
         raise Rejected(
             "it is empty, so its file system may not be mounted; if it is meant to be empty, "
-            "create any file in it"
+            "write a non-empty file to it"
         )
 
 
