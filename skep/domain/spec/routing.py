@@ -139,6 +139,13 @@ class _RoutingBuilder:
         by_key = {key.lower(): value for key, value in labels}
         if by_key.get("traefik.enable", "true").lower() != "true":
             return
+        if any(_is_custom_tls_options(key, value) for key, value in by_key.items()):
+            # Without only that router, a broader one would serve the paths that it protects.
+            self._note(
+                "its Traefik labels are ignored because tls.options is not supported and may "
+                "require client certificates; remove that label to serve the routes without it"
+            )
+            return
         # Traefik ignores case in the names of routers.
         spellings: dict[str, str] = {}
         for key, value in labels:
@@ -275,6 +282,12 @@ def default_port(spec: ServiceSpec) -> int:
     declared: Iterable[Port | ExposedPort] = (*spec.ports, *spec.exposed)
     ports = {port.target for port in declared if port.protocol is Protocol.TCP}
     return ports.pop() if len(ports) == 1 else DEFAULT_PORT
+
+
+def _is_custom_tls_options(key: str, value: str) -> bool:
+    """Return whether a label, with a lowercase key, selects an HTTP router's own TLS options."""
+    is_options = key.startswith("traefik.http.routers.") and key.endswith(".tls.options")
+    return is_options and value.partition("@")[0] not in ("", "default")
 
 
 def _rewritten(router: _Router) -> Iterator[tuple[str, str]]:

@@ -266,6 +266,19 @@ def test_router_without_a_rule_does_not_reach_traefik(fields: dict[str, str]) ->
     assert routing.notes == ("router 'web' is ignored because it has no rule",)
 
 
+@pytest.mark.parametrize(
+    ("options", "is_served"), [("default", True), ("default@file", True), ("mtls@file", False)]
+)
+def test_labels_with_custom_tls_options_are_not_served(options: str, is_served: bool) -> None:
+    labels = {
+        f"{R}.web.rule": "Host(`a.org`)",
+        f"{R}.admin.rule": "Host(`a.org`) && PathPrefix(`/admin`)",
+        f"{R}.admin.TLS.options": options,
+    }
+    routing = routing_of(replace(spec("a"), labels=pairs(labels)))
+    assert (bool(routing.labels), bool(routing.notes)) == (is_served, not is_served)
+
+
 def test_router_keeps_labels_that_spell_its_name_differently() -> None:
     labels = ((f"{R}.Web.middlewares", "auth"), (f"{R}.web.rule", "Host(`a.org`)"))
     routed = dict(routing_of(replace(spec("a"), labels=labels)).labels)

@@ -104,7 +104,10 @@ class _Cluster:
         return "" if network is None else ", ".join(map(str, known_subnets(network)))
 
 
-def _list_unrouted(cluster: _Cluster, specs: Iterable[ServiceSpec]) -> Iterator[str]:
+def _list_unrouted(cluster: _Cluster, specs: Sequence[ServiceSpec]) -> Iterator[str]:
+    ignored = [f"{spec.name}: {note}" for spec in specs for note in routing_of(spec).notes]
+    if ignored and cluster.has_router:
+        yield from ignored
     # Traefik labels may be meant for another proxy, or be an optional addition to published ports.
     names = [
         spec.name

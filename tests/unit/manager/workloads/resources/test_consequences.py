@@ -29,6 +29,11 @@ def cluster(address: str = "192.0.2.1", plane: str = "kernel") -> MemoryStore:
     return MemoryStore(replace(row, description=description))
 
 
+def enable_ingress(store: MemoryStore) -> None:
+    router = with_value(spec("ingress_router"), "task.run.container.network_mode", "host")
+    store.deploy(replace(router, labels=((ROUTER, "1"),)), name="ingress")
+
+
 def notes(store: MemoryStore, new: ServiceSpec, old: ServiceSpec | None = None) -> str:
     store.deploy(new, name="shop")
     return "\n".join(list_consequences(store.tables, {new.name: old}))
@@ -72,9 +77,15 @@ def test_harmless_settings_cause_nothing(lines: list[str]) -> None:
 def test_routes_cause_a_warning_until_ingress_is_enabled() -> None:
     store, new = cluster(), read("x-http: a.example.org")
     assert "because ingress is not enabled" in notes(store, new, new)
-    router = with_value(spec("ingress_router"), "task.run.container.network_mode", "host")
-    store.deploy(replace(router, labels=((ROUTER, "1"),)), name="ingress")
+    enable_ingress(store)
     assert notes(store, new, new) == ""
+
+
+def test_ignored_traefik_labels_cause_a_warning_once_ingress_is_enabled() -> None:
+    store, new = cluster(), read("labels: ['traefik.http.routers.a.tls.options=mtls@file']")
+    assert notes(store, new, new) == ""
+    enable_ingress(store)
+    assert "shop_a: its Traefik labels are ignored because tls.options" in notes(store, new, new)
 
 
 def test_traefik_labels_cause_a_warning_unless_a_proxy_may_read_them() -> None:
