@@ -34,6 +34,7 @@ from skep.domain.rows.nodes import (
     RELEASE_ATTRIBUTE,
     NodeDescription,
 )
+from skep.domain.rows.objects import Volume
 from skep.errors import CallError
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.operations.backups.adapters import backend
@@ -233,9 +234,12 @@ class Machines:
         return directory.generations
 
     def _fill(self, worker: Worker, volume: str, generation: int) -> None:
-        """Put other data in place. If all copies were lost, it stands in for the earlier writes."""
+        """Put other data in place. If the volume was lost, it stands in for the earlier writes."""
         generations = self._replace(worker, volume)
-        if volume in self.homes and not self.list_current_copies(volume):
+        # The machine of a removed node still has its copy.
+        rows = lifecycle.read_tables(self._cluster).all(Volume)
+        is_reported = any(row.name == volume and row.lost for row in rows)
+        if volume in self.homes and (is_reported or not self.list_current_copies(volume)):
             generations |= self.homes[volume].generations
         generations.add(generation)
 
