@@ -8,18 +8,22 @@ services, and the whole cluster must converge.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 
 import pytest
 
-from skep.client import connect
+from skep.client import ClientError, connect
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.nodes import Availability
+from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.objects import Volume
 from tests.sim.cluster import groups
 from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
 from tests.sim.cluster.database_stacks import STOP_AFTER_S
+from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.operator_data import DataOperator
+from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Violation, World
 from tests.sim.mixed.features import track_features
 from tests.sim.mixed.stage import Stage
@@ -36,6 +40,7 @@ STORM_S = 60.0
 SHARES = (0.35, 0.6, 0.8, 1.0)
 MIN_WORKLOADS = 3
 FAULT_FREE_PROBABILITY = 0.15
+MACHINE_LOSS_PROBABILITY = 0.3
 # Longer than the storm and the recovery from it, so that every request has a definite outcome.
 CALL_DEADLINE_S = 180.0
 # Every wait of a workload has a shorter limit, so this only detects a hung client.
@@ -85,9 +90,11 @@ async def _direct(stage: Stage, *, has_faults: bool) -> None:
     if has_faults:
         nemesis = make_nemesis(cluster)
         storms.schedule_daemon_faults(cluster, nemesis)
+        losing = asyncio.ensure_future(_lose_machine(stage, nemesis))
         await nemesis.run(STORM_S)
         nemesis.heal()
         calm_workers(cluster)
+        await losing
 
     await stage.pause()
     world.trace.note("mix", "repair")
@@ -95,6 +102,31 @@ async def _direct(stage: Stage, *, has_faults: bool) -> None:
     await _repair(stage)
     world.trace.note("mix", "verify")
     await stage.pause()
+
+
+async def _lose_machine(stage: Stage, nemesis: Nemesis) -> None:
+    """In some storms, isolate a machine that has volumes until its node has been removed.
+
+    The nemesis's outages are too short for that. The machine returns afterward.
+    """
+    cluster, world, rng = stage.cluster, stage.world, stage.world.rng("machine loss")
+    if rng.random() >= MACHINE_LOSS_PROBABILITY:
+        return
+    await asyncio.sleep(rng.uniform(0.1, 0.4) * STORM_S)
+    homes = {at.node_id for row in read_tables(cluster).all(Volume) for at in row.locations}
+    if not homes:
+        return
+    machine = rng.choice(sorted(homes))
+    nemesis.note("machine_loss", machine)
+    while world.now() < stage.until and (node := read_tables(cluster).get(Node, machine)):
+        # The end of another fault may have restored the links.
+        cluster.isolate(machine)
+        await asyncio.sleep(min(1.0, stage.until - world.now()))
+        if node.state is NodeState.DOWN and world.now() < stage.until:
+            # This is rejected until the node's exclusive tasks are known to have stopped.
+            with contextlib.suppress(ClientError):
+                await stage.client.nodes.remove(machine, force=True)
+    world.network.heal_all()
 
 
 async def _repair(stage: Stage) -> None:
