@@ -79,7 +79,7 @@ secrets: {s: {file: s}}
     for name, content in (files | {f"app/{name}": name for name in "abc"}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
-    stack = prepare(cluster, Application("edits", path="app/compose.yaml"), tmp_path)
+    stack = prepare(cluster, Application("trial", path="app/compose.yaml"), tmp_path)
     assert len(stack.read_shipped()) == 7
     standins.install(cluster, [stack])
     outcome = run_trial(cluster, stack)

@@ -112,11 +112,11 @@ def test_edit_after_a_move_and_on_a_node_that_writes_at_shutdown(cluster: Cluste
     command = "trap 'cp /conf/exit /conf/a; exit' TERM; sleep 1000 & wait"
     service = f'image: {BUSYBOX}, command: [sh, -c, "{command}"], volumes: [./conf:/conf]'
     stack = f"services: {{app: {{{service}, deploy: {{update_config: {{monitor: 1s}}}}}}}}"
-    project = cluster.project("moved", {"compose.yaml": stack, "conf/a": "a1\n"})
+    project = cluster.project("carried", {"compose.yaml": stack, "conf/a": "a1\n"})
     track(project)
     project.skep("deploy")
-    (task,) = project.rows("service", "ps", "moved_app")
-    (volume,) = (row["name"] for row in project.rows("volume", "ls") if "moved_" in row["name"])
+    (task,) = project.rows("service", "ps", "carried_app")
+    (volume,) = (row["name"] for row in project.rows("volume", "ls") if "carried_" in row["name"])
     project.skep("volume", "move", volume, "n2" if task["node"] != "n2" else "n3")
     project.write({"conf/a": "a2\n"})
     project.skep("deploy")
@@ -136,7 +136,7 @@ def test_edit_after_a_move_and_on_a_node_that_writes_at_shutdown(cluster: Cluste
         DEADLINE_S,
         "the service runs with its own file",
     )
-    project.skep("stack", "rm", "--volumes", "--force", "moved")
+    project.skep("stack", "rm", "--volumes", "--force", "carried")
 
 
 def test_running_program_is_replaced_and_a_first_file_is_rolled_back(cluster: Cluster) -> None:

@@ -6,6 +6,8 @@ import shutil
 
 from tests.compose.cluster import Cluster
 from tests.support.dockerd import BUSYBOX
+from tests.support.local_cluster import eventually
+from tests.support.servers import DEADLINE_S
 
 
 def service(name: str, script: str, *volumes: str, extra: str = "") -> str:
@@ -75,9 +77,10 @@ def test_services_that_share_a_volume_stay_together_through_a_drain(cluster: Clu
     assert count == 3
     project.skep("node", "update", "--availability", "drain", home)
     try:
-        assert find_containers() == {home: 3}
+        eventually(lambda: not find_containers(), DEADLINE_S, "the tasks have stopped")
     finally:
         project.skep("node", "update", "--availability", "active", home)
+    eventually(lambda: find_containers() == {home: 3}, DEADLINE_S, "the tasks have returned")
     project.skep("stack", "rm", "hpv")
 
 

@@ -131,9 +131,9 @@ def test_steps_in_the_error_keep_a_volume_from_compose(cluster: Cluster) -> None
     cluster.add_user("mover", "--role", "deployer", "--stack", "moved")
     for volume, flags in (("", ()), (kept, ()), ("", ("--context", "mover"))):
         write_stack(project, MEMBERS, THREE, volume=volume)
-        assert "volume moved_data on n3" in project.skep(
-            "deploy", "-p", "moved", *flags, codes=REFUSED
-        )
+        output = project.skep("deploy", "-p", "moved", *flags, codes=REFUSED)
+        where = "" if flags else " on node n3"  # Only admins learn where other data is.
+        assert f"volume moved_data has data{where}, which Skep did not create" in output
     write_stack(project, "deploy: {placement: {constraints: [node.hostname == n3]}}")
     project.skep("deploy", "-p", "moved")
     for keys in ((), (THREE,)):
