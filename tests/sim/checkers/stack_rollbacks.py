@@ -109,6 +109,8 @@ class StackRollbackChecker:
             is_undone = update.revision in row.undoes or not _list_other_deploys(row, tables)
             if not is_undone or update.name in _list_kept(row, tables):
                 continue
+            if not update.revision:
+                continue  # The deploy only scaled it, so `before` may predate a retained release.
             if update.before in row.undoes:
                 continue  # The deploy that introduced that spec is undone too.
             if _undoes_rollback(row, tables):
