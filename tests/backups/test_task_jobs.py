@@ -140,7 +140,12 @@ def test_foreign_mounts(docker: Dockerd, tmp_path: Path) -> None:
                 ForeignMount(volume=name, directory=f"{docker.data}/volumes/{name}/_data")
                 for name in ("aa", "bb")
             )
-            list_mounts = harness.engine.volumes.list_foreign_mounts
+
+            async def list_mounts(volumes: tuple[str, ...]) -> list[ForeignMount]:
+                """Omit the containers of other engines on this machine, which are foreign too."""
+                mounts = await harness.engine.volumes.list_foreign_mounts(volumes)
+                return [mount for mount in mounts if mount.directory.startswith(f"{docker.data}/")]
+
             assert set(await list_mounts(())) == {writer, replace(reader, is_writable=False)}
             assert await list_mounts(("aa", "missing")) == [writer]
 
