@@ -21,6 +21,8 @@ def test_case(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
         pytest.skip("other tests cover hooks in containers")
     if ENGINE == DOCKER and name == "g05":
         pytest.skip("a replacement container does not have the file that makes it healthy")
+    if ENGINE != DOCKER and "network_mode" in files["compose.yaml"]:
+        pytest.skip("processes cannot share namespaces; rollouts/order-docker runs this case")
     deployer = Processes(cluster, files, tmp_path)
     # The deadline is set under `deploy`, and a service with that key is never a one-shot service.
     deployer.shortens_deadlines = name != "g64b"
