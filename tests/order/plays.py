@@ -436,7 +436,8 @@ def shared_network_namespace(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     assert deployer.events() == ["db.1 starts", "app.1 starts"]
     assert deployer.deploy(V="2") == Exit.OK
-    stops = "app.1 ends 143", "db.1 gets its stop signal"
+    # The managers stop both at once, and the node delays the owner's signal.
+    stops = "app.1 ends 143", "db.1 ends 143"
     assert is_in_order(deployer.events(), *stops, "db.1 starts", "app.1 starts")
 
 
