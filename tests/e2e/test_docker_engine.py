@@ -914,6 +914,9 @@ def test_health_check_runs_inside_container(tmp_path: Path, docker: Dockerd) -> 
 def test_router_binds_a_privileged_port_with_one_capability(
     tmp_path: Path, docker: Dockerd, runtime: str, uid: int
 ) -> None:
+    if runtime and podman.IS_ENABLED:
+        pytest.skip("Podman does not support `runtime`")
+
     async def body(bench: Bench) -> None:
         container = ContainerSpec(network_mode="host", runtime=runtime)
         task = assignment("t1", "httpd", "-f", "-p", "127.0.0.78:81", container=container)

@@ -144,7 +144,9 @@ def test_copied_files_stay_inside_container(tmp_path: Path, docker: Dockerd) -> 
             assert await copy_in(bench, path, archive((f"f{number}", "", b"hello"))) == 0
         tricky = archive(("c", str(outside), b""), ("c/f3", "", b"hello"))
         await copy_in(bench, "/tmp", tricky)
-        assert await copy_in(bench, "/nope", archive(("f", "", b"hello"))) == 404
+        # Podman creates the directory (findings/podman-archive-destination.sh).
+        status = await copy_in(bench, "/nope", archive(("f", "", b"hello")))
+        assert status == (0 if docker.kind.is_podman else 404)
         listing = await collect_output(
             await bench.engine.exec(T1, ExecSpec(argv=("ls", str(outside))))
         )

@@ -45,9 +45,11 @@ class HostResources:
         volumes = self._docker.get("/volumes")["Volumes"] or ()
         resources.update(f"volume {item['Name']}" for item in volumes)
         # Docker 28 may leave a container's root file system mounted if it is killed at the wrong
-        # time.
+        # time. Podman mounts and unmounts its storage directory as needed.
         docker_mounts = (
-            item for item in mounts((str(self._docker.directory),)) if "/overlay2/" not in item
+            item
+            for item in mounts((str(self._docker.directory),))
+            if "/overlay2/" not in item and not item.endswith("/overlay")
         )
         resources.update(f"mount {target}" for target in docker_mounts)
         for node in self._ids:

@@ -328,6 +328,7 @@ def test_driver_without_local_logs_is_rejected(engine: Dockerd) -> None:
     run_with_harness(engine, body)
 
 
+@pytest.mark.skipif(podman.IS_ENABLED, reason="Podman accepts an invalid `env-regex`")
 def test_error_does_not_quote_a_logging_option(engine: Dockerd) -> None:
     async def body(harness: Harness) -> None:
         container = harness.create("true", options={"env-regex": "(canary"})
