@@ -306,7 +306,7 @@ class IdentityService:
         token = JoinToken(root=certificates.digest(authority.certificate), secret=key.secret)
         return GetJoinTokenResponse(
             token=token.text,
-            managers=self.leader.managers,
+            managers=self.leader.list_managers(),
             expires_at_ns=_expires_at_ns(key) if key.lifetime_s else None,
             mesh_mtu=read_mesh_mtu(self.store.tables),
         )

@@ -147,7 +147,7 @@ class Reads:
             term=self._leader.term,
             version=self._version,
             release=self._release,
-            managers=self._leader.managers,
+            managers=self._leader.list_managers(),
             is_paused=is_cluster_paused(self._tables),
         )
 

@@ -75,6 +75,13 @@ class LeaderClient:
         self._pool = ChannelPool(env)
         self._pipelined = Pipelined(env.transport, env.clock, env.tasks)
 
+    def list_managers(self) -> tuple[str, ...]:
+        """Return the managers' control API addresses, starting with the leader's.
+
+        Whoever needs a single address takes the first, because any other manager may be down.
+        """
+        return tuple(sorted(self.managers, key=lambda address: address != self.address))
+
     def awaits_nodes(self) -> bool:
         """Return whether this leader has yet to learn if any node is ahead of it."""
         return self.dispatcher is None or self.dispatcher.census.awaits_nodes()

@@ -206,8 +206,8 @@ class TimeSeriesService:
 
         The others may have reports from a previous leader.
         """
-        for address in dict.fromkeys((self._leader.address, *self._leader.managers)):
-            if address is None or address == self._address:
+        for address in self._leader.list_managers():
+            if address == self._address:
                 continue
             try:
                 while await self._fetch_reports(address):

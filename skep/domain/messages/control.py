@@ -80,7 +80,7 @@ class GetClusterResponse(Struct, frozen=True, kw_only=True):
     """The last commit that the response reflects."""
     release: str = ""
     managers: tuple[str, ...] = ()
-    """Control addresses of all managers."""
+    """Control addresses of all managers, starting with the leader's."""
     is_paused: bool = False
     """Whether schedules and notifications are paused because the cluster was restored."""
 

@@ -153,7 +153,7 @@ class GetJoinTokenRequest(Struct, frozen=True, kw_only=True):
 
 
 class GetJoinTokenResponse(Struct, frozen=True, kw_only=True):
-    """A join token and the control addresses of the managers."""
+    """A join token and the control addresses of the managers, starting with the leader's."""
 
     token: str
     managers: tuple[str, ...]
