@@ -322,7 +322,8 @@ class Reads:
         # Front ends make this call in every cluster, and most clusters follow nothing.
         from skep.manager.workloads.stacks.core.following.views import iterate_views
 
-        views = iterate_views(self._tables, [row.id for row in sources], self._store.wall_ns)
+        names, elected_at_ns = [row.id for row in sources], self._leader.elected_at_ns
+        views = iterate_views(self._tables, names, self._store.wall_ns, elected_at_ns)
         return ListGitSourcesResponse(views=tuple([v async for v in with_pauses(self._env, views)]))
 
     # -------------------------------------------------------------------------- resources

@@ -42,6 +42,7 @@ class LeaderClient:
 
     Attributes:
         dispatcher: The dispatcher, or None if this manager is not the leader.
+        elected_at_ns: The wall time at which this manager learned of the latest leader.
         links: The transport between managers.
         node_links: Creates a transport to the agents' peer ports.
         addresses_by_id: Each manager's control API address, by its node ID.
@@ -53,6 +54,7 @@ class LeaderClient:
     ) -> None:
         self.is_leader = is_leader
         self.term = 0
+        self.elected_at_ns = 0
         self.node_id: NodeId | None = None
         self.address: str | None = None
         self.managers: tuple[str, ...] = ()

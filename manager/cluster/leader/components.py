@@ -143,6 +143,8 @@ class LeaderComponents(Actor[Leadership]):
 
     def leadership_changed(self, leadership: Leadership) -> None:
         """Handle a change in the Raft term, the leader, or this manager's readiness to lead."""
+        if leadership.leader not in (None, self._leadership.leader):
+            self.client.elected_at_ns = self._store.wall_ns
         self._leadership = leadership
         if self._first_led_term is None and leadership.leader is not None:
             self._first_led_term = leadership.term

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.git import AttemptState, GitSource, GitState, GitStatus
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -31,12 +32,20 @@ _FAILURES = {
 }
 
 
-def evaluate_source(view: View, source: GitSource, now_ns: int) -> GitStatus:
-    """Return the status of a source, whether or not its stack exists. `now_ns` is the wall time."""
+def evaluate_source(
+    view: View, source: GitSource, now_ns: int, elected_at_ns: int = 0
+) -> GitStatus:
+    """Return the status of a source, whether or not its stack exists.
+
+    `now_ns` is the wall time, and `elected_at_ns` is when the current leader was elected.
+    """
     outcome, release = find_outcome(view, source), source.release
+    # Resuming a cluster is a write to these settings.
+    settings = view.get(BackupSettings, SETTINGS_ID)
+    since_ns = max(elected_at_ns, 0 if settings is None else settings.updated_at_ns)
     status = (
         find_pause(source, is_awaiting_resume=is_awaiting_resume(view))
-        or find_poll_problem(view, source, now_ns)
+        or find_poll_problem(view, source, now_ns, since_ns)
         or find_commit_problem(source)
         or _evaluate_release(source, outcome)
     )
@@ -61,13 +70,22 @@ def find_pause(source: GitSource, *, is_awaiting_resume: bool) -> GitStatus | No
     return None
 
 
-def find_poll_problem(view: View, source: GitSource, now_ns: int) -> GitStatus | None:
-    """Return the status of a source if its reference may have changed unnoticed."""
+def find_poll_problem(
+    view: View, source: GitSource, now_ns: int, since_ns: int = 0
+) -> GitStatus | None:
+    """Return the status of a source if its reference may have changed unnoticed.
+
+    The time before `since_ns`, in which the leader could not poll, does not make a poll overdue.
+    """
     if error := find_owner_problem(view, source) or source.poll_error:
         return GitStatus(state=GitState.POLL_FAILED, message=error)
     is_requested = source.attempt is None or source.attempt.generation != source.generation
-    if is_overdue(source.updated_at_ns if is_requested else source.polled_at_ns, now_ns):
-        message = "the leader is not polling the repository; see 'skep cluster status'"
+    last_at_ns = source.updated_at_ns if is_requested else source.polled_at_ns
+    if is_overdue(max(last_at_ns or 0, since_ns), now_ns):
+        message = (
+            "the leader is not polling the repository; check its log, or retry: "
+            f"{follow_command(source)}"
+        )
         return GitStatus(state=GitState.POLL_OVERDUE, message=message)
     return None
 

@@ -16,12 +16,14 @@ from skep.manager.workloads.stacks.core.following.status import (
 )
 
 
-def iterate_views(view: View, names: Iterable[str], now_ns: int) -> Iterator[GitView]:
+def iterate_views(
+    view: View, names: Iterable[str], now_ns: int, elected_at_ns: int = 0
+) -> Iterator[GitView]:
     """Yield the view of each stack that still has a source. `view` may change between items."""
     for name in names:
         if (source := view.get(GitSource, name)) is None:
             continue
-        status = evaluate_source(view, source.with_quoted_error(), now_ns)
+        status = evaluate_source(view, source.with_quoted_error(), now_ns, elected_at_ns)
         # A pause or a failed poll must not hide a rejected commit.
         problem = find_commit_problem(source)
         hidden = "" if problem is None or problem.state is status.state else problem.message

@@ -9,7 +9,9 @@ import pytest
 from skep.domain.base import SECOND_NS, ClusterId, replace
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.git import GitSource, GitState, StackKeys
+from skep.domain.rows.positions import NewerState, StatePosition
 from skep.manager.controllers.git.core.repositories import CommitStack
+from skep.manager.controllers.git.core.schedule import Due, Schedule
 from skep.manager.controllers.notifications.adapters import sender
 from skep.manager.controllers.notifications.core import git as conditions
 from skep.manager.database.store.core.restore import build_restored_database
@@ -94,6 +96,47 @@ def test_restored_cluster_waits_until_it_is_resumed(shop: Following) -> None:
     assert shop.version == "v1"
     assert shop.shell.skep("cluster resume") == 0
     shop.cluster.wait_until(lambda: shop.version == "v2", 3)
+
+
+def expect_overdue_only_later(shop: Following) -> None:
+    """Check that a leader whose polls do not finish is reported, but not at once."""
+    shop.shell.skep("stack ls --no-trunc")
+    assert "shop" in shop.shell.out
+    assert "Poll overdue" not in shop.shell.out
+    shop.cluster.advance(310.0)
+    shop.shell.skep("stack ls --no-trunc")
+    assert "Poll overdue" in shop.shell.out
+
+
+def stop_polling(shop: Following, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Schedule, "select", lambda *_: Due([], []))
+    shop.cluster.advance(330.0)
+
+
+@pytest.mark.parametrize("is_reverted", [False, True], ids=["restored", "reverted"])
+def test_polls_are_not_overdue_directly_after_a_resume(
+    shop: Following, monkeypatch: pytest.MonkeyPatch, is_reverted: bool
+) -> None:
+    shop.start()
+    if not is_reverted:
+        shop.cluster.put(replace(BackupSettings(id=SETTINGS_ID), is_paused=True))
+    stop_polling(shop, monkeypatch)
+    if is_reverted:
+        shop.cluster.freeze()
+        shop.cluster.put(shop.cluster.node("w3"), newer_state=NewerState(position=StatePosition()))
+    assert shop.status.state is GitState.AWAITING_RESUME
+    assert shop.shell.skep("cluster resume --force") == 0
+    expect_overdue_only_later(shop)
+
+
+def test_polls_are_not_overdue_directly_after_a_leader_change(
+    shop: Following, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.cluster.start(managers=3)
+    shop.start()
+    stop_polling(shop, monkeypatch)
+    shop.cluster.kill_node("m1")
+    expect_overdue_only_later(shop)
 
 
 def test_notifications(shop: Following, monkeypatch: pytest.MonkeyPatch) -> None:
