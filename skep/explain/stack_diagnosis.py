@@ -10,6 +10,7 @@ from skep.domain.messages.control import StackView
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.stackstatus import is_automatic_rollback, is_settled
+from skep.explain import failing_requests
 from skep.explain.advice import Advice, as_advice, command, join, logs_command
 from skep.explain.releases import describe_watch, watch_findings
 from skep.explain.services import Diagnosis, Finding, Observation, lines, render_findings
@@ -88,7 +89,8 @@ def explain(
     ]
     summary = f"revision {stack.revision}, {_counts(view)}"
     if failing := describe_failing_requests(view):
-        summary += f", but {failing}"
+        is_current = failing_requests.is_failing(*(item.service for item in view.services))
+        summary += f", but {failing}" if is_current else f"; {failing}"
     if view.waiting and view.causes:
         summary += f"; blocked by {' and '.join(view.causes)}"
     if watching := describe_watch(stack, now_ns):

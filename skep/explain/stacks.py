@@ -19,8 +19,7 @@ from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
 from skep.domain.tasktext import Text, join_text
-from skep.explain import state
-from skep.explain.failing_requests import name_host
+from skep.explain import failing_requests, state
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names
 
@@ -63,14 +62,17 @@ def status_line(view: StackView) -> tuple[str, str]:
     """
     severity, status = _describe_status(view)
     failing = describe_failing_requests(view)
-    return ("bad", f"{status}; {failing}") if failing else (severity, status)
+    if failing_requests.is_failing(*(item.service for item in view.services)):
+        severity = "bad"
+    elif failing and severity == "good":
+        severity = "busy"
+    return severity, f"{status}; {failing}" if failing else status
 
 
 def describe_failing_requests(view: StackView) -> str:
-    """Name the hosts of a stack whose requests are failing, or return "" if there are none."""
+    """Name the hosts of a stack that are failing or recovering, or return "" if there are none."""
     routes = (route for item in view.services for route in item.service.failing_routes)
-    hosts = sorted(set(map(name_host, routes)))
-    return f"requests to {join_names(hosts)} are failing" if hosts else ""
+    return failing_requests.summarize_hosts(routes)
 
 
 def _describe_status(view: StackView) -> tuple[str, str]:

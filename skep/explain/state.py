@@ -104,11 +104,12 @@ def describe_service(view: ServiceView) -> Description:
     warnings = tuple(
         filter(None, (*view.path_problems[:1], describe_unused_ports(view), describe_repeats(view)))
     )
-    if (warnings or ProblemCode.ENGINE_UNAVAILABLE in codes) and severity == "good":
+    has_warning = warnings or view.service.failing_routes or ProblemCode.ENGINE_UNAVAILABLE in codes
+    if has_warning and severity == "good":
         severity = "busy"
     reasons += (*warnings, *list_cache_warnings(view.cached_images)[:1])
     reasons += tuple(filter(None, [failing_requests.summarize(view.service)]))
-    is_bad = is_failing(view) or view.service.failing_routes
+    is_bad = is_failing(view) or failing_requests.is_failing(view.service)
     return Description("bad" if is_bad else severity, title, "; ".join(reasons))
 
 

@@ -115,7 +115,7 @@ def list_failing_routes(view: StackView, since_ns: int) -> list[str]:
         )
         for item in view.services
         for route in item.service.failing_routes
-        if route.since_ns >= since_ns
+        if route.since_ns >= since_ns and not route.is_recovering
     ]
 
 

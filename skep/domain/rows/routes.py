@@ -25,10 +25,17 @@ class FailingRoute(Struct, frozen=True, kw_only=True):
     host: str
     """The hostname, or "*" for a route that matches all hosts."""
     percent: int
-    """The share of failed requests. It is updated only when it changes substantially."""
+    """The share of failed requests, or 0 while the latest requests succeed but are too few to
+    confirm a recovery. It is updated only when it changes substantially.
+    """
     since_ns: int
     release: SuspectRelease | None = None
     unavailable: tuple[str, ...] = ()
     """The services that have no running task: the route's service, or its dependencies."""
     is_rejecting: bool = False
     """Whether the failures are 4xx responses, which have replaced all successes since a release."""
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether the latest requests have succeeded, so that the failures may be over."""
+        return self.percent == 0

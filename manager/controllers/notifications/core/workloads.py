@@ -180,6 +180,8 @@ class Workloads:
         if not service.failing_routes:
             title = f"Requests to service {service.name} are no longer failing"
             return Condition(key, State.HEALTHY, title, delay_s=REQUESTS_DELAY_S)
+        if not failing_requests.is_failing(service):
+            return Condition(key, State.UNKNOWN)  # The recovery is not confirmed yet.
         if health is not State.HEALTHY:
             return Condition(key, State.UNKNOWN)  # The service's own condition reports it.
         if self._is_failure_expected(service, stack):

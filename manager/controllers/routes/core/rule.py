@@ -21,6 +21,8 @@ MAX_WINDOW_S = 300
 ONSET_FRACTION = 0.25
 # A route whose requests are all rejected has broken only if it has served this many before.
 MIN_SERVED = 20
+# Failures have stopped if the successes that follow them would otherwise be less likely than this.
+CHANCE_LIMIT = 0.05
 
 
 class Step(NamedTuple):
@@ -38,6 +40,8 @@ class Failure(NamedTuple):
 
     ratio: float
     since_s: int
+    has_stopped: bool = False
+    """Whether successes have followed, although too few for a recovery."""
 
 
 def build_steps(
@@ -66,7 +70,13 @@ def judge(steps: Sequence[Step], *, was_failing: bool) -> Failure | None:
     if not (was_failing or _is_failing(window)):
         return None
     since_s = _find_onset(steps, _get_ratio(recent) * ONSET_FRACTION)
-    return Failure(_get_ratio([step for step in window if step.at_s >= since_s]), since_s)
+    ratio = _get_ratio([step for step in window if step.at_s >= since_s])
+    return Failure(ratio, since_s, _has_stopped([step for step in steps if step.at_s >= since_s]))
+
+
+def is_idle(steps: Sequence[Step]) -> bool:
+    """Return whether a route has had no recent request by which to judge it."""
+    return not any(step.requests for step in _select_window(steps, RECOVERY_WINDOW))
 
 
 def judge_rejections(steps: Sequence[Step], *, was_failing: bool) -> Failure | None:
@@ -88,6 +98,13 @@ def _is_failing(window: Sequence[Step]) -> bool:
         and len(bad) * STEP_S >= MIN_DURATION_S
         and bad[-1].at_s - bad[0].at_s >= MIN_DURATION_S
     )
+
+
+def _has_stopped(steps: Sequence[Step]) -> bool:
+    end = max((count for count, step in enumerate(steps, 1) if step.failures), default=0)
+    successes = round(sum(step.requests - step.rejections for step in steps[end:]))
+    ratio = _get_ratio(_select_window(steps[:end], FAILING_WINDOW))
+    return (1 - ratio) ** successes < CHANCE_LIMIT
 
 
 def _find_onset(steps: Sequence[Step], ratio: float) -> int:

@@ -62,6 +62,8 @@ def _is_served(service: Service, host: str) -> bool:
 def _judge(
     view: View, service: Service, host: str, steps: Sequence[Step], old: FailingRoute | None
 ) -> FailingRoute | None:
+    if old is not None and rule.is_idle(steps):
+        return _refresh_causes(view, service, old)
     was_rejecting = old is not None and old.is_rejecting
     if failure := rule.judge(steps, was_failing=old is not None and not was_rejecting):
         return _build_route(view, service, host, failure, None if was_rejecting else old)
@@ -79,18 +81,20 @@ def _judge(
 def _build_route(
     view: View, service: Service, host: str, failure: Failure, old: FailingRoute | None
 ) -> FailingRoute:
-    percent, since_ns = max(round(failure.ratio * 100), 1), failure.since_s * SECOND_NS
-    unavailable = causes.list_unavailable(view, service)
+    percent = 0 if failure.has_stopped else max(round(failure.ratio * 100), 1)
+    since_ns = failure.since_s * SECOND_NS
     # A release can make a route much worse that was failing already.
-    if old is None or (percent >= 2 * old.percent and since_ns > old.since_ns):
+    if old is None or (percent >= 2 * old.percent > 0 and since_ns > old.since_ns):
         # A sample is taken up to one step after the time that it is stored under.
         release = causes.find_release(view, service, since_ns + STEP_S * SECOND_NS)
-        return FailingRoute(
-            host=host, percent=percent, since_ns=since_ns, release=release, unavailable=unavailable
-        )
-    return replace(
-        old,
-        percent=percent if abs(percent - old.percent) >= REFRESH_PERCENT else old.percent,
-        release=old.release if old.release and causes.is_deployed(view, old.release) else None,
-        unavailable=unavailable,
-    )
+        route = FailingRoute(host=host, percent=percent, since_ns=since_ns, release=release)
+    elif failure.has_stopped != old.is_recovering or abs(percent - old.percent) >= REFRESH_PERCENT:
+        route = replace(old, percent=percent)
+    else:
+        route = old
+    return _refresh_causes(view, service, route)
+
+
+def _refresh_causes(view: View, service: Service, route: FailingRoute) -> FailingRoute:
+    release = route.release if route.release and causes.is_deployed(view, route.release) else None
+    return replace(route, release=release, unavailable=causes.list_unavailable(view, service))

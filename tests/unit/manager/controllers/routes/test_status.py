@@ -9,8 +9,11 @@ import pytest
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import STEP_S
 from skep.domain.rows.routes import FailingRoute
+from skep.manager.controllers.notifications.adapters import sender
+from skep.manager.controllers.notifications.core import workloads
 from skep.manager.controllers.routes.core import rule
 from skep.manager.controllers.routes.core.status import update_routes
+from tests.support.inbox import URL, Inbox
 from tests.support.inprocess.shell import Shell
 
 STACK = """\
@@ -152,3 +155,67 @@ def test_unknown_hosts_are_ignored_and_silence_is_not_a_recovery_at_first(shop: 
     assert report(shop, [1.0] * 6)
     assert report(shop, [])
     assert not report(shop, [], is_warm=True)
+
+
+def report_quiet(shell: Shell, history: str) -> tuple[FailingRoute, ...]:
+    """Report one step for each character: a failure (F), a success (S), or no request (.)."""
+    first_at_s = shell.cluster.wall_ns() // SECOND_NS - (len(history) - 1) * STEP_S
+    steps = [
+        rule.Step(first_at_s + index * STEP_S, float(code != "."), float(code == "F"))
+        for index, code in enumerate(history)
+    ]
+    service_id = shell.cluster.service("shop_web").id
+    shell.cluster.write(
+        lambda tx: update_routes(tx, service_id, {"shop.test": steps}, is_warm=True)
+    )
+    return shell.cluster.service("shop_web").failing_routes
+
+
+@pytest.mark.parametrize("outage", ["FFFFFF", "FFFSFFF"])
+def test_quiet_route_is_not_called_failing_after_its_requests_succeed(
+    shop: Shell, outage: str
+) -> None:
+    assert report_quiet(shop, outage)
+    assert report_quiet(shop, f"{outage}....SSS..")
+    for line in ("why -p shop", "why shop_web", "service ls --no-trunc", "stack ls --no-trunc"):
+        shop.skep(line)
+        assert "failing" not in shop.out
+        assert "check the logs" not in shop.out
+        assert "the latest requests to shop.test succeeded" in shop.out
+    assert shop.skep("deploy -c", shop.file(STACK.replace("VERSION", "v1"))) == 0
+    assert "failing" not in shop.err
+    report_quiet(shop, f"{outage}....SSS..F")
+    shop.skep("why -p shop")
+    assert "requests are failing" in shop.out
+
+
+def test_successes_between_intermittent_failures_are_not_a_recovery(shop: Shell) -> None:
+    (route,) = report_quiet(shop, "FSSS" * 6)
+    assert route.percent == 25
+
+
+def test_idle_route_recovers_only_after_a_success(shop: Shell) -> None:
+    failing = report_quiet(shop, "FFFFFF")
+    assert report_quiet(shop, "FFFFFF" + "." * 70) == failing != ()
+    assert not report_quiet(shop, "FFFFFF" + "." * 70 + "S")
+
+
+def test_unconfirmed_recovery_sends_no_notification(
+    shop: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    inbox = Inbox()
+    monkeypatch.setattr(sender, "send", inbox.send)
+    monkeypatch.setattr(workloads, "REQUESTS_DELAY_S", 10.0)
+    assert shop.skep(f"notify add {URL}") == 0
+    inbox.messages.clear()
+
+    def list_titles(history: str) -> list[str]:
+        report_quiet(shop, history)
+        shop.cluster.advance(40.0)
+        return inbox.titles()
+
+    assert list_titles("FFFFFFSSS") == []
+    alarm = ["Service shop_web: 70% of requests to shop.test are failing"]
+    for history in ("FFFFFFSSSF", "FFFFFFSSSFSSS", "FFFFFFSSSFSSSF"):
+        assert list_titles(history) == alarm
+    assert list_titles("F" + "S" * 20)[1:] == ["Requests to service shop_web are no longer failing"]
