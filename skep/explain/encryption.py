@@ -1,4 +1,4 @@
-"""Explains why a node cannot run the tasks of encrypted networks."""
+"""Explains how to encrypt a network, and why a node cannot run the tasks of such networks."""
 
 from __future__ import annotations
 
@@ -17,6 +17,15 @@ from skep.explain.text import printable
 
 # The reason is reported by a worker.
 REASON_LIMIT = 400
+
+
+def advise_replacement(network: Network, *, encrypt: bool) -> str:
+    """Return the stack file change that replaces a stack's network, which cannot be modified."""
+    if encrypt:
+        keys = f"'name: {network.name}_encrypted' and 'driver_opts: {{encrypted: \"\"}}'"
+    else:
+        keys = "a new 'name'"
+    return f"to replace {network.name}, set {keys} on it under 'networks' in the stack file"
 
 
 def describe_missing_encryption(nodes: Iterable[Node]) -> str:

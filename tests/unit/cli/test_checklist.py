@@ -31,6 +31,7 @@ from skep.domain.rows.backups import (
     BackupSettings,
     RepositoryLocation,
 )
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
 from skep.domain.rows.objects import Cluster, Volume
 from skep.domain.rows.users import User
@@ -225,6 +226,40 @@ def test_networks_in_use_must_be_encrypted_unless_there_is_a_mesh(shell: Shell) 
     shell.cluster.put(encrypted, spec=network.spec)
     shell.cluster.put(shell.cluster.all(Cluster)[0], mesh_mtu=1380)
     assert check(shell, "encryption").startswith("passed: the mesh")
+
+
+def test_remedy_encrypts_the_network_of_a_stack(shell: Shell) -> None:
+    shell.cluster.start()
+    for name in ("w1", "w2", "w3"):
+        attributes = dict(shell.cluster.node(name).description.attributes)
+        attributes[ENCRYPTION_ATTRIBUTE] = "wireguard"
+        describe_node(shell, name, attributes=tuple(sorted(attributes.items())))
+    text = "services: {web: {command: web, networks: [back]}}\nnetworks: {back: {%s}}"
+    deploy(shell, text % "")
+    item = read_items(shell)["encryption"]
+    advice = item["message"].partition("; ")[2]
+    name, option = re.findall(r"'(\w+: [^']+)'", advice)
+    assert item["command"] == "skep deploy"
+
+    assert shell.skep(f"stack deploy shop -c {shell.file(text % option)}") != 0
+    assert f"networks cannot be modified; {advice}" in shell.err
+    assert shell.skep(f"stack deploy shop -c {shell.file(text % 'internal: true')}") != 0
+    assert "to replace shop_back, set a new 'name' on it" in shell.err
+
+    deploy(shell, text % f"{name}, {option}")
+    assert shell.cluster.network("shop_back_encrypted").spec.is_encrypted
+    assert check(shell, "encryption").startswith("passed: tasks use no unencrypted network")
+
+
+def test_network_outside_a_stack_is_replaced_with_a_command(shell: Shell) -> None:
+    assert shell.skep("network create back") == 0
+    deploy(
+        shell,
+        "services: {web: {command: web, networks: [back]}}\nnetworks: {back: {external: true}}",
+    )
+    assert check(shell, "encryption").endswith(
+        "move the services of back to a new network (skep network create --opt encrypted NAME)"
+    )
 
 
 def test_https_hosts_need_a_router_and_a_certificate(shell: Shell) -> None:

@@ -19,6 +19,7 @@ from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
 from skep.domain.rows.objects import Cluster, Network, Service, Task, Volume
 from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION
 from skep.domain.spec.routing import routing_of
+from skep.explain.encryption import advise_replacement
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.database.store.core.tables import View
@@ -234,9 +235,14 @@ def _check_encryption(evidence: Evidence) -> Iterator[_Finding]:
     tasks = (task for task in view.all(Task) if not task.is_terminal)
     used = {attachment.network_id for task in tasks for attachment in task.attachments}
     networks = (row for row in view.all(Network) if row.id in used and not row.is_ingress)
-    if names := sorted(row.name for row in networks if not row.spec.is_encrypted):
-        problem = f"tasks use unencrypted networks: {join_names(names)}"
-        yield _failed(problem, "skep network create --opt encrypted NAME")
+    if plain := sorted(
+        (row for row in networks if not row.spec.is_encrypted), key=lambda row: row.name
+    ):
+        problem = f"tasks use unencrypted networks: {join_names([row.name for row in plain])}"
+        if plain[0].stack_id is not None:
+            yield _failed(f"{problem}; {advise_replacement(plain[0], encrypt=True)}", "skep deploy")
+        advice = f"move the services of {plain[0].name} to a new network"
+        yield _failed(f"{problem}; {advice}", "skep network create --opt encrypted NAME")
     yield _passed("tasks use no unencrypted network, except for published ports")
 
 

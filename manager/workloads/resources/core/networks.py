@@ -26,6 +26,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 from skep.errors import CallError, Rejected
+from skep.explain.encryption import advise_replacement
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
@@ -312,10 +313,11 @@ def _check_unchanged(network: Network, desired: NetworkSpec, stack: Stack, field
         if name != "labels" and getattr(network.spec, name) != getattr(desired, name)
     ]
     if differing:
+        encrypt = desired.is_encrypted and not network.spec.is_encrypted
         raise failed_precondition(
             f"{field}: network {network.name!r} already exists with a different "
-            f"{', '.join(differing)}, and networks cannot be modified; disconnect its services "
-            "and remove it first, or choose another name",
+            f"{', '.join(differing)}, and networks cannot be modified; "
+            f"{advise_replacement(network, encrypt=encrypt)}",
             field,
         )
 
