@@ -20,6 +20,7 @@ from skep.domain.messages.attach import router_directory
 from skep.domain.messages.joining import REMOVED, LeaveRequest, LeaveResponse
 from skep.domain.messages.session import MachineClaim
 from skep.errors import DUPLICATE, CallError, Code, ErrorKind, OperationError, Rejected
+from skep.explain.advice import remove_node_command
 from skep.identity.adapters.credentials import Credentials, read_identity_metadata
 from skep.nodesetup import host
 from skep.worker.adapters.fingerprint import read_claim
@@ -97,7 +98,7 @@ def leave(paths: Layout, cleanup: Cleanup) -> None:
         with cleanup.removing("this node's tasks and its record in the cluster"):
             raise OperationError(
                 "its configuration and certificate are unreadable; stop the tasks manually, and "
-                "run 'skep node rm' on a manager"
+                f"run this on a manager: {_format_removal(paths, 'NODE')}"
             )
     if agent and (paths.agent_state / "storage").exists():
         with cleanup.removing("this node's shared storage"):
@@ -172,7 +173,7 @@ def _leave_cluster(paths: Layout, name: str, cleanup: Cleanup, *, may_have_tasks
             if not (isinstance(error, CallError) and DUPLICATE in error.details) and not is_last:
                 cleanup.leftovers.append(
                     f"the cluster's record of this node: {error}; if the cluster still exists, run "
-                    f"this on a manager: skep node rm {name}"
+                    f"this on a manager: {_format_removal(paths, name)}"
                 )
         elif is_rejected:
             raise OperationError(
@@ -183,9 +184,15 @@ def _leave_cluster(paths: Layout, name: str, cleanup: Cleanup, *, may_have_tasks
         else:
             raise OperationError(
                 f"this node's tasks have been stopped, but the cluster is unreachable: {error}; "
-                f"try again, or use --force and then run this on a manager: skep node rm {name}",
+                "try again, or use --force and then run this on a manager: "
+                f"{_format_removal(paths, name)}",
                 ErrorKind.UNREACHABLE,
             ) from None
+
+
+def _format_removal(paths: Layout, name: str) -> str:
+    """Return the commands that remove this node's record from the cluster."""
+    return remove_node_command(name, is_manager=paths.manager_identity.exists()).render()
 
 
 def _read_claim(machine: Layout) -> MachineClaim | None:

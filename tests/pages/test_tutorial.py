@@ -36,6 +36,7 @@ from tests.support.testmachines import (
 SERVERS = ("m1", "m2", "m3")
 NAME = "git.example.org"
 REPOSITORY = "https://github.com/example/infra.git"
+INSTALL = "apt-get install -y --no-install-recommends"
 USER = ("anna", "correct-horse-battery")
 # A machine may be slowed down by the other machines' containers.
 RESPONSE_TIMEOUT_S = 120.0
@@ -64,7 +65,7 @@ def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
         files={"authority.pem": ca_certificate, **credentials},
         names={
             "s3:https://s3.example.org/backups": s3.url(),
-            "apt-get install": "apt-get install -y --no-install-recommends",
+            "apt-get install": INSTALL,
             "server2 server3": "m2 m3",
             "192.0.2.10": ADDRESSES["m1"],
             "letsencrypt": f"{directory} --ca-file authority.pem",
@@ -142,7 +143,8 @@ def test_tutorial_and_disaster_recovery(s3: S3Server, tmp_path: Path) -> None:
     create_repository(site, "scheduled")
     wait_for_scheduled_backups()
 
-    lose_the_database(reader, take_through(recovery, "skep service recover"), site)
+    lost = lose_the_database(reader, take_through(recovery, "skep service recover"), site)
+    replace_manager(take_through(recovery, "skep join SKEP"), lost)
 
     replace_machines(*SERVERS)
     restore_cluster(reader, recovery, key, old_token)
@@ -262,8 +264,8 @@ def wait_for_scheduled_backups() -> None:
     eventually(is_saved, BACKUP_S, "the scheduled backups")
 
 
-def lose_the_database(reader: Reader, steps: list[text.Step], site: Site) -> None:
-    """Destroy the database's machine, and recover its services on the other machines."""
+def lose_the_database(reader: Reader, steps: list[text.Step], site: Site) -> str:
+    """Destroy the database's machine, recover its services elsewhere, and return its name."""
     nodes = locate_services("m1")
     survivors = [name for name in SERVERS if name != nodes["git_db"]]
     subprocess.run((PROGRAM, "off", nodes["git_db"]), check=True, timeout=LOST_S)
@@ -274,6 +276,21 @@ def lose_the_database(reader: Reader, steps: list[text.Step], site: Site) -> Non
         inside(survivors[0], "skep", "service", "recover", "git_web", "--latest", "-y")
     site.wait_until_serving(*survivors)
     check_data(site, survivors[0])
+    return nodes["git_db"]
+
+
+def replace_manager(steps: list[text.Step], lost: str) -> None:
+    """Remove the lost manager, and join a new machine with the same name."""
+    survivor = next(name for name in SERVERS if name != lost)
+    replace_machines(lost)
+    names = {"server1": lost, "192.0.2.11": ADDRESSES[survivor], "apt-get install": INSTALL}
+    elsewhere = dict.fromkeys(("apt-get install *", "skep join *"), (lost,))
+    Reader(Scene(names=names, elsewhere=elsewhere)).play(steps, survivor)
+    # The label from EXTRAS is gone if m3 was the lost machine.
+    inside(survivor, "skep", "node", "update", "--label-add=tools=yes", "m3")
+    status = (survivor, "skep", "cluster", "status")
+    passed = "3 voting managers are reachable"
+    eventually(lambda: passed in inside(*status, check=False), LOST_S, passed)
 
 
 def restore_cluster(reader: Reader, steps: list[text.Step], key: str, old_token: str) -> None:

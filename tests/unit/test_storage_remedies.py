@@ -154,3 +154,19 @@ def test_each_registered_test_exists(test: str) -> None:
 )
 def test_check_recognizes_commands(source: str, commands: list[str]) -> None:
     assert list(_find_remedies(source)) == commands
+
+
+def _find_messages(pattern: str) -> set[str]:
+    """Return the source files with a string that matches `pattern`."""
+    packages = ("skep", "manager", "worker", "netproxy")
+    sources = {path: path.read_text() for name in packages for path in (ROOT / name).rglob("*.py")}
+    return {
+        str(path.relative_to(ROOT))
+        for path, source in sources.items()
+        if any(re.search(pattern, text) for text in _list_texts(ast.parse(source)))
+    }
+
+
+def test_one_function_suggests_removing_a_node() -> None:
+    """`skep node rm` alone fails for a manager."""
+    assert _find_messages("skep node rm") == {"skep/explain/advice.py"}

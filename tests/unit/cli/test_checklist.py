@@ -31,7 +31,7 @@ from skep.domain.rows.backups import (
     BackupSettings,
     RepositoryLocation,
 )
-from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, Node
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
 from skep.domain.rows.objects import Cluster, Volume
 from skep.domain.rows.users import User
@@ -122,12 +122,23 @@ def test_managers_must_be_reachable(shell: Shell) -> None:
     shell.cluster.start(managers=3)
     assert check(shell, "managers") == "passed: 3 voting managers are reachable ()"
     shell.cluster.kill_node("m3")
-    assert check(shell, "managers").startswith("failed: unreachable: m3 ")
+    assert check(shell, "managers").startswith("failed: unreachable: m3; ")
     assert check(shell, "disk").startswith("unknown: no current report from m3 ")
     shell.cluster.kill_node("m2", wait=False)
     shell.cluster.advance(60)
     results = {topic: item["result"] for topic, item in read_items(shell).items()}
     assert results == dict.fromkeys(results, "unknown") | {"managers": "failed"}
+    assert "demote" not in check(shell, "managers")
+
+
+def test_remedy_removes_a_manager_that_is_gone(shell: Shell) -> None:
+    shell.cluster.start(managers=3)
+    shell.cluster.kill_node("m3")
+    [remedy] = re.findall(r"'(.+)'", read_items(shell)["managers"]["message"])
+    for command in remedy.split(" && "):
+        assert shell.skep(command.removeprefix("skep ")) == 0, shell.err
+    assert "m3" not in {node.name for node in shell.cluster.all(Node)}
+    assert check(shell, "managers").endswith("(skep join-token manager)")
 
 
 @pytest.mark.parametrize("method", ["GetClusterStatus", "ListManagers"])

@@ -847,6 +847,12 @@ def test_advice_assigns_the_ingress_router_ports_to_services(state: TaskState) -
 DOWN = node("w2", state=NodeState.DOWN, message="silent for 6.1 s")
 
 
+def test_manager_that_is_down_is_demoted_before_its_removal() -> None:
+    waiting = pending("no suitable node (1 node not available for new tasks)")
+    finding = diagnose([waiting], nodes=(replace(DOWN, role=NodeRole.MANAGER),))[-1]
+    assert finding.endswith("remove it: skep node demote w2 && skep node rm w2")
+
+
 def test_nodes_are_reported_only_if_they_affect_the_service() -> None:
     drained = node("w1", availability=Availability.DRAIN)
     waiting = pending("no suitable node (2 nodes not available for new tasks)")

@@ -86,6 +86,11 @@ def test_record_of_an_interrupted_join_is_reported(paths: Layout) -> None:
     assert "skep node rm n1" in force_leave(paths)
 
 
+def test_record_of_a_manager_needs_a_demotion(paths: Layout) -> None:
+    paths.manager_identity.mkdir(parents=True)
+    assert "skep node demote n1 && skep node rm n1" in force_leave(paths)
+
+
 def test_tasks_of_an_unidentifiable_node_are_reported(paths: Layout) -> None:
     leaving.delete_local_files(paths.agent_identity)
     (paths.agent_state / "agent").mkdir()

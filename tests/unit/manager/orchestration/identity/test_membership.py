@@ -70,6 +70,12 @@ def test_join_is_idempotent() -> None:
     assert [row.id for row in store.tables.all(Node)] == [first.id]
 
 
+def test_join_with_the_name_of_a_manager_suggests_demoting_it() -> None:
+    store = bootstrapped_store(node("m2", state=NodeState.DOWN, role=NodeRole.MANAGER))
+    with pytest.raises(CallError, match="run 'skep node demote m2 && skep node rm m2' first"):
+        join(store, KEY, "m2")
+
+
 def test_join_rejects_duplicate_node_name() -> None:
     store = bootstrapped_store(node("w1", state=NodeState.DOWN))
     with pytest.raises(CallError, match="join with --name OTHER, or run 'skep node rm") as caught:
