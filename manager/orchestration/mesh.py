@@ -42,7 +42,7 @@ def without_foreign_key(view: View, node: Node, reported: NodeDescription) -> No
     attributes |= as_unavailable(
         ENCRYPTION_ATTRIBUTE,
         f"node {owner.name} has the same WireGuard key; delete wireguard-key in "
-        "netproxy's state directory, and restart netproxy",
+        "netproxy's state directory, and run systemctl restart skep-netproxy",
     )
     return replace(reported, attributes=pairs(attributes))
 

@@ -472,8 +472,8 @@ def _failed_filters(task: Task) -> Collection[str]:
 
 def _encryption_advice(nodes: Collection[Node]) -> Advice | str:
     return describe_missing_encryption(nodes) or (
-        "install wireguard-go on nodes without kernel WireGuard support; to see what a node is "
-        "missing: "
+        "on nodes without kernel WireGuard support, install wireguard-go and run systemctl restart "
+        "skep-netproxy; to see what a node is missing: "
     ) + command("skep node inspect NODE --pretty")
 
 

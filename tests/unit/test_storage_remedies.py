@@ -170,3 +170,11 @@ def _find_messages(pattern: str) -> set[str]:
 def test_one_function_suggests_removing_a_node() -> None:
     """`skep node rm` alone fails for a manager."""
     assert _find_messages("skep node rm") == {"skep/explain/advice.py"}
+
+
+def test_advice_to_restart_a_daemon_names_its_unit() -> None:
+    vague = (
+        r"(?i)\brestart (netproxy|(the|its|this) (agent|manager))\b(?! \(systemctl)|and restart$"
+    )
+    # That message is for machines without systemd.
+    assert _find_messages(vague) == {"skep/cli/commands/nodesetup.py"}

@@ -202,7 +202,8 @@ def _check_kernel(node: NodePlan, findings: Findings) -> None:
 def _check_wireguard(node: NodePlan, findings: Findings) -> None:
     is_mesh, port = bool(node.mesh_mtu), node.ports.wireguard
     effect = "a mesh cannot work" if is_mesh else "this node cannot run tasks on encrypted networks"
-    driver, reason = detect_driver(is_running=False)
+    # After a mere warning, the setup continues and starts netproxy.
+    driver, reason = detect_driver(needs_restart=not is_mesh)
     if driver is None:
         findings.add(f"{effect}: {reason}", is_error=is_mesh)
     elif is_mesh and driver.kind != "wireguard":

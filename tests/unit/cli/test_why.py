@@ -472,7 +472,8 @@ PLACED = TaskSpec(
         ),
         (
             "no suitable node (encrypted networks not supported on 2 nodes)",
-            "install wireguard-go on nodes without kernel WireGuard support; to see what a node "
+            "on nodes without kernel WireGuard support, install wireguard-go and run systemctl "
+            "restart skep-netproxy; to see what a node "
             "is missing: skep node inspect NODE --pretty",
         ),
         (

@@ -80,11 +80,12 @@ def disk_errors_are_fatal(directory: str, operation: str) -> Iterator[None]:
         if is_full(error):
             raise DiskFailed(
                 f"no space left in {directory} ({operation}): free some space and restart this "
-                "manager. No acknowledged data was lost"
+                "manager (systemctl restart skep-manager). No acknowledged data was lost"
             ) from error
         raise DiskFailed(
-            f"disk error in {directory} ({operation}): {error}. Restart this manager; if the error "
-            "recurs, replace the disk, remove the manager from the cluster, and join it again"
+            f"disk error in {directory} ({operation}): {error}. Restart this manager (systemctl "
+            "restart skep-manager); if the error recurs, replace the disk, remove the manager from "
+            "the cluster, and join it again"
         ) from error
 
 

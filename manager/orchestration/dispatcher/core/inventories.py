@@ -10,7 +10,7 @@ from skep.manager.orchestration.dispatcher.core.descriptions import sanitize_des
 
 _NO_SPECIFICATION = (
     "the engine has no CDI specification for it; generate one or, to stop counting the node's "
-    "GPUs, drain the node and restart its agent"
+    "GPUs, drain the node and run systemctl restart skep-agent on it"
 )
 
 

@@ -133,8 +133,8 @@ class Sandbox:
         if opened is None:
             raise OSError(
                 errno.ENOENT,
-                f"{self.config.sandbox} is no longer a network namespace; restart netproxy to "
-                "recreate the networks",
+                f"{self.config.sandbox} is no longer a network namespace; to recreate the "
+                "networks, run systemctl restart skep-netproxy",
             )
         self.netlink.close()
         self.netlink = opened

@@ -131,10 +131,10 @@ def _read_key(data: bytes) -> bytes:
     return key
 
 
-def detect_driver(*, is_running: bool = True) -> tuple[Driver | None, str]:
+def detect_driver(*, needs_restart: bool = True) -> tuple[Driver | None, str]:
     """Return a supported WireGuard driver, or None and the reason none is available.
 
-    `is_running` is whether netproxy already runs, and must be restarted to use a new driver.
+    `needs_restart` is whether netproxy will be running by the time that a user installs a driver.
     Blocks for a few milliseconds.
     """
     try:
@@ -145,7 +145,8 @@ def detect_driver(*, is_running: bool = True) -> tuple[Driver | None, str]:
             return None, "root privileges are required"
     prefix = "the kernel does not support WireGuard, and"
     if shutil.which(PROGRAM) is None:
-        advice = f"run apt-get install {PROGRAM}{' and restart' if is_running else ''}"
+        restart = " && systemctl restart skep-netproxy" if needs_restart else ""
+        advice = f"run apt-get install {PROGRAM}{restart}"
         return None, f"{prefix} {PROGRAM} is not installed; {advice}"
     try:
         netns.run_in_new(_try_tun)

@@ -28,7 +28,7 @@ def describe_conflict(port: int) -> str:
     return (
         f"UDP port {port} is in use by another program, such as a VPN; move that program to "
         'another port, or set "wireguard-port" to the same free port in /etc/skep/netproxy.json '
-        "on every node and restart skep-netproxy"
+        "on every node and run systemctl restart skep-netproxy"
     )
 
 

@@ -56,7 +56,7 @@ def test_wireguard_go_is_used_without_kernel_support(monkeypatch: pytest.MonkeyP
             0,
             None,
             "the kernel does not support WireGuard, and wireguard-go is not installed; run "
-            "apt-get install wireguard-go and restart",
+            "apt-get install wireguard-go && systemctl restart skep-netproxy",
         ),
         (
             errno.EOPNOTSUPP,
