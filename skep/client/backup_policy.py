@@ -79,7 +79,7 @@ class ClusterBackupPolicy(ResourceClient):
     async def confirm_key(self) -> None:
         """Record that the recovery key is stored outside the cluster.
 
-        Until then, the web UI shows the setup of backups as incomplete.
+        Until then, the backups item of the production checklist fails.
 
         Raises:
             FailedPrecondition: No policy has been set and no backup has run yet.

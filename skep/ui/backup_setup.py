@@ -305,6 +305,7 @@ async def confirm_key(cluster: Cluster, params: Params) -> Plan:
             "the recovery key will be recorded as saved outside the cluster",
             "it starts with SKEP-RECOVERY; without it, a lost cluster's backups cannot be read",
         ),
+        command="skep backup key --confirm",
         apply=cluster.backup_policy.confirm_key,
     )
 

@@ -177,8 +177,7 @@ def test_the_checklist_leads_to_backups_that_restore(
     stack.skep("backup", "destination", "set", "offsite", s3.url(), "--shared-credentials")
     follow("skep backup policy --destination")
     follow("skep backup run")
-    assert "recovery key" in read_item()["message"]
-    cluster.sdk.backup_policy.confirm_key()
+    follow("skep backup key --confirm")
     follow("skep backup verify")
     assert read_item()["result"] == "passed"
 

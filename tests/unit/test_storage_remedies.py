@@ -69,6 +69,7 @@ REMEDIES = {
         "volume export",
     ),
     "backups/test_remedies_restores.py::test_the_checklist_leads_to_backups_that_restore": (
+        "backup key --confirm",
         "backup policy --destination",
         "backup verify",
     ),

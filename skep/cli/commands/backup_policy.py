@@ -54,6 +54,8 @@ async def _set(cluster: Cluster, options: PolicyOptions) -> None:
     if not options.quiet:
         print(f"\nRecovery key: {await cluster.backup_policy.recovery_key()}")
         print(KEY_ADVICE)
+        if not view.is_key_saved:
+            print("Once you have saved it, run: skep backup key --confirm")
     print("\nVolumes are first backed up at the scheduled time. To start now: skep backup run")
 
 
@@ -70,8 +72,14 @@ async def _show(cluster: Cluster, options: PolicyOptions) -> None:
 
 @on_cluster
 async def key(cluster: Cluster, options: RecoveryKeyOptions) -> None:
-    """Print the recovery key."""
-    print(await cluster.backup_policy.recovery_key(allow_stale=options.stale))
+    """Print the recovery key, or record that it is saved."""
+    if not options.confirm:
+        print(await cluster.backup_policy.recovery_key(allow_stale=options.stale))
+    elif options.stale:
+        raise Failure("--stale cannot be used with --confirm", Exit.USAGE)
+    else:
+        await cluster.backup_policy.confirm_key()
+        print("recorded that the recovery key is saved outside the cluster")
 
 
 def _print_policy(view: BackupPolicyView, uncovered: tuple[UncoveredData, ...]) -> None:

@@ -20,6 +20,8 @@ class PolicyOptions(ClusterOptions, StaleOptions):
 class RecoveryKeyOptions(ClusterOptions, StaleOptions):
     """Options for `skep backup key`."""
 
+    confirm: bool
+
 
 def add_policy_commands(backup: Subparsers) -> None:
     """Add `skep backup policy` and `skep backup key`."""
@@ -34,4 +36,5 @@ def add_policy_commands(backup: Subparsers) -> None:
     policy.value("--destination", "NAME", "where to store backups (initially nodes)")
     policy.switch("-q --quiet", "do not print the recovery key after a change")
     text = "print the recovery key"
-    command(backup, "key", "backup_policy.key", RecoveryKeyOptions, text, target, stale)
+    key = command(backup, "key", "backup_policy.key", RecoveryKeyOptions, text, target, stale)
+    key.switch("--confirm", "record that the key is saved outside the cluster, without printing it")

@@ -331,6 +331,23 @@ def test_backups_need_a_restore_test_and_the_latest_one_counts(
 
 
 @pytest.mark.usefixtures("run_job")
+def test_remedy_confirms_the_recovery_key(shell: Shell) -> None:
+    assert shell.skep("backup verify shop_data") == 0, shell.err
+    settings = shell.cluster.put(shell.cluster.all(BackupSettings)[0], is_key_saved=False)
+    assert (shell.skep("backup key"), shell.out.strip()) == (0, settings.recovery_key)
+    assert shell.skep("backup key --confirm --stale") == 2
+    assert check(shell, "backups").endswith("(skep backup key --confirm)")
+    assert shell.skep("backup key --confirm") == 0, shell.err
+    assert settings.recovery_key not in shell.out
+    assert check(shell, "backups").startswith("passed")
+
+
+def test_missing_recovery_key_cannot_be_confirmed(shell: Shell) -> None:
+    assert shell.skep("backup key --confirm") == 5
+    assert "no recovery key yet" in shell.err
+
+
+@pytest.mark.usefixtures("run_job")
 def test_each_backup_problem_fails_the_check(shell: Shell) -> None:
     cluster = shell.cluster
     assert shell.skep("backup verify shop_data") == 0, shell.err

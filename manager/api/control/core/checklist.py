@@ -144,8 +144,8 @@ def _check_backups(evidence: Evidence) -> Iterator[_Finding]:
     series, latest = [active[key] for key in keys], _find_latest_backups(view)
     yield from _find_series_problems(evidence, series, latest)
     if not settings.is_key_saved:
-        problem = "nobody has confirmed in the web UI that the recovery key is saved"
-        yield _failed(problem, "skep ui")
+        problem = "nobody has confirmed that the recovery key is saved outside the cluster"
+        yield _failed(problem, "skep backup key --confirm")
     oldest_ns = max(evidence.now_ns - MAX_VERIFICATION_AGE_DAYS * DAY_NS, 0)
     if untested := [row for row in series if row.volume and row.verified_at_ns <= oldest_ns]:
         first, names = untested[0], sorted({row.volume for row in untested})

@@ -101,7 +101,8 @@ def build_database(
     new.put(backup.destination)
     labels = ((f"{node.name}/{key}", value) for node in old.all(Node) for key, value in node.labels)
     if (settings := new.get(BackupSettings, SETTINGS_ID)) is not None:
-        new.put(replace(settings, node_labels=tuple(labels)))
+        # Reading the backup from a destination required the recovery key, so it was saved.
+        new.put(replace(settings, node_labels=tuple(labels), is_key_saved=True))
     recovery = Recovery(
         repository=RepositoryLocation(destination=backup.destination.id, path=backup.path),
         node_count=backup.node_count,
