@@ -86,9 +86,3 @@ def restart_command(ref: str, *, detach: bool = False, is_task: bool = False) ->
     names = " ".join(f"service/{name}" for name in ref.split())
     action = "" if " " in ref else "restart" if is_task else "restart-service"
     return command(f"skep restart {'-d ' if detach else ''}{names}", action, ref)
-
-
-def remove_node_command(name: str, *, is_manager: bool) -> Advice:
-    """Return the commands that remove a node. A manager must be demoted first."""
-    remove = command(f"skep node rm {name}")
-    return command(f"skep node demote {name}") + " && " + remove if is_manager else remove

@@ -14,7 +14,7 @@ from skep.domain.base import NodeId, lookup
 from skep.domain.ingress import survives_drain
 from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
-from skep.domain.rows.nodes import Availability, Node, NodeRole, NodeState
+from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.outages import AGENT, NETPROXY, NodeOutage
 from skep.domain.rows.problems import Phase, ProblemCode
@@ -40,12 +40,12 @@ from skep.explain.advice import (
     command,
     join,
     logs_command,
-    remove_node_command,
     rollback_command,
 )
 from skep.explain.autoscale import describe_history
 from skep.explain.checks import describe_budget_wait
 from skep.explain.images import list_cache_warnings
+from skep.explain.node_removal import advise_removal
 from skep.explain.recovery import AHEAD_ADVICE
 from skep.explain.text import format_duration, join_names, pluralize
 
@@ -610,8 +610,7 @@ def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
             status = "down" if node.state is NodeState.DOWN else "not connected yet"
             reason = f": {node.message}" if node.message else ""
             what = f"{status} for {ago}{reason}; {tasks}"
-            removal = remove_node_command(node.name, is_manager=node.role is NodeRole.MANAGER)
-            advice = "start the node, or remove it: " + removal
+            advice = "start the node, or remove it: " + advise_removal(node)
         elif node.is_unresponsive:
             what = f"unresponsive ({node.message}); {tasks}"
             advice = as_advice("check the machine and its network")

@@ -20,7 +20,7 @@ from skep.domain.messages.attach import router_directory
 from skep.domain.messages.joining import REMOVED, LeaveRequest, LeaveResponse
 from skep.domain.messages.session import MachineClaim
 from skep.errors import DUPLICATE, CallError, Code, ErrorKind, OperationError, Rejected
-from skep.explain.advice import remove_node_command
+from skep.explain.node_removal import removal_command
 from skep.identity.adapters.credentials import Credentials, read_identity_metadata
 from skep.nodesetup import host
 from skep.worker.adapters.fingerprint import read_claim
@@ -192,7 +192,7 @@ def _leave_cluster(paths: Layout, name: str, cleanup: Cleanup, *, may_have_tasks
 
 def _format_removal(paths: Layout, name: str) -> str:
     """Return the commands that remove this node's record from the cluster."""
-    return remove_node_command(name, is_manager=paths.manager_identity.exists()).render()
+    return removal_command(name, is_manager=paths.manager_identity.exists()).render()
 
 
 def _read_claim(machine: Layout) -> MachineClaim | None:

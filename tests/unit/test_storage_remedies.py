@@ -170,7 +170,7 @@ def _find_messages(pattern: str) -> set[str]:
 
 def test_one_function_suggests_removing_a_node() -> None:
     """`skep node rm` alone fails for a manager."""
-    assert _find_messages("skep node rm") == {"skep/explain/advice.py"}
+    assert _find_messages("skep node rm") == {"skep/explain/node_removal.py"}
 
 
 def test_advice_to_restart_a_daemon_names_its_unit() -> None:

@@ -233,6 +233,8 @@ def test_recover_moves_colocated_services(shell: Shell, monkeypatch: pytest.Monk
     for volume in shell.cluster.all(Volume):
         assert {place.node_id for place in volume.locations} == {restore.node_id}
         assert [copy.node_id for copy in volume.old_copies] == [f"{old_node}-id"]
+    # As docs/guides/disaster-recovery.md shows, this no longer requires --force.
+    succeed(shell, f"node rm {old_node}")
 
 
 def test_lost_volumes_wait_for_a_node_and_hold_dependents(shell: Shell) -> None:

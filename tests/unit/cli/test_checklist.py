@@ -31,7 +31,7 @@ from skep.domain.rows.backups import (
     BackupSettings,
     RepositoryLocation,
 )
-from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, Node
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, Node, NodeState
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
 from skep.domain.rows.objects import Cluster, Volume
 from skep.domain.rows.users import User
@@ -131,9 +131,11 @@ def test_managers_must_be_reachable(shell: Shell) -> None:
     assert "demote" not in check(shell, "managers")
 
 
-def test_remedy_removes_a_manager_that_is_gone(shell: Shell) -> None:
+@pytest.mark.parametrize("runs_tasks", [False, True])
+def test_remedy_removes_a_manager_that_is_gone(shell: Shell, runs_tasks: bool) -> None:
     shell.cluster.start(managers=3)
     shell.cluster.kill_node("m3")
+    shell.cluster.put(shell.cluster.node("m3"), runs_tasks=runs_tasks, state=NodeState.DOWN)
     [remedy] = re.findall(r"'(.+)'", read_items(shell)["managers"]["message"])
     for command in remedy.split(" && "):
         assert shell.skep(command.removeprefix("skep ")) == 0, shell.err

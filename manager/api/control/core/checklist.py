@@ -19,8 +19,8 @@ from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
 from skep.domain.rows.objects import Cluster, Network, Service, Task, Volume
 from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION
 from skep.domain.spec.routing import routing_of
-from skep.explain.advice import remove_node_command
 from skep.explain.encryption import advise_replacement
+from skep.explain.node_removal import advise_removal
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.database.store.core.tables import View
@@ -98,12 +98,12 @@ def _evaluate(topic: ChecklistTopic, evidence: Evidence) -> _Finding:
 
 def _check_managers(evidence: Evidence) -> Iterator[_Finding]:
     managers = evidence.raft.managers
-    if down := [row.name for row in managers if not row.is_reachable]:
-        problem = f"unreachable: {join_names(down)}"
+    if down := [row for row in managers if not row.is_reachable]:
+        problem = f"unreachable: {join_names([row.name for row in down])}"
         # A manager cannot be demoted without a quorum.
-        if evidence.is_current:
-            removal = remove_node_command(down[0], is_manager=True).render()
-            problem += f"; if {down[0]} is gone for good, run '{removal}', or else restart it"
+        if evidence.is_current and (node := evidence.view.get(Node, down[0].node_id)):
+            removal = advise_removal(node).render()
+            problem += f"; if {node.name} is gone for good, run '{removal}', or else restart it"
         yield _failed(problem, "systemctl restart skep-manager")
     if not evidence.is_current:
         yield _NO_LEADER

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from skep.domain.rows.nodes import Node, NodeRole
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.reboots import (
     DEFAULT_TIMEOUT_NS,
@@ -13,7 +13,7 @@ from skep.domain.rows.reboots import (
     RebootNodesRequest,
     RebootTarget,
 )
-from skep.explain.advice import remove_node_command
+from skep.explain.node_removal import advise_removal
 from skep.explain.operations import display_id
 from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
@@ -43,7 +43,7 @@ def select_nodes(view: View, refs: Sequence[str], *, is_all: bool) -> list[Node]
         )
     for node in nodes:
         if not node.is_responsive:
-            removal = remove_node_command(node.name, is_manager=node.role is NodeRole.MANAGER)
+            removal = advise_removal(node)
             others = "name the other nodes, " if is_all else ""
             advice = f"start it, {others}or remove it: {removal.render()}"
             raise failed_precondition(f"cannot reboot {node.name}: it is {node.status}; {advice}")

@@ -36,7 +36,7 @@ from skep.domain.rows.nodes import (
 from skep.domain.rows.objects import Registry
 from skep.domain.rows.pool import POOL_ID, Brick, StorageDirective, StoragePool
 from skep.domain.spec.service import DOCKER
-from skep.explain.advice import remove_node_command
+from skep.explain.node_removal import advise_removal
 from skep.manager.database.rpc.errors import already_exists
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
@@ -283,7 +283,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
     name = existing.name if existing is not None and existing.runs_tasks else request.name
     same_name = tx.named(Node, name)
     if same_name is not None and same_name.id != request.node_id:
-        removal = remove_node_command(name, is_manager=same_name.role is NodeRole.MANAGER)
+        removal = advise_removal(same_name)
         raise already_exists(
             f"a node named {name!r} already exists; choose another name, or remove it: "
             f"{removal.render()}"
