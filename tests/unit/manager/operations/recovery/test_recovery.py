@@ -109,6 +109,12 @@ def describe(tx: Transaction) -> str:
     return describe_wait(get_step(tx).operation.waiting_for)
 
 
+@pytest.mark.parametrize("destination", [S3, None])
+def test_key_counts_as_saved_only_if_it_was_used(destination: BackupDestination | None) -> None:
+    [settings] = restore(SETTINGS, destination=destination).all(BackupSettings)
+    assert settings.is_key_saved is (destination is not None)
+
+
 def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
     tx = restore(SETTINGS, node(), WEB, VOLUME, SERIES, BACKUP)
     advance(tx, "n1")
