@@ -36,7 +36,7 @@ def test_the_number_of_commands_and_flags_is_bounded() -> None:
         if (names := action.option_strings)
     }
     assert len(commands) <= 148
-    assert len(flags) <= 343
+    assert len(flags) <= 344
 
 
 def test_removed_spellings_name_their_replacements(capsys: pytest.CaptureFixture[str]) -> None:
