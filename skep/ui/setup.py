@@ -34,7 +34,7 @@ async def read_checklist(cluster: Cluster, params: Params) -> dict[str, object]:
                 "title": _TITLES_AND_PAGES[item.topic][0],
                 "page": _TITLES_AND_PAGES[item.topic][1],
                 "result": item.result.value,
-                "message": item.message,
+                "message": item.message + (f". Run this on {item.node}" if item.node else ""),
                 "command": item.command,
                 "offers": await _list_offers(cluster, item),
             }

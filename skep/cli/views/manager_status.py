@@ -150,7 +150,8 @@ def format_checklist(status: ClusterStatus) -> str:
         prefix = f"  {item.topic.value:{width}}   {item.result.value:7}   "
         lines.append(prefix + item.message)
         if item.command:
-            lines.append(f"{' ' * len(prefix)}run: {item.command}")
+            where = f" on {item.node}" if item.node else ""
+            lines.append(f"{' ' * len(prefix)}run{where}: {item.command}")
     return "\n".join(lines)
 
 

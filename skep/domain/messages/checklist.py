@@ -41,6 +41,8 @@ class ChecklistItem(Struct, frozen=True, kw_only=True):
     """The command that fixes or locates the problem, with placeholders in uppercase. Empty if the
     check has passed, or could not be run.
     """
+    node: str = ""
+    """The name of the node on which the command must run, or "" if it can run anywhere."""
 
 
 class GetClusterStatusRequest(Struct, frozen=True, kw_only=True):

@@ -61,7 +61,11 @@ volumes: {data: , scratch: }
 
 def read_items(shell: Shell) -> dict[str, Any]:
     assert shell.skep("cluster status --format json") == 0, shell.err
-    return {item["topic"]: item for item in json.loads(shell.out)["checklist"]}
+    items = json.loads(shell.out)["checklist"]
+    for item in items:
+        # Only Skep's own commands work on any machine.
+        assert bool(item.get("node")) is (item["command"].partition(" ")[0] not in ("", "skep"))
+    return {item["topic"]: item for item in items}
 
 
 def check(shell: Shell, topic: str) -> str:
@@ -129,6 +133,16 @@ def test_managers_must_be_reachable(shell: Shell) -> None:
     results = {topic: item["result"] for topic, item in read_items(shell).items()}
     assert results == dict.fromkeys(results, "unknown") | {"managers": "failed"}
     assert "demote" not in check(shell, "managers")
+
+
+def test_command_for_one_machine_names_it(shell: Shell) -> None:
+    shell.cluster.start(managers=3)
+    shell.cluster.kill_node("m3")
+    shell.cluster.transport.edit(
+        "GetClusterStatus", ClusterStatus, partial(replace, is_local=False)
+    )
+    assert shell.skep("cluster status") == 0, shell.err
+    assert " run on m3: systemctl restart skep-manager\n" in shell.out
 
 
 @pytest.mark.parametrize("runs_tasks", [False, True])

@@ -61,14 +61,15 @@ class _Finding(NamedTuple):
     result: ChecklistResult
     message: str
     command: str = ""
+    node: str = ""
 
 
 def _passed(message: str) -> _Finding:
     return _Finding(ChecklistResult.PASSED, message)
 
 
-def _failed(message: str, command: str) -> _Finding:
-    return _Finding(ChecklistResult.FAILED, message, command)
+def _failed(message: str, command: str, node: str = "") -> _Finding:
+    return _Finding(ChecklistResult.FAILED, message, command, node)
 
 
 def _unknown(message: str, command: str = "") -> _Finding:
@@ -83,8 +84,10 @@ def evaluate_checklist(evidence: Evidence) -> tuple[ChecklistItem, ...]:
     """Return one item for each topic."""
     findings = {topic: _evaluate(topic, evidence) for topic in ChecklistTopic}
     return tuple(
-        ChecklistItem(topic=topic, result=result, message=printable(message), command=command)
-        for topic, (result, message, command) in findings.items()
+        ChecklistItem(
+            topic=topic, result=result, message=printable(message), command=command, node=node
+        )
+        for topic, (result, message, command, node) in findings.items()
     )
 
 
@@ -104,7 +107,7 @@ def _check_managers(evidence: Evidence) -> Iterator[_Finding]:
         if evidence.is_current and (node := evidence.view.get(Node, down[0].node_id)):
             removal = advise_removal(node).render()
             problem += f"; if {node.name} is gone for good, run '{removal}', or else restart it"
-        yield _failed(problem, "systemctl restart skep-manager")
+        yield _failed(problem, "systemctl restart skep-manager", down[0].name)
     if not evidence.is_current:
         yield _NO_LEADER
     count = sum(row.role is not ManagerRole.LEARNER for row in managers)
@@ -293,7 +296,8 @@ def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
     for row in certificates:
         if row.is_expiring(evidence.now_ns):
             verb = "expires" if row.expires_at_ns > evidence.now_ns else "expired"
-            yield _failed(f"{row.subject} {verb} at {format_utc(row.expires_at_ns)}", row.command)
+            problem = f"{row.subject} {verb} at {format_utc(row.expires_at_ns)}"
+            yield _failed(problem, row.command, row.name if row.kind == "node" else "")
     if not any(row.kind == "ca" for row in certificates):
         yield _unknown("the cluster's root certificate cannot be read", "skep ca")
     yield _passed("no certificate is about to expire")
