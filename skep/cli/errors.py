@@ -40,6 +40,7 @@ class Failure(Exception):
         others: Additional error messages.
         evidence: Lines that show the cause, such as task logs.
         steps: Suggested next commands, each with a description.
+        conclusion: The last line, for a command that has succeeded in part.
     """
 
     def __init__(
@@ -50,12 +51,14 @@ class Failure(Exception):
         self.others = others
         self.evidence: tuple[str, ...] = ()
         self.steps: tuple[tuple[str, str], ...] = ()
+        self.conclusion = ""
 
     def detail_lines(self) -> list[str]:
         """Return the diagnostic details and next steps to print after the error messages."""
         width = max((len(command) for command, _ in self.steps), default=0)
         steps = [f"  {command.ljust(width)}   {description}" for command, description in self.steps]
-        return [*self.evidence, *(["next steps:"] if steps else []), *steps]
+        conclusion = [self.conclusion] if self.conclusion else []
+        return [*self.evidence, *(["next steps:"] if steps else []), *steps, *conclusion]
 
 
 def as_failure(error: BaseException) -> Failure | None:

@@ -129,7 +129,13 @@ def is_stalled(view: ServiceView) -> bool:
     service = view.service
     if service.budget_wait or service.holds:
         return False
-    return service.is_updated or _has_problem(view, *_LASTING_PROBLEMS)
+    return service.is_updated or is_blocked(view)
+
+
+def is_blocked(view: ServiceView) -> bool:
+    """Return whether a service is stalled by a problem that is unlikely to end by itself."""
+    service = view.service
+    return not (service.budget_wait or service.holds) and _has_problem(view, *_LASTING_PROBLEMS)
 
 
 def _has_problem(view: ServiceView, *codes: ProblemCode) -> bool:
@@ -223,10 +229,12 @@ class ServiceWaiter:
 class StallDetector:
     """Fails a wait early if services are still unconverged `limit_s` after their updates finished.
 
-    Call `check` from the `progress` callback of `wait_converged`.
+    Call `check` from the `progress` callback of `wait_converged`. With `is_restart`, tasks start
+    without an update, so only lasting problems count.
     """
 
-    def __init__(self, limit_s: float, clock: Clock) -> None:
+    def __init__(self, limit_s: float, clock: Clock, *, is_restart: bool = False) -> None:
+        self._is_stalled = is_blocked if is_restart else is_stalled
         self._limit_s = limit_s
         self._clock = clock
         self._started_at = clock.now()
@@ -235,7 +243,7 @@ class StallDetector:
     def check(self, views: tuple[ServiceView, ...]) -> None:
         """Raise NotConverged if the services have been stalled for too long."""
         now, unconverged = self._clock.now(), [view for view in views if not view.is_converged]
-        if not unconverged or not all(map(is_stalled, unconverged)):
+        if not unconverged or not all(map(self._is_stalled, unconverged)):
             self._stalled_since = None
             return
         if self._stalled_since is None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import posixpath
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from skep.domain.rows.copies import LossCause, RecordedCopy
 from skep.domain.rows.objects import LostVolume, Volume
+from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.restores import RestoreTarget
+from skep.explain.operations import display_id
 
 
 def name_storage(name: str) -> str:
@@ -87,6 +90,26 @@ def advise_recovery(name: str, node_name: str) -> str:
     """Return `list_recovery_commands` as a sentence."""
     commands = list_recovery_commands(name, node_name).items()
     return ", or ".join(f"{effect} with '{command}'" for effect, command in commands)
+
+
+def may_restore_lost_data(operation: Operation) -> bool:
+    """Return whether an operation is of a kind that `advise_pending` reports."""
+    is_restore = operation.restore is not None and operation.restore.target is RestoreTarget.LOST
+    return is_restore or operation.recovery is not None
+
+
+def advise_pending(operations: Iterable[Operation], name: str, lost: LostVolume) -> str:
+    """Explain how to follow the unfinished restore of a lost copy, or return "" if it has none."""
+    for row in operations:
+        if row.is_finished or not may_restore_lost_data(row):
+            continue
+        if row.restore is None:
+            # A recovery queues the restores of its volumes when it enters this phase.
+            if row.phase is not OperationPhase.RECOVERING:
+                return "the cluster is being restored; follow it with 'skep cluster restore'"
+        elif any((p.volume, p.lost_node) == (name, lost.node_name) for p in row.restore.parts):
+            return f"its restore is pending; follow it with 'skep operation wait {display_id(row)}'"
+    return ""
 
 
 def describe_diverged(volume: Volume, copy: RecordedCopy, node_name: str) -> str:

@@ -447,7 +447,7 @@ def _diagnose_pending(
     if "free devices" in failed_filters:
         failed_filters.discard("devices")
     advice = [
-        text for name, text in _filter_advice(service, nodes).items() if name in failed_filters
+        text for name, text in filter_advice(service, nodes).items() if name in failed_filters
     ]
     if _is_data_unavailable(task.status.cause, nodes):
         origin = task.as_origin().service_name
@@ -477,7 +477,7 @@ def _encryption_advice(nodes: Collection[Node]) -> Advice | str:
     ) + command("skep node inspect NODE --pretty")
 
 
-def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice | str]:
+def filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice | str]:
     """Return the suggested fix for each scheduler filter."""
     task = service.spec.task
     reserved = []

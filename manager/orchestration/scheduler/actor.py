@@ -11,6 +11,7 @@ from skep.domain.base import SECOND_NS, NodeId, ServiceId, TaskId, VolumeId, rep
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
@@ -40,7 +41,11 @@ from skep.manager.orchestration.scheduler.core.place import (
 from skep.manager.orchestration.scheduler.core.released_devices import add_released_devices
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
-from skep.manager.orchestration.scheduler.core.usage import Usage, equivalence_key
+from skep.manager.orchestration.scheduler.core.usage import (
+    Usage,
+    equivalence_key,
+    may_change_loss_advice,
+)
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, encoded_size
 from skep.manager.orchestration.services.canary_status import select_track
 from skep.manager.orchestration.services.handovers import list_replaced
@@ -71,7 +76,7 @@ class Scheduler(Reconciler):
     `suspicious` returns the nodes that may be lost, which are used only as a last resort.
     """
 
-    kinds = frozenset((Node, Service, Stack, Task, Volume))
+    kinds = frozenset((Node, Operation, Service, Stack, Task, Volume))
     has_trigger = True
 
     def __init__(
@@ -101,6 +106,8 @@ class Scheduler(Reconciler):
             frees_capacity = row.is_terminal or not row.is_wanted
             is_due = is_placeable(row) or frees_capacity or self._may_unblock(row)
             return _EVERYTHING if is_due else ()
+        if type(row) is Operation:
+            return _EVERYTHING if may_change_loss_advice(change.old, row) else ()
         if type(row) is Stack and may_change_affinity(self.store.tables, change.old, row):
             return _EVERYTHING
         is_ignored = type(row) is Stack and not (row.host_paths or index_groups(row.spec))
@@ -152,7 +159,7 @@ def place_pending(
     usage.begin(tx.now_ns, suspicious)
     pending = usage.take(tx, TASKS_PER_PASS)
     loads, undecided = usage.loads, {task.id: task for task in pending}
-    places = VolumeLocations(tx.all(Volume), loads)
+    places = VolumeLocations(tx.all(Volume), loads, tx.all(Operation))
     reader = RequirementsReader(tx)
     requirements_of, budget = reader.read, PassBudget(reader, places, len(loads))
     unschedulable = _known_unschedulable(pending, usage, reader)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import contextlib
+import dataclasses
+from collections.abc import Collection, Iterator
 
 from skep.cli.cluster import operation_wait, service_wait
-from skep.client import Cluster
+from skep.cli.errors import Failure, as_failure
+from skep.client import ClientError, Cluster
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.restores import Restore
@@ -46,8 +49,28 @@ async def find_leaving(cluster: Cluster, services: Collection[Service]) -> set[s
     return {row.name for row in services if row.is_removing or (row.stack_id, row.name) in pruned}
 
 
+@contextlib.contextmanager
+def after_restore() -> Iterator[None]:
+    """End the report of a failure with the fact that the data is back."""
+    try:
+        yield
+    except (Failure, ClientError) as error:
+        failure = as_failure(error)
+        assert failure is not None
+        failure.conclusion = (
+            "The data was restored, so do not repeat the restore. Only the wait for the services "
+            "has failed."
+        )
+        raise failure from None
+
+
 async def wait_for_services(cluster: Cluster, names: Collection[str]) -> None:
     """Wait until the services that remain have converged. Raises Failure if they do not."""
+    with after_restore():
+        await _converge(cluster, names)
+
+
+async def _converge(cluster: Cluster, names: Collection[str]) -> None:
     services = [
         view.service
         for view in (await cluster.services.list() if names else ())
@@ -56,5 +79,7 @@ async def wait_for_services(cluster: Cluster, names: Collection[str]) -> None:
     leaving = await find_leaving(cluster, services)
     if services := [service for service in services if service.name not in leaving]:
         limits = await service_wait.compute_limits(cluster, None, [row.spec for row in services])
+        # A dependent starts only once its dependency is healthy, and then has its own health check.
+        limits = dataclasses.replace(limits, is_restart=True)
         revisions = {service.id: service.revision for service in services}
         await service_wait.converge(cluster, revisions, limits, quiet=False)

@@ -43,6 +43,8 @@ class WaitLimits:
     """Timeout for the whole wait. An update can take hours."""
     leftover_s: float | None = None
     """Timeout for tasks that remain unconverged after all updates have finished."""
+    is_restart: bool = False
+    """Whether tasks start without an update. `leftover_s` then applies only to lasting problems."""
 
     @property
     def is_default(self) -> bool:
@@ -76,9 +78,9 @@ async def converge(
             steps.
     """
     progress = RolloutProgress(cluster, quiet=quiet)
-    leftovers = (
-        None if limits.leftover_s is None else StallDetector(limits.leftover_s, cluster.clock)
-    )
+    leftovers = None
+    if limits.leftover_s is not None:
+        leftovers = StallDetector(limits.leftover_s, cluster.clock, is_restart=limits.is_restart)
 
     async def report(views: tuple[ServiceView, ...]) -> None:
         progress.busy_stops.observe(views)

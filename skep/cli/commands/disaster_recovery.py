@@ -135,7 +135,8 @@ async def follow(cluster: Cluster, *, detach: bool = False) -> None:
             print(operation.id)
         else:
             await operation_wait.follow(cluster, operation, on_change=_stop_at_problems)
-            await _wait_for_services(cluster)
+            with restore_wait.after_restore():
+                await _wait_for_services(cluster)
             print("The cluster has been restored.")
     finally:
         print_notices(is_paused=is_paused)

@@ -9,12 +9,15 @@ from unittest import mock
 
 import pytest
 
+from skep.client.convergence import MIN_TIMEOUT_S, StallDetector
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult, RetainedFiles
+from skep.domain.messages.control import ServiceView
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup, BackupKind
 from skep.domain.rows.copies import RETENTION_NS, RetainedCopy
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, UNAVAILABLE, Node
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import (
     Operation,
@@ -255,6 +258,102 @@ def test_lost_volumes_wait_for_a_node_and_hold_dependents(shell: Shell) -> None:
     succeed(shell, f"node update {others[1]} --availability active")
     cluster.wait_until(lambda: is_running(shell, "shop_web"))
     assert is_running(shell, "shop_db")
+
+
+def queue_restore_without_a_node(shell: Shell) -> None:
+    """Remove the database's node, pause the other nodes, and queue the restore."""
+    cluster = shell.cluster
+    cluster.write(partial(add_backup, name="shop_logs", backup_id="logs"))
+    succeed(shell, f"node rm --force {kill_database_node(shell)}")
+    for node in cluster.all(Node):
+        succeed(shell, f"node update {node.name} --availability pause")
+    cluster.advance(5)
+    shell.skep("why service/shop_db")
+    assert "--empty" in shell.out
+    cluster.write(lambda tx: restore_lost_volumes(tx, lambda: "restore"))
+    cluster.advance(5)
+
+
+def test_pending_restore_replaces_the_advice_to_start_empty(shell: Shell) -> None:
+    queue_restore_without_a_node(shell)
+    shell.skep("why service/shop_db")
+    assert "its restore is pending; follow it with 'skep operation wait restore'" in " ".join(
+        shell.out.split()
+    )
+    assert "--empty" not in shell.out
+    succeed(shell, "operation cancel restore")
+    shell.cluster.advance(5)
+    shell.skep("why service/shop_db")
+    assert "--empty" in shell.out
+    assert "operation wait" not in shell.out
+
+
+@pytest.mark.parametrize(
+    ("change", "reason", "remedy"),
+    [
+        (
+            "networks: {default: {driver_opts: {encrypted: ''}}}\n",
+            "encrypted networks not supported",
+            "install wireguard-go and run systemctl restart skep-netproxy",
+        ),
+        ("", "insufficient resources", "each task reserves 64 MiB: lower the reservation"),
+    ],
+)
+def test_recovery_reports_the_reason_and_remedy_of_the_scheduler(
+    shell: Shell, change: str, reason: str, remedy: str
+) -> None:
+    cluster = shell.cluster
+    originals = {node.name: node.description for node in cluster.all(Node)}
+    for name, description in originals.items():
+        attributes = dict(description.attributes) | {ENCRYPTION_ATTRIBUTE: "wireguard"}
+        description = replace(description, attributes=tuple(sorted(attributes.items())))
+        cluster.put(cluster.node(name), description=description)
+    stack = (
+        "services: {db: {image: db, x-engine: docker, volumes: ['data:/d'],"
+        " deploy: {resources: {reservations: {memory: 64M}}}}}\nvolumes: {data: }\n"
+    )
+    succeed(shell, f"stack deploy git -c {shell.file(stack + change)}")
+    cluster.kill_node(get_volume(shell, "git_data").locations[0].node_id.removesuffix("-id"))
+    for name, description in originals.items():
+        attributes = dict(description.attributes) | {ENCRYPTION_ATTRIBUTE: UNAVAILABLE}
+        description = replace(description, attributes=tuple(sorted(attributes.items())))
+        description = description if change else replace(description, memory_bytes=2**20)
+        cluster.put(cluster.node(name), description=description)
+    error = fail(shell, "service recover git_db --empty -y")
+    assert error.count(f": {reason}") == 2, error
+    assert error.count(remedy) == 1, error
+
+
+def recover_database(shell: Shell) -> int:
+    shell.cluster.write(partial(add_backup, name="shop_logs", backup_id="logs"))
+    kill_database_node(shell)
+    return shell.skep("service recover shop_db --latest -y")
+
+
+def test_recovery_waits_for_a_dependent_that_starts_slowly(shell: Shell) -> None:
+    # After a completed update, a deploy's wait would give up on such a task within a minute.
+    succeed(shell, "service update shop_web --env-add VERSION=2")
+    agents, check = shell.cluster.agents, StallDetector.check
+    agents.script("shop_web", Hold())
+    times: list[float] = []
+
+    def start_late(detector: StallDetector, views: tuple[ServiceView, ...]) -> None:
+        times.append(shell.cluster.now())
+        if times[-1] - times[0] > MIN_TIMEOUT_S + 10:
+            agents.script("shop_web", Run())
+        check(detector, views)
+
+    with mock.patch.object(StallDetector, "check", start_late):
+        assert recover_database(shell) == 0, shell.err
+    assert times[-1] - times[0] > MIN_TIMEOUT_S
+    assert is_running(shell, "shop_web")
+
+
+def test_failing_dependent_does_not_hide_that_the_data_was_restored(shell: Shell) -> None:
+    shell.cluster.agents.script("shop_web", Hold())
+    assert recover_database(shell) != 0
+    assert "skep why service/shop_web" in shell.err
+    assert shell.err.splitlines()[-1].startswith("The data was restored, so do not repeat")
 
 
 @pytest.mark.parametrize("line", ["service scale shop_db=0 -d", "stack rm shop"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container
+from collections.abc import Container, Mapping
 
 from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.messages.backups import why_cannot_back_up
@@ -18,7 +18,9 @@ from skep.domain.rows.operations import (
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.spec.service import Resources
 from skep.domain.volumes import can_use
+from skep.explain.advice import as_advice
 from skep.explain.outages import describe_outage
+from skep.explain.slots import filter_advice
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for, is_limited
 from skep.manager.database.store.core.tables import View
@@ -26,9 +28,13 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.restores.core.runs import needs_run
-from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
+from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, find_incompatibility
 from skep.manager.orchestration.scheduler.core.members import as_root_task, name_root
-from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, nodes_for
+from skep.manager.orchestration.scheduler.core.requirements import (
+    Rejection,
+    RequirementsReader,
+    find_rejections,
+)
 from skep.manager.workloads.resources.core.volumes import volume_views
 
 # Maximum number of nodes for which an error explains why they are not eligible.
@@ -56,21 +62,17 @@ def choose_node(step: Step[Restore]) -> tuple[NodeId, OperationWait | None]:
     required_id = restore.node_id if has_copy else restore.requested_node_id
     nodes = [node for node in tx.all(Node) if node.runs_tasks and required_id in (None, node.id)]
     tasks = _list_lost_slots(tx, restore)
-    eligible = nodes_for(_without_old_files(tx, restore), tasks) if tasks else None
+    rejections = find_rejections(_without_old_files(tx, restore), tasks) if tasks else {}
     others = [(row, state) for row, state in list_states(tx, Restore) if row.id != step.id]
     blockers = _find_outages(tx, restore)
-    reasons = {}
+    reasons: dict[str, Rejection | str | None] = {}
     for node in (node for node in nodes if node.id not in blockers):
-        reason = next(filter(None, (_why_unfit(step, p, node) for p in restore.parts)), "")
-        if not reason and eligible is not None and node.id not in eligible:
-            reason = "it does not meet the constraints, reservations or other mounts of the service"
-        reasons[node.name] = reason
+        unfit = (_why_unfit(step, part, node) for part in restore.parts)
+        reasons[node.name] = next(filter(None, unfit), rejections.get(node.id))
     candidates = [node for node in nodes if not reasons.get(node.name)]
     if not candidates:
-        details = "; ".join(f"{name}: {reasons[name]}" for name in sorted(reasons)[:SHOWN_LIMIT])
         raise failed_precondition(
-            f"no eligible node for volume {restore.parts[0].volume} "
-            f"({details or 'no node runs tasks'})"
+            f"no eligible node for volume {restore.parts[0].volume} {_explain(tx, reasons)}"
         )
     for row, other in others:
         has_started = row.phase is not OperationPhase.QUEUED
@@ -79,6 +81,24 @@ def choose_node(step: Step[Restore]) -> tuple[NodeId, OperationWait | None]:
     node = _select_best(step, candidates, [other for _, other in others], blockers)
     blocker = blockers.get(node.id)
     return node.id, None if blocker is None else claims.wait_for(blocker, step.operation)
+
+
+def _explain(view: View, reasons: Mapping[str, Rejection | str | None]) -> str:
+    """Return the reasons for the first nodes by name, followed by each of their remedies once."""
+    nodes = {node.id: node for node in view.all(Node)}
+    details, remedies = [], []
+    for name in sorted(reasons)[:SHOWN_LIMIT]:
+        reason = reasons[name]
+        if isinstance(reason, Rejection):
+            failed = reason.failed
+            member = view.named(Service, failed.member)
+            if service := member or view.named(Service, reason.service_name):
+                advice = filter_advice(service, nodes).get(failed.name, "")
+                remedies.append(as_advice(advice).render())
+            reason = failed.explain(1).removesuffix(" on 1 node")
+        details.append(f"{name}: {reason}")
+    summary = f"({'; '.join(details) or 'no node runs tasks'})"
+    return "; ".join(filter(None, (summary, *dict.fromkeys(remedies))))
 
 
 def _find_outages(view: View, restore: Restore) -> dict[str, Operation]:
@@ -149,7 +169,7 @@ def _find_service_nodes(
     return own, {node_id for slot, node_id in slots if slot != part.slot}
 
 
-def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> str:
+def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> Rejection | str:
     view, restore = step.tx, step.state
     is_admin = not is_limited(act_for(Transaction(view, 0), step.operation.author))
     volume = get_volume(view, part)
@@ -176,12 +196,21 @@ def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> str:
         return f"it has an unknown copy of volume {volume.name}, which only admins may replace"
     if restore.target is RestoreTarget.LOST:
         return _why_occupied(volume, part, node)
+    return _why_incompatible(step, part, node, is_admin=is_admin) or ""
+
+
+def _why_incompatible(
+    step: Step[Restore], part: RestorePart, node: Node, *, is_admin: bool
+) -> Rejection | None:
+    """Return the filter that keeps a part's service off a node, if the service must run there."""
+    view, restore = step.tx, step.state
+    is_in_place, has_run = restore.target is RestoreTarget.EXISTING, needs_run(restore, part)
     service = view.named(Service, part.service)
     # The service itself does not use a scratch volume, or a volume with another name.
     is_chosen = restore.requested_node_id == node.id and not is_in_place
     is_chosen = is_chosen and part.volume != part.replaces
     if service is None or ((is_in_place or is_chosen) and not has_run):
-        return ""
+        return None
     task, reader = _build_task(service, part.slot), RequirementsReader(view)
     requirements = reader.without_storage(task if is_chosen else as_root_task(view, task))
     if requirements and is_chosen:
@@ -190,7 +219,9 @@ def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> str:
     if requirements and is_chosen and is_admin:
         placement = replace(requirements.spec.placement, constraints=())
         requirements = replace(requirements, spec=replace(requirements.spec, placement=placement))
-    return (requirements and incompatibility(node, requirements)) or ""
+    if requirements and (failed := find_incompatibility(node, requirements)):
+        return Rejection(requirements.task.service_name, failed)
+    return None
 
 
 def _has_unknown_files(volume: Volume, node: Node) -> bool:

@@ -90,6 +90,12 @@ def affinity_filter(subject: str) -> Filter:
     )
 
 
+def storage_filter(pins: Iterable[str]) -> Filter:
+    """Return the filter that stands for a restriction to other nodes, with its reasons."""
+    reason = ", and ".join(pins) or "the task is bound to another node"
+    return Filter("pins", lambda load, requirements: False, lambda count: reason)
+
+
 def accepts_tasks(node: Node) -> bool:
     """Return whether a node accepts new tasks."""
     return node.is_responsive and node.availability is Availability.ACTIVE
@@ -360,10 +366,16 @@ def _for_member(failed: Filter, member: TaskRequirements) -> Filter:
 
 def incompatibility(node: Node, requirements: TaskRequirements) -> str | None:
     """Return why a node is incompatible with a task or its group regardless of load, or None."""
+    failed = find_incompatibility(node, requirements)
+    return None if failed is None else failed.explain(1)
+
+
+def find_incompatibility(node: Node, requirements: TaskRequirements) -> Filter | None:
+    """Return the first compatibility filter that a task or its group fails on a node, or None."""
     load = NodeLoad(node, 0, 0)
     for member in (requirements, *requirements.members):
         if (failed := _first_failed(load, member, COMPATIBILITY_FILTERS)) is not None:
-            return (failed if member is requirements else _for_member(failed, member)).explain(1)
+            return failed if member is requirements else _for_member(failed, member)
     return None
 
 

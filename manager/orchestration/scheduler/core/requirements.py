@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.devices import read_needs
@@ -17,7 +18,11 @@ from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.affinity.binding import StackRules
 from skep.manager.orchestration.scheduler.core.affinity.layout import Layout
-from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
+from skep.manager.orchestration.scheduler.core.filters import (
+    Filter,
+    first_failed_filter,
+    storage_filter,
+)
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot, loads_by_node
 from skep.manager.orchestration.scheduler.core.members import (
     PLANNED_REVISION,
@@ -34,6 +39,13 @@ from skep.manager.orchestration.scheduler.core.task_requirements import HostPort
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, belongs_to_slot
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import spec_of
+
+
+class Rejection(NamedTuple):
+    """The filter that keeps a service's task off a node."""
+
+    service_name: str
+    failed: Filter
 
 
 class RequirementsReader:
@@ -278,6 +290,11 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
     Volumes that are not lost still restrict the nodes. A member of a group needs a node for its
     whole instance.
     """
+    return frozenset(id_ for id_, failed in find_rejections(view, tasks).items() if failed is None)
+
+
+def find_rejections(view: View, tasks: Iterable[Task]) -> dict[NodeId, Rejection | None]:
+    """Return why each node that runs tasks is not in `nodes_for`, or None for a node that is."""
     tasks = [as_root_task(view, task) for task in tasks]
     own = {old.id for new in tasks for old in list_instance_tasks(view, new.service_name, new.slot)}
     reader = RequirementsReader(view)
@@ -297,15 +314,16 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
         for task in tasks
         if (requirements := reader.read(task)) is not None
     ]
-    return frozenset(
-        node_id
-        for node_id, load in loads.items()
-        if all(
-            (requirements.nodes is None or node_id in requirements.nodes)
-            and first_failed_filter(load, requirements) is None
-            for requirements in all_requirements
-        )
-    )
+    return {node_id: _find_rejection(load, all_requirements) for node_id, load in loads.items()}
+
+
+def _find_rejection(load: NodeLoad, tasks: Iterable[TaskRequirements]) -> Rejection | None:
+    for requirements in tasks:
+        if requirements.nodes is not None and load.node.id not in requirements.nodes:
+            return Rejection(requirements.task.service_name, storage_filter(requirements.pins))
+        if (failed := first_failed_filter(load, requirements)) is not None:
+            return Rejection(requirements.task.service_name, failed)
+    return None
 
 
 def is_pinned(view: View, requirements: TaskRequirements | None) -> bool:

@@ -14,8 +14,10 @@ from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.groups import owners_of
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
+from skep.explain.copies import may_restore_lost_data
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
@@ -49,7 +51,7 @@ class Usage:
         retry_at_ns: Wall time until which only new tasks are scheduled.
     """
 
-    kinds: tuple[type[Object], ...] = (Node, Service, Revision, Stack, Volume, Task)
+    kinds: tuple[type[Object], ...] = (Node, Service, Revision, Stack, Volume, Task, Operation)
 
     def __init__(self) -> None:
         self.loads: dict[NodeId, NodeLoad] = {}
@@ -153,6 +155,8 @@ class Usage:
             self.may_have_capacity |= isinstance(old, Stack) and old.host_paths != row.host_paths
             self._change_stack(old, new)  # type: ignore[arg-type]
             self.may_have_capacity |= may_change_affinity(view, old, row)
+        elif type(row) is Operation:
+            self.may_have_capacity |= may_change_loss_advice(old, row)
         else:
             self.may_have_capacity = True
 
@@ -330,6 +334,12 @@ class Usage:
         waiting = {task.id for task in view.all(Task) if is_placeable(task)}
         indexed = {task_id for ids in self._waiting.values() for task_id in ids}
         assert waiting <= indexed, waiting ^ indexed
+
+
+def may_change_loss_advice(old: Object | None, operation: Operation) -> bool:
+    """Return whether tasks that wait for lost data may need a new message after this change."""
+    has_same_phase = isinstance(old, Operation) and old.phase is operation.phase
+    return not has_same_phase and may_restore_lost_data(operation)
 
 
 def equivalence_key(requirements: TaskRequirements) -> Hashable:

@@ -24,10 +24,12 @@ from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.copies import CopyState, LossCause
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import LostVolume, Task, TaskRole, Volume, VolumeLocation
+from skep.domain.rows.operations import Operation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
 from skep.explain.copies import (
     advise_lost,
+    advise_pending,
     advise_recovery,
     advise_unknown,
     describe_lost,
@@ -71,10 +73,16 @@ class DataPin(NamedTuple):
 class VolumeLocations:
     """The locations of all volumes during one pass, updated with each placement.
 
-    `effort` counts the locations, paths and nodes that have been examined.
+    `effort` counts the locations, paths and nodes that have been examined. `operations` only affect
+    the explanation of lost data.
     """
 
-    def __init__(self, volumes: Iterable[Volume], loads: Mapping[NodeId, NodeLoad]) -> None:
+    def __init__(
+        self,
+        volumes: Iterable[Volume],
+        loads: Mapping[NodeId, NodeLoad],
+        operations: Iterable[Operation] = (),
+    ) -> None:
         volumes = tuple(volumes)
         self.effort = 0
         self._loads = loads
@@ -84,6 +92,7 @@ class VolumeLocations:
         self._by_slot: dict[str, dict[tuple[str, int], list[VolumeLocation]]] = {}
         self._paths = [volume.name for volume in volumes if volume.is_bind]
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
+        self._operations = [row for row in operations if not row.is_finished] if self._lost else []
         self._locked = {
             volume.name: reason for volume in volumes if (reason := unusable_reason(volume))
         }
@@ -327,7 +336,9 @@ class VolumeLocations:
         if not is_shared and (use.is_movable or requirements.task.pinned_node_id is not None):
             return None
         if (lost := self._lost_place(use, requirements)) is not None:
-            return DataPin(frozenset(), describe_loss(use.name, use.kind, lost))
+            self.effort += len(self._operations)
+            pending = advise_pending(self._operations, use.name, lost)
+            return DataPin(frozenset(), describe_loss(use.name, use.kind, lost, pending))
         places = self._own_places(use, requirements)
         users = "this slot"
         if not places:
@@ -546,8 +557,13 @@ def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
     return requirements.inherits_data or use.kind is StorageKind.ANONYMOUS
 
 
-def describe_loss(name: str, kind: StorageKind, lost: LostVolume) -> str:
-    """Explain why a task is waiting for lost data, and which commands unblock it."""
+def describe_loss(name: str, kind: StorageKind, lost: LostVolume, pending: str = "") -> str:
+    """Explain why a task is waiting for lost data, and which commands unblock it.
+
+    `pending` describes a restore that is under way. It replaces the commands, which discard data.
+    """
+    if pending:
+        return f"{describe_lost(name, lost)}: {pending}"
     if lost.cause is not LossCause.NODE:
         return f"{describe_lost(name, lost)}: {advise_lost(name, lost)}"
     if kind is StorageKind.SHARED:

@@ -37,6 +37,7 @@ from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import RunSpec, ServiceMode, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
+from skep.explain.copies import advise_pending
 from skep.explain.operations import describe_wait
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.transaction import Transaction
@@ -128,6 +129,17 @@ def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
     assert f"to skip it, run 'skep operation cancel {child.id}'" in describe(tx)
     with pytest.raises(CallError, match="still being restored"):
         resume_cluster(tx, RESUME, IDS.__next__)
+
+
+def test_lost_volumes_count_as_pending_from_the_start_of_a_recovery() -> None:
+    tx = restore(SETTINGS, node(), WEB, VOLUME, SERIES, BACKUP)
+    [lost] = find(tx, Volume, "data").lost
+    assert "follow it with 'skep cluster restore'" in advise_pending(list_active(tx), "data", lost)
+    advance(tx, "n1", "n2")
+    ((child, _),) = list_states(tx, Restore)
+    assert f"'skep operation wait {child.id}'" in advise_pending(list_active(tx), "data", lost)
+    assert not advise_pending(list_active(tx), "other", lost)
+    assert not advise_pending(list_active(tx), "data", replace(lost, node_name="n2"))
 
 
 def test_a_backup_keeps_its_restriction_and_passes_it_to_the_recovered_volume() -> None:
