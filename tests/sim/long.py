@@ -12,6 +12,7 @@ python -m tests.sim.long --scenario NAME --seed N   replay one seed
 from __future__ import annotations
 
 import argparse
+import gc
 import importlib
 import logging
 import sys
@@ -246,6 +247,8 @@ def run_for(names: list[str], minutes: float, seed0: int) -> int:
                 failures.append(f"{name} seed {seed}")
                 if len(failures) <= FAILURES_SHOWN:
                     print(f"{failure}\n", flush=True)
+            # The next run would freeze this one's garbage, which is about 90 MB for `mixed`.
+            gc.collect()
         seed += 1
     elapsed_s = time.monotonic() - started_at
     print(
