@@ -17,7 +17,7 @@ from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected
 from skep.netproxy.kernel.bpf.adapters import cgroup
 from skep.worker.engine.protocol import Execution
-from tests.e2e.dockerbench import Bench, eventually, on_bench
+from tests.e2e.dockerbench import NODE, Bench, assignment, eventually, on_bench
 from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
 from tests.support.local_cluster import is_alive
 
@@ -229,7 +229,11 @@ def test_all_container_processes_are_under_network_cgroup(tmp_path: Path, docker
             assert below in Path(f"/proc/{member}/cgroup").read_text()
         await running.close()
         await bench.engine.stop(T1)
+        # The parent must stay while another container may be starting.
+        await bench.engine.prepare(assignment("t2", *SLEEP), NODE)
         await bench.engine.remove(T1)
+        assert (root / name / "containers").is_dir()
+        await bench.engine.remove(TaskId("t2"))
         assert [path for path in Path("/sys/fs/cgroup").glob(f"**/{name}")] == []
 
     on_bench(tmp_path, docker, body)

@@ -153,6 +153,7 @@ class DockerEngine:
         self._hooks = HookRunner(env, api, self._files, self._work, self.groups.update_watchdog)
         self._watching: asyncio.Task[None] | None = None
         self._notes: tuple[EngineCapabilities, Pairs] | None = None
+        self._unpruned: set[str] = set()
         self._has_info = False
         self._is_closed = False
 
@@ -634,10 +635,10 @@ class DockerEngine:
             if task is None:
                 await self._remove_containers(task_id)
                 # The preflight container of a rejected task has created the parent cgroup.
-                if record := await self._work.in_thread(self._files.find_record, task_id):
-                    await self._prune(record.cgroup_parent)
+                record = await self._work.in_thread(self._files.find_record, task_id)
                 await self._preparer.release(task_id)
                 await self._work.in_thread(self._files.remove_task, task_id)
+                await self._prune("" if record is None else record.cgroup_parent)
                 return
             async with task.lock:
                 if task.is_running:
@@ -651,20 +652,30 @@ class DockerEngine:
                 if task.record.exit is None:
                     await self._network.detach(task_id)
                 await self._work.in_thread(self._files.unlink, task.record.container_id)
-                await self._prune(task.record.cgroup_parent)
                 await self._preparer.release(task_id)
                 await self._work.in_thread(self._files.remove_task, task_id)
                 self._tasks.forget(task)
+            await self._prune(task.record.cgroup_parent)
         except ApiError as error:
             raise translate_error(error, "failed to remove container") from error
 
     async def _prune(self, cgroup_parent: str) -> None:
-        """Remove empty cgroups, waiting briefly for Podman's conmon process to exit."""
+        """Remove empty cgroups, waiting briefly for Podman's conmon process to exit.
+
+        While a container may be starting, this is left to a later removal. Otherwise, the runtime
+        could lose the parent between creating it and creating the container's cgroup.
+        """
+        self._unpruned.add(cgroup_parent)
         deadline = self._env.now() + PRUNE_DEADLINE_S
-        while (
-            await self._work.in_thread(cgroups.prune, cgroup_parent) and self._env.now() < deadline
-        ):
-            await self._env.clock.sleep(PRUNE_PERIOD_S)
+        while self._unpruned and not self._may_start_containers():
+            parent = self._unpruned.pop()
+            if await self._work.in_thread(cgroups.prune, parent) and self._env.now() < deadline:
+                self._unpruned.add(parent)
+                await self._env.clock.sleep(PRUNE_PERIOD_S)
+
+    def _may_start_containers(self) -> bool:
+        records = (task.record for task in self._tasks)
+        return bool(self._tasks.preparing) or any(not (r.started or r.exit) for r in records)
 
     async def _remove_containers(self, task_id: TaskId) -> None:
         """Remove all of a task's containers, including any left by interrupted attempts."""
