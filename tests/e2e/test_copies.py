@@ -81,8 +81,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def test_the_documented_move_of_a_data_root_needs_no_decision(site: Site) -> None:
     site.deploy("safe", "data:/data", "/anonymous")
     site.inside("safe", "echo named >/data/file; echo anonymous >/anonymous/file")
-    site.skep("node", "update", "w1", "--availability", "drain")
-    eventually(lambda: not site.list_containers(), WITHIN_S, "docker ps lists no tasks")
+    site.skep("node", "update", "w1", "--availability", "drain", "--wait")
     site.use_data_root("larger")
     site.skep("node", "update", "w1", "--availability", "active")
     site.wait_for_task("safe")
