@@ -94,9 +94,10 @@ class SpaceGuard:
                 with _locked(ledger):
                     self.check(size_bytes, inodes)
                     if self.fits(size_bytes + _sum_reservations(ledger, prefix), inodes):
-                        entry = stack.enter_context(
-                            tempfile.NamedTemporaryFile(dir=ledger, prefix=f"{prefix}{size_bytes}-")
-                        )
+                        entry, path = tempfile.mkstemp(dir=ledger, prefix=f"{prefix}{size_bytes}-")
+                        # Delete it while it is locked, because others delete unlocked entries.
+                        stack.callback(os.close, entry)
+                        stack.callback(os.unlink, path)
                         fcntl.flock(entry, fcntl.LOCK_EX)
                         break
                 time.sleep(_RESERVATION_RETRY_S)
