@@ -16,6 +16,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
+    DisruptionBudget,
     Placement,
     Port,
     ServiceMode,
@@ -145,6 +146,40 @@ def test_service_joins_an_owner_that_is_being_updated(
     release(stage, stack(gateway, vpn(replicas=count), app(owner=owner, **changes)))
     release(stage, stack(gateway, vpn(2, replicas=count), app(2, **changes)))
     assert serving(stage) == {"gw": 1, "vpn": 2, "app": 2}
+
+
+def start_join(stage: Stage, order: UpdateOrder, down: str = "", **changes: Any) -> None:
+    """Start to move app into vpn, which is also updated, after the task `down` has failed."""
+    changes = {"replicas": 2, "update": UpdatePolicy(order=order), **changes}
+    release(stage, stack(vpn(**changes), app(owner="", **changes)))
+    if down:
+        stage.fail(down)
+    deploy(stage, stack(vpn(2, **changes), app(2, **changes)))
+
+
+@pytest.mark.parametrize("slot", [1, 2])
+@pytest.mark.parametrize("order", UpdateOrder)
+@pytest.mark.parametrize("budget", [None, DisruptionBudget(max_unavailable=1)], ids=["", "budget"])
+def test_owner_first_updates_the_slot_in_which_a_joining_service_is_down(
+    stage: Stage, slot: int, order: UpdateOrder, budget: DisruptionBudget | None
+) -> None:
+    start_join(stage, order, f"shop_app.{slot}", disruption_budget=budget)
+    run(stage, 60)
+    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+    assert serving(stage) == {"vpn": 2, "app": 2}
+
+
+def test_join_continues_if_a_task_fails_in_a_slot_that_the_owner_has_not_reached(
+    stage: Stage,
+) -> None:
+    start_join(stage, UpdateOrder.STOP_FIRST)
+    while stage.tasks("shop_vpn")[0].is_wanted:
+        stage.work()
+        stage.settle()
+    old = next(task for task in stage.tasks("shop_app") if (task.slot, task.revision) == (2, 1))
+    stage.report(old, TaskState.FAILED, "exit 1")
+    run(stage, 60)
+    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
 
 
 def test_owner_is_updated_while_a_dependent_with_data_waits_to_leave(stage: Stage) -> None:

@@ -13,6 +13,7 @@ from skep.manager.orchestration.orchestrator import actor
 from skep.manager.orchestration.orchestrator.core import (
     availability,
     disruptions,
+    member_order,
     progress,
     reconcile,
     rollout,
@@ -114,7 +115,7 @@ BUDGETS = {
         _skip_check_in_rollback, SCRIPTED["unsafe rollback"], range(2), UNSAFE
     ),
     "an update replaces the leader last": Ablation(
-        _returning(rollout, "deferred_leader_slot", None),
+        _returning(member_order, "_find_deferred_leader", None),
         SCRIPTED["update"],
         range(4),
         ("leaders",),

@@ -33,7 +33,7 @@ def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int
     update = snapshot.service.update
     roots = (item.root for instances in membership.instances.values() for item in instances)
     is_paced = not (update and update.ignores_budget) and any(t.awaits_pacing for t in roots)
-    if not is_paced and any(map(membership.has_other_owners, snapshot.tasks)):
+    if not is_paced and snapshot.is_joining_group:
         return frozenset()
     if is_paced or any(map(_is_updating, membership.upstream)):
         return None

@@ -206,6 +206,14 @@ class Snapshot:
         )
 
     @property
+    def is_joining_group(self) -> bool:
+        """Whether an update is replacing tasks from before the service got its current owners."""
+        update, membership = self.service.update, self.membership
+        if membership is None or update is None or not update.state.is_active:
+            return False
+        return any(map(membership.has_other_owners, self.tasks))
+
+    @property
     def is_held(self) -> bool:
         """Whether an operation or a node holds slots of the service or of its dependents."""
         return any(member.service.holds for member in (self, *self.dependents.values()))
