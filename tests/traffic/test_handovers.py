@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from skep.cli.errors import Exit
-from skep.domain.spec.service import Protocol, ServiceSpec, StackSpec
+from skep.domain.base import replace
+from skep.domain.spec.service import Protocol, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import CommandFailed, ingress
 from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, routed_cluster
@@ -150,6 +151,8 @@ def test_a_udp_client_follows_a_rename(site: Site) -> None:
     specs = [site.net.spec(name, publish=[ingress(port, Protocol.UDP)]) for name in ("old", "new")]
 
     def deploy(spec: ServiceSpec) -> None:
+        # The spec does not show that each process binds its own address, so they could not overlap.
+        spec = replace(spec, update=UpdatePolicy(order=UpdateOrder.START_FIRST))
         site.sdk.stacks.deploy(StackSpec(name="datagrams", services=(spec,)), prune=True)
         site.sdk.stacks.wait("datagrams", timeout_s=WAIT_S)
         site.net.settle()
