@@ -85,6 +85,8 @@ class DataChecker:
         self._original_names: dict[str, str] = {}
         self._movable: set[tuple[str, str]] = set()
         self._written: dict[_Holder, tuple[Directory, int]] = {}
+        # By original name, when the oldest service that has run as a single replica was created.
+        self._single_since: dict[str, int] = {}
         self._runs: set[str] = set()
         self._filled: dict[tuple[str, str], tuple[Directory, int]] = {}
 
@@ -168,6 +170,9 @@ class DataChecker:
                     f"while {old.task.name} ({old.task.id}) on {old.machine} has {what}",
                 )
         is_single = all(map(_is_single, self._list_specs_of(new.task)))
+        if is_single:
+            name, at = self._original_name(new.task.service_name), self._service_created_at(new)
+            self._single_since[name] = min(at, self._single_since.get(name, at))
         for mounted in new.mounts:
             self._check_data(new, mounted, is_single=is_single)
         self.write(new, is_single=is_single)
@@ -199,8 +204,8 @@ class DataChecker:
             if not spec.mode.is_counted or self._is_movable(process, mounted):
                 continue
             holder = self._holder(process, mounted, process.task.slot)
-            is_retained = (is_single or holder in self._written) and not spec.task.scratch_volumes
-            if mounted.source or is_retained:
+            is_retained = is_single or holder in self._written
+            if mounted.source or (is_retained and not self._is_scratch(process, mounted)):
                 self._written[holder] = written
                 if is_single:
                     self._written[self._holder(process, mounted, _SINGLE)] = written
@@ -209,8 +214,7 @@ class DataChecker:
 
     def _check_data(self, process: Process, mounted: Mounted, *, is_single: bool) -> None:
         """Check that a task sees its slot's last write, or for a reader, its stack's last write."""
-        is_scratch = not mounted.source and process.assignment.spec.task.scratch_volumes
-        if is_scratch or self._is_movable(process, mounted):
+        if self._is_scratch(process, mounted) or self._is_movable(process, mounted):
             return
         expected = self._written.get(self._holder(process, mounted, process.task.slot))
         if is_single:
@@ -223,6 +227,18 @@ class DataChecker:
                 f"{EMPTY_STORAGE}: {process.task.name} ({process.task.id}) starts with "
                 f"{mounted.directory}, which is missing the data written to {expected[0]}",
             )
+
+    def _is_scratch(self, process: Process, mounted: Mounted) -> bool:
+        """Return whether an anonymous volume is declared scratch, or predates the retained ones.
+
+        A renamed service with several replicas may still run after its successor is scaled to one.
+        """
+        since = self._single_since.get(self._original_name(process.task.service_name), 0)
+        is_earlier = self._service_created_at(process) < since
+        return not mounted.source and (process.assignment.spec.task.scratch_volumes or is_earlier)
+
+    def _service_created_at(self, process: Process) -> int:
+        return self._services[process.task.service_id].specs[0][0]
 
     def _find_conflict(self, new: Process, old: Process) -> str:
         """Return what `old` holds that `new` must not use concurrently, or "" if nothing."""
@@ -264,8 +280,7 @@ class DataChecker:
             )
         if self._original_name(new_task.service_name) == self._original_name(old_task.service_name):
             return True
-        created_at = self._services[new_task.service_id].specs[0][0]
-        return self._services[old_task.service_id].removed_at < created_at
+        return self._services[old_task.service_id].removed_at < self._service_created_at(new)
 
     def _list_specs_of(self, task: Task) -> list[ServiceSpec]:
         """Return the specs that a task's service has had since the task was created."""
