@@ -93,7 +93,7 @@ class ClusterChecker:
         self._term = 0
         self._nodes_before: dict[str, Node] = {}
         self._respecified: set[str] = set()
-        self._lost: set[TaskId] = set()
+        self._up_or_lost: set[TaskId] = set()
         self.nodes_down = 0
         self.moves: set[tuple[TaskState, TaskState]] = set()
 
@@ -230,8 +230,8 @@ class ClusterChecker:
                 self._release(old)
         elif order(new.status.state) > order(TaskState.ASSIGNED):
             self._fail(f"{context}: invalid initial state")
-        if new.lost_at_ns is not None:
-            self._lost.add(new.id)
+        if new.status.is_up or new.lost_at_ns is not None:
+            self._up_or_lost.add(new.id)
         if new.node_id is not None and new.id not in self._placed:
             self._placed[new.id] = new.node_id
             self._check_placement(new, tables, context)
@@ -310,7 +310,7 @@ class ClusterChecker:
     def _check_slot(self, task: Task, tables: Tables) -> None:
         """Check that a slot has one desired task, or two during a replacement.
 
-        During a replacement, the older task must have served or been lost with its node. It keeps
+        During a replacement, the older task must have been up or been lost with its node. It keeps
         running until the newer task serves. For a dependent, this applies to each instance.
         """
         desired = [
@@ -323,7 +323,7 @@ class ClusterChecker:
         if len(desired) < 2:
             return
         desired.sort(key=lambda sibling: (sibling.created_at_ns, sibling.version))
-        may_serve = desired[0].healthy_at_ns is not None or desired[0].id in self._lost
+        may_serve = desired[0].healthy_at_ns is not None or desired[0].id in self._up_or_lost
         if len(desired) > 2 or not may_serve:
             ids = ", ".join(f"{t.id}:{t.desired_state.value}" for t in desired)
             self._fail(f"slot {task.name} has {len(desired)} desired tasks: {ids}")

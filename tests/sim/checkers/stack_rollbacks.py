@@ -149,11 +149,13 @@ def _list_kept(row: StackRevision, tables: Tables) -> set[str]:
     if _list_other_deploys(row, tables):
         return kept
     own = (r for r in tables.all(Revision) if r.predecessor and r.number != row.number)
-    return kept & {
+    updated = {
         r.spec.name
         for r in own
         if tables.get(StackRevision, stack_revision_id(row.stack_id, r.number)) is None
     }
+    # A rollback does not recreate a service that was deleted before it had released its version.
+    return kept & updated.union(() if stack is None else stack.unreleased)
 
 
 def _is_live(tables: Tables, name: str) -> bool:
