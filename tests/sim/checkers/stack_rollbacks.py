@@ -118,6 +118,9 @@ class StackRollbackChecker:
             target = tables.get(Revision, revision_id(service.id, update.before or 0))
             if target is None or service.spec.mode.is_job:
                 continue
+            undone = (tables.get(Revision, revision_id(service.id, n)) for n in row.undoes)
+            if any(r and r.number < target.number and r.spec == target.spec for r in undone):
+                continue  # The target only restored the spec of a deploy that is undone too.
             # The same command may contain a later write to the service.
             rows = (version for change in changes for version in (change.old, change.row))
             specs = [version.spec for version in rows if isinstance(version, Service | Revision)]

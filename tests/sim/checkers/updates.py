@@ -374,7 +374,7 @@ class UpdateChecker:
             has_capacity = tasks[-1].node_id is not None or not tasks[-1].status.error
             current = (task for task in tasks if task.revision == service.task_revision)
             is_rejected = any(task.status.state is TaskState.REJECTED for task in current)
-            return not has_capacity or is_rejected or self._waits_for_node(tasks[-1])
+            return not has_capacity or is_rejected or self._waits_for_node(service, tasks[-1])
         placed = [task.node_id for task in tasks if task.node_id is not None]
         if not placed or tasks[-1].node_id is not None:
             return not placed
@@ -412,10 +412,12 @@ class UpdateChecker:
             and self._takes_no_tasks(last.node_id or NodeId(""))
         )
 
-    def _waits_for_node(self, task: Task) -> bool:
-        """Return whether the only suitable node for a task is lost or temporarily unschedulable."""
+    def _waits_for_node(self, service: Service, task: Task) -> bool:
+        """Return whether a task's only node is lost, lacks its engine, or is unschedulable."""
         node = self._nodes.get(task.pinned_node_id or NodeId(""))
         if node is None or node.state is NodeState.DOWN or task.lost_at_ns is not None:
+            return True
+        if node.find_outage(service.spec.task.engine) is not None:
             return True
         return task.node_id is None and node.availability is not Availability.ACTIVE
 

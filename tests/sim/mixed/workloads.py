@@ -299,6 +299,10 @@ async def run_images(stage: Stage) -> None:
     await stacks.wait_for_update(stage.world, cluster, auto_updates.STACK)
     await client.services.scale(auto_updates.WEB, 2)
     await stage.repeat(act, rng, 12.0)
+    # A leader whose clock is ahead may have paused a rollback, which holds back image updates.
+    await stacks.wait_for_update(stage.world, cluster, auto_updates.STACK)
+    if auto_updates.is_paused(cluster):
+        await auto_updates.start_deploy(client, next(numbers), watch_s=10)
     registry.push(auto_updates.FIXED)
     await stage.world.eventually(
         "the fix is released",
