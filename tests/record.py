@@ -30,7 +30,7 @@ _DOCUMENTATION = re.compile(r"docs/.*|.*\.md|deploy/site/keywords\.toml|bench/fi
 # Environment variables that change which tests run, or what they do. SKEP_TEST_STACKS only
 # locates third-party files, and the record shows the tests that were skipped without them.
 _SELECTORS = re.compile(
-    r"SEED|DEBIAN|MINUTES|EXAMPLES|DOCKER_COMPOSE|PYTEST_ADDOPTS|"
+    r"SEED|DEBIAN|MINUTES|EXAMPLES|PYTEST_ADDOPTS|"
     r"SKEP_(TEST_(?!STACKS$)\w+|DOCS_MANAGERS|FUZZ|LONG|NET_LONG)"
 )
 MISSING, STALE = "missing", "stale"

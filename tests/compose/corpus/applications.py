@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
 import shutil
@@ -15,10 +14,13 @@ from typing import Any
 
 from skep.domain.groups import owner_in
 from tests.compose.cluster import SKEP, Cluster, Project
+from tests.support import conda
 from tests.support.conformance import STACKS
-from tests.support.suite import Unavailable, suite_root
+from tests.support.suite import Unavailable
 
 SOURCES = STACKS / "selfhosted"
+# Debian's Compose 2.40 rejects files that override an included service.
+COMPOSE_VERSION = "5.5.1"
 # Every stand-in listens on this port, which no file declares. Compose allows any port.
 PROBE_PORT = 7999
 
@@ -169,14 +171,12 @@ def load_applications() -> list[Application]:
 
 
 def find_compose() -> str:
-    """Return `$DOCKER_COMPOSE` or, by default, download Docker Compose from Debian sid.
+    """Return the path of Docker Compose, downloading it on first use.
 
     Raises:
-        Unavailable: The package cannot be downloaded.
+        Unavailable: micromamba is not installed.
     """
-    return os.environ.get("DOCKER_COMPOSE") or str(
-        suite_root("sid", ["docker-compose"]) / "usr/bin/docker-compose"
-    )
+    return str(conda.install("docker-compose", COMPOSE_VERSION) / "bin/docker-compose")
 
 
 def unavailable_reason() -> str:
