@@ -93,7 +93,7 @@ class FencingWatchdogs:
                 watchdog is None and task_id not in exclusive
             ):
                 del self._watchdogs[task_id]
-        for task_id in exclusive.keys() - self._watchdogs.keys():
+        for task_id in sorted(exclusive.keys() - self._watchdogs.keys()):
             try:
                 self._watchdogs[task_id] = self._start(exclusive[task_id])
             except OSError as error:

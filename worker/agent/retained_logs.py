@@ -80,7 +80,7 @@ class RetainedLogs:
         self._retention = directive.retention
         self._removed.update(directive.removed)
         self._undeleted.update(directive.removed)
-        for owner_id in self._responses.keys() & directive.existing:
+        for owner_id in sorted(self._responses.keys() & directive.existing):
             self._responses[owner_id].set()
         for owner_id in directive.removed:
             if (response := self._responses.pop(owner_id, None)) is not None:

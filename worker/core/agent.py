@@ -146,7 +146,7 @@ class AgentCore:
             case VolumesLost() | TaskAbandoned():
                 self._fail_tasks(at, event)
             case ProcessesKilled(counts):
-                for task_id in counts.keys() & self._tasks.keys():
+                for task_id in sorted(counts.keys() & self._tasks.keys()):
                     effects = self._tasks[task_id].record_oom_kills(at, counts[task_id])
                     self._collect_effects(at, task_id, effects)
             case ListingChanged(unlisted):
