@@ -234,6 +234,23 @@ def test_scaling_does_not_wait_for_dependencies(stage: Stage) -> None:
     assert stage.service("web").spec.replicas == 3
 
 
+@pytest.mark.parametrize("db", [1, 2], ids=["never updated", "updated"])
+def test_migration_waits_for_an_unchanged_database_that_is_down(stage: Stage, db: int) -> None:
+    deploy_shop(stage)
+    stage.deploy(shop(db=db))
+    stage.run()
+    stage.advance(60.0)
+    stage.run()
+    assert update(stage).state is UpdateState.COMPLETED
+    stage.fail("db.1")
+    stage.deploy(shop(2, db=db))
+    stage.settle()
+    assert stage.service("migrate").revision == 1
+    stage.advance(10.0)
+    stage.run()
+    assert stage.service("migrate").revision > 1
+
+
 def test_a_second_deploy_waits_for_the_first(stage: Stage) -> None:
     stage.deploy(shop())
     stage.run()

@@ -383,10 +383,13 @@ class DependencyChecker:
             return status.phase is Phase.COMPLETED
         if status.service.is_sleeping:
             return False  # The waiting service wakes it.
+        # A completed update does not show that any of its tasks is still running.
+        is_up = status.is_converged or status.running > 0
+        is_healthy = is_up and self._is_healthy(status)
         if is_changed and status.service.update is not None:
             is_required = not self.is_optional(status.service.name)
-            return self._is_healthy(status) or (is_required and self._overlap.may_follow(status))
-        if self._is_healthy(status):
+            return is_healthy or (is_required and self._overlap.may_follow(status))
+        if is_healthy:
             return True  # Possibly with zero replicas.
         if condition is Condition.HEALTHY:
             return not is_changed and status.running > 0
