@@ -9,8 +9,10 @@ from tests.support.dockerd import BUSYBOX
 
 Body = dict[str, Any]
 
+# Binds no port, because the tasks of both servers share this machine's `host` network.
+IDLE = ["sleep", "10000"]
 # Skep waits for a task without a check to listen on its published port.
-IDLE = ["httpd", "-f", "-p", "80"]
+HTTPD = ["httpd", "-f", "-p", "80"]
 STACK = "com.docker.stack.namespace"
 SECOND_NS = 1_000_000_000
 TASKS_OF_WEB = '/tasks?filters={{"service":{{"web":true}}}}'
@@ -40,6 +42,7 @@ def stack_deploy_body(saved: Body) -> Body:
     label = {STACK: "shop"}
     container = {
         **_CONTAINER,
+        "Args": HTTPD,
         "Labels": label,
         "Env": ["A=1"],
         "Privileges": {"CredentialSpec": None, "SELinuxContext": None, "NoNewPrivileges": False},
@@ -70,7 +73,7 @@ def docker_py_body(_: Body) -> Body:
         "Labels": {"a": "b"},
         "TaskTemplate": {
             "ContainerSpec": {
-                **{"Image": BUSYBOX, "Command": IDLE, "StopSignal": "KILL", "Env": ["A=1"]},
+                **{"Image": BUSYBOX, "Command": HTTPD, "StopSignal": "KILL", "Env": ["A=1"]},
                 "Healthcheck": {"test": ["CMD", "true"], "interval": SECOND_NS},
             },
             "Resources": {"Limits": {"MemoryBytes": 64 << 20}},
@@ -92,7 +95,7 @@ def swarmpit_body(_: Body) -> Body:
         "TaskTemplate": {
             "ContainerSpec": {
                 **{"Image": BUSYBOX, "Labels": {}, "Mounts": [], "Secrets": [], "Configs": []},
-                **{"Args": IDLE, "Env": ["A=1"]},
+                **{"Args": HTTPD, "Env": ["A=1"]},
             },
             "LogDriver": {"Name": "json-file", "Options": {}},
             "Resources": {"Limits": unlimited, "Reservations": unlimited},
