@@ -93,22 +93,37 @@ class Side:
         return Response(response.status, kind, json.loads(text) if is_json else text)
 
     def clear(self) -> None:
-        """Remove everything that a test may have left. Volumes are removed after the tasks exit."""
-        for kind in ("services", "configs", "secrets"):
-            for item in self.request("GET", f"/{kind}").body:
-                self.request("DELETE", f"/{kind}/{item['ID']}")
-        for item in self.request("GET", "/networks").body:
-            if not item["Ingress"] and item["Name"] not in _ENGINE_NETWORKS:
-                self.request("DELETE", f"/networks/{item['Id']}")
-        eventually(self._has_no_tasks, SETTLED_S)
-        for item in self.request("GET", "/volumes").body["Volumes"] or ():
-            self.request("DELETE", f"/volumes/{item['Name']}?force=1")
+        """Remove everything that a test may have left, and wait until it is gone."""
+        for item in self.request("GET", "/services").body:
+            self.request("DELETE", f"/services/{item['ID']}")
+        # Swarm removes a task's container some time after it has exited.
+        what = f"{self.server.name} has no"
+        eventually(self._has_no_containers, SETTLED_S, f"{what} containers")
+        eventually(self._remove_objects, SETTLED_S, f"{what} configs, secrets, networks or volumes")
 
-    def _has_no_tasks(self) -> bool:
-        return not any(
-            "com.docker.swarm.task" in container["Labels"]
-            for container in self.request("GET", "/containers/json").body
-        )
+    def _has_no_containers(self) -> bool:
+        return not self.request("GET", "/containers/json?all=1").body
+
+    def _remove_objects(self) -> bool:
+        """Request the removal of the objects that tasks use, and return whether there were none.
+
+        Swarm rejects a removal until it has released the object, which no response shows.
+        """
+        paths = [
+            f"/{kind}/{item['ID']}"
+            for kind in ("configs", "secrets")
+            for item in self.request("GET", f"/{kind}").body
+        ]
+        paths += [
+            f"/networks/{item['Id']}"
+            for item in self.request("GET", "/networks").body
+            if not item["Ingress"] and item["Name"] not in _ENGINE_NETWORKS
+        ]
+        volumes = self.request("GET", "/volumes").body["Volumes"] or ()
+        paths += [f"/volumes/{item['Name']}?force=1" for item in volumes]
+        for path in paths:
+            self.request("DELETE", path)
+        return not paths
 
 
 class ServerPair:
