@@ -133,6 +133,7 @@ def test_containers(both: ServerPair) -> None:
     query = {"label": ["com.docker.swarm.service.name=web"]}
     both.request("GET", "/containers/json", query=query, containers="")
     both.request("GET", "/containers/json?all=1&limit=5")
+    both.request("POST", "/containers/{containers[0][Id]}/exec", {"Cmd": ["true"]})
     for action in ("json", "logs?stdout=1", "top", "stats?stream=false"):
         both.request("GET", f"/containers/{{containers[0][Id]}}/{action}")
     both.request("GET", "/containers/nope/json")
