@@ -63,7 +63,12 @@ def test_services_of_each_client(both: ServerPair, client: str) -> None:
     both.request("POST", "/networks/create", {"Name": "back", "Driver": "overlay"}, back="Id")
     both.request("POST", "/secrets/create", {"Name": "key", "Data": "aGk="}, key="ID")
     both.request("POST", "/configs/create", {"Name": "conf", "Data": "aGk="}, conf="ID")
-    both.request("POST", "/services/create", SERVICES[client])
+    both.request("POST", "/services/create", SERVICES[client], warnings="Warnings")
+    # The table accepts any warning, but only published ports are a reason for one here.
+    saved = both.sides[1].saved
+    has_ports = bool(SERVICES[client](saved)["EndpointSpec"]["Ports"])
+    is_note = ["for IPv6 clients of web;" in warning for warning in saved["warnings"] or ()]
+    assert is_note == ([True] if has_ports else []), saved["warnings"]
     both.wait_for_tasks("running", 1)
     both.request("GET", "/services/web", version="Version.Index", spec="Spec")
     both.request("GET", "/services/web?insertDefaults=true")
