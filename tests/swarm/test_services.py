@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 import pytest
@@ -9,6 +10,9 @@ import pytest
 from tests.support.dockerd import BUSYBOX
 from tests.swarm.bodies import SERVICES, TASKS_OF_WEB, Body, service
 from tests.swarm.comparison import ServerPair
+
+UPDATE = "/services/web/update?version={version}"
+ROLLBACK = f"{UPDATE}&rollback=previous"
 
 
 def test_basic_service(both: ServerPair) -> None:
@@ -33,28 +37,55 @@ def test_basic_service(both: ServerPair) -> None:
         both.request("GET", "/tasks", query={name: [value]})
 
 
+def _scaled(kept: Body) -> Body:
+    return {**kept["spec"], "Mode": {"Replicated": {"Replicas": 2}}}
+
+
+def _wait_for_update(both: ServerPair, state: str) -> None:
+    both.wait_until("/services/web", lambda web: web.get("UpdateStatus", {}).get("State") == state)
+
+
 def test_updates(both: ServerPair) -> None:
     both.request("POST", "/services/create", service())
     both.request("GET", "/services/web", version="Version.Index", spec="Spec")
-    update = "/services/web/update?version={version}"
-
-    def scaled(kept: Body) -> Body:
-        return {**kept["spec"], "Mode": {"Replicated": {"Replicas": 2}}}
-
-    both.request("POST", update, scaled)
+    both.request("POST", UPDATE, _scaled)
     # The version is now outdated.
-    both.request("POST", update, scaled)
+    both.request("POST", UPDATE, _scaled)
     both.wait_for_tasks("running", 2)
-    both.request("GET", "/services/web", version="Version.Index")
-    both.request("POST", f"{update}&rollback=previous", lambda kept: kept["spec"])
-    both.wait_until(
-        "/services/web", lambda response: "completed" in response["UpdateStatus"]["State"]
-    )
-    both.request("GET", "/services/web", version="Version.Index")
+    both.request("GET", "/services/web", version="Version.Index", spec="Spec")
+
+    def with_variable(kept: Body) -> Body:
+        spec: Body = copy.deepcopy(kept["spec"])
+        spec["TaskTemplate"]["ContainerSpec"]["Env"] = ["A=1"]
+        return spec
+
+    both.request("POST", UPDATE, with_variable)
+    _wait_for_update(both, "completed")
+    both.request("GET", "/services/web", version="Version.Index", updated="Spec")
+    both.request("POST", ROLLBACK, lambda kept: kept["updated"])
+    _wait_for_update(both, "rollback_completed")
+    both.request("GET", "/services/web", version="Version.Index", restored="Spec")
+    for side in both.sides:
+        assert side.saved["restored"] == side.saved["spec"] != side.saved["updated"]
     both.request("POST", "/services/web/update", lambda kept: kept["spec"])
     both.request("POST", "/services/nope/update?version=1", service("nope"))
     both.request("DELETE", "/services/web")
     both.request("DELETE", "/services/web")
+
+
+def test_only_swarm_rolls_back_scaling(both: ServerPair) -> None:
+    """This difference is not in the table, where it would accept any rejected update."""
+    both.request("POST", "/services/create", service())
+    both.wait_for_tasks("running", 1)
+    both.request("GET", "/services/web", version="Version.Index", spec="Spec")
+    both.request("POST", UPDATE, _scaled)
+    both.wait_for_tasks("running", 2)
+    both.request("GET", "/services/web", version="Version.Index")
+    swarm, skep = (side.request("POST", ROLLBACK, _scaled) for side in both.sides)
+    assert (swarm.status, skep.status) == (200, 400)
+    assert "does not have a previous spec" in skep.body["message"]
+    modes = [side.request("GET", "/services/web").body["Spec"]["Mode"] for side in both.sides]
+    assert [mode["Replicated"]["Replicas"] for mode in modes] == [1, 2]
 
 
 @pytest.mark.parametrize("client", SERVICES)
