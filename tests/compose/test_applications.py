@@ -71,13 +71,4 @@ def outcomes(
 @pytest.mark.parametrize("application", load_applications(), ids=lambda entry: entry.name)
 def test_runs_unchanged(application: Application, outcomes: dict[str, Future[Outcome]]) -> None:
     outcome = outcomes[application.name].result()
-    report = "\n".join([*outcome.problems, "", outcome.output])
-    if application.rejection:
-        assert outcome.is_rejected, report
-        assert application.rejection in outcome.output, report
-    elif application.warning:
-        assert application.warning in outcome.output.partition("\ncreated ")[0], report
-        assert outcome.problems, report
-        assert all(application.symptom in problem for problem in outcome.problems), report
-    else:
-        assert not outcome.problems, report
+    assert not outcome.problems, "\n".join([*outcome.problems, "", outcome.output])

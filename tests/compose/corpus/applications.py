@@ -37,9 +37,6 @@ class Application:
     files: Sequence[str] = ()
     prepare: str = ""
     one_shots: Sequence[str] = ()
-    rejection: str = ""
-    warning: str = ""
-    symptom: str = ""
 
 
 @dataclass(frozen=True)

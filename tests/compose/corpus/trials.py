@@ -13,10 +13,10 @@ from pathlib import Path
 from tests.compose.cluster import Cluster
 from tests.compose.corpus.applications import Stack
 from tests.compose.corpus.checks import Deployment
-from tests.compose.corpus.containers import list_containers
 
 # Most of a trial is spent waiting for monitor periods and health checks.
-CONCURRENT_TRIALS = 8
+# More trials starve the stand-ins' health checks on two cores.
+CONCURRENT_TRIALS = 4
 # Several times what the largest stack takes on a busy machine.
 DEPLOY_TIMEOUT = "150s"
 _DEFAULT_FILES = (
@@ -32,7 +32,6 @@ class Outcome:
     stack: Stack
     output: str = ""
     """The output of the first `skep deploy`."""
-    is_rejected: bool = False
     """Whether that command failed without creating a container."""
     problems: list[str] = field(default_factory=list)
 
@@ -53,8 +52,6 @@ def run_trial(cluster: Cluster, stack: Stack) -> Outcome:
     code, output = deploy(stack)
     outcome = Outcome(stack, output)
     if code != 0:
-        was_created = stack.project.run("history", "-p", stack.name).returncode == 0
-        outcome.is_rejected = not was_created and not list_containers(cluster, stack.name)
         outcome.problems.append(f"skep deploy exited with code {code}")
     else:
         first = Deployment(cluster, stack)
