@@ -32,7 +32,6 @@ class Outcome:
     stack: Stack
     output: str = ""
     """The output of the first `skep deploy`."""
-    """Whether that command failed without creating a container."""
     problems: list[str] = field(default_factory=list)
 
 
