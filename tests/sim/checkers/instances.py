@@ -7,7 +7,7 @@ parallelism that the members share.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from skep.domain.groups import Group, network_owner_of, owners_of
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -126,7 +126,7 @@ def _is_still_down(tables: Tables, root: str, slot: int, name: str, started_at_n
 
 
 def _is_unavoidable(
-    tables: Tables, old: Task, members: Sequence[Service], slot: Iterable[Task]
+    tables: Tables, old: Task, members: Sequence[Service], slot: Sequence[Task]
 ) -> bool:
     """Return whether a user, an operation or the task's node requires the stop."""
     node = tables.get(Node, old.node_id or "")
@@ -136,6 +136,9 @@ def _is_unavoidable(
         return True
     if node.availability is not Availability.DRAIN:
         return False
+    is_unplaced = any(task.is_wanted and not task.node_id and task.status.error for task in slot)
+    if is_unplaced and node.reboot is not None and node.reboot.may_stop_tasks:
+        return True
     rows = (task for row in members for task in _list_slot(tables, row, old.slot))
     has_data = any(item.is_local for row in members for item in storage_of(row.spec))
     stopped = tables.get(Task, old.id) or old
