@@ -13,6 +13,7 @@ from pathlib import Path
 
 APT_INSTALL = Path(__file__).resolve().parent.parent / "deploy/apt-install"
 _KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
+_NGINX_STREAM = "/usr/lib/nginx/modules/ngx_stream_module.so"
 
 COMMON = (
     *("dockerd", "docker-compose", "debootstrap", "ip", "nft"),
@@ -35,18 +36,21 @@ OPTIONAL = (
     "npm",
     "systemd-analyze",
     "zsh",
+    *("etcd", "haproxy", _NGINX_STREAM),  # The baselines of benchmarks.
 )
 """Tools that only a few tests need. To keep CI short, only a recording run requires them."""
 
 # The packages of the tools that have a different name.
 _PACKAGES = {
     _KEYRING: "debian-archive-keyring",
+    _NGINX_STREAM: "libnginx-mod-stream",
     "busybox": "busybox-static",
     "cc": "gcc libc6-dev",
     "chromedriver": "chromium chromium-driver",
     "dig": "bind9-dnsutils",
     "dnsmasq": "dnsmasq-base",
     "dockerd": "docker.io",
+    "etcd": "etcd-server",
     "glusterd": "glusterfs-server",
     "gpg": "gnupg",
     "img2webp": "webp",
