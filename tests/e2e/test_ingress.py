@@ -12,7 +12,7 @@ import re
 import signal
 import socket
 import ssl
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -21,6 +21,7 @@ import pytest
 from skep.client import Cluster
 from skep.domain.base import replace
 from skep.domain.messages.endpoints import is_serving
+from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HttpRoute, RouteTls, ServiceSpec, UpdateOrder
 from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from tests.e2e.test_no_lost_request import (
@@ -103,10 +104,10 @@ def visitors(cluster: LocalCluster, authority: pebble.Pebble, retries: int = 0) 
     return Visitors(nodes(cluster), HOST, per_s=PER_S, trusted=trusted, retries=retries)
 
 
-def rounds(load: Visitors) -> Iterator[int]:
-    """Yield 1, 2, ... until there have been enough updates and requests."""
+def rounds(load: Visitors, is_pending: Callable[[], bool] = lambda: False) -> Iterator[int]:
+    """Yield 1, 2, ... until there have been enough updates and requests, and nothing is pending."""
     number = 0
-    while number < VERSIONS or load.visits.total < AT_LEAST:
+    while number < VERSIONS or load.visits.total < AT_LEAST or is_pending():
         number += 1
         yield number
 
@@ -216,6 +217,19 @@ def test_port_of_host_process_is_reserved_for_it(cluster: LocalCluster) -> None:
         cluster.skep("node", "update", name, "--label-rm", label)
 
 
+def wait_for_replacement(cluster: LocalCluster, router: Task) -> None:
+    """Wait until another router serves on the node of a killed one.
+
+    Repeated kills are a restart loop, so the service takes much longer to converge.
+    """
+
+    def is_replaced() -> bool:
+        serving = filter(is_serving, cluster.sdk.tasks.list(service="ingress"))
+        return any(task.node_id == router.node_id and task.id != router.id for task in serving)
+
+    eventually(is_replaced, UPDATED_S, "the router's replacement")
+
+
 @pytest.mark.skipif(not IS_LONG, reason="takes minutes; set SKEP_LONG=1")
 def test_requests_survive_leader_and_router_kills_and_certificate_renewal(
     cluster: LocalCluster, authority: pebble.Pebble
@@ -226,17 +240,19 @@ def test_requests_survive_leader_and_router_kills_and_certificate_renewal(
         async with running_service(cluster, with_route(web(UpdateOrder.START_FIRST))) as skep:
             first = await wait_for_certificate(cluster, authority)
             async with visitors(cluster, authority, retries=1) as load:
-                for version in rounds(load):
+                for version in rounds(load, lambda: first in certificates(cluster, authority)):
                     await wait_for_first_new_task(skep, await start_update(skep, version))
                     leader = await asyncio.to_thread(cluster.leader)
                     await asyncio.to_thread(cluster.kill, leader)
                     routers = await skep.tasks.list(service="ingress")
-                    pids = (task.status.pid for task in routers if is_serving(task))
-                    os.kill(next(filter(None, pids)), signal.SIGKILL)
+                    serving = list(filter(is_serving, routers))
+                    victim = serving[version % len(serving)]
+                    assert victim.status.pid
+                    os.kill(victim.status.pid, signal.SIGKILL)
                     await wait_for_update(skep)
                     await asyncio.to_thread(cluster.start, leader)
                     # A single retry does not help if two routers are down.
-                    await skep.wait_converged(["ingress"], timeout_s=UPDATED_S)
+                    await asyncio.to_thread(wait_for_replacement, cluster, victim)
             check(load.visits, version)
             assert await wait_for_certificate(cluster, authority) != first
 
