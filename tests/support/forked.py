@@ -436,6 +436,8 @@ def _run_command(
     """
     if command[0] != sys.executable:
         _enter(*command[1 : command.index("--")])
+    # An exec would reset the test runner's handler, whose exception a finalizer can swallow.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     # gRPC reads its environment variables when it is imported.
     grpc = {name: value for name, value in os.environ.items() if name.startswith("GRPC_")}
     os.environ.clear()
