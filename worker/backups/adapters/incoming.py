@@ -79,11 +79,18 @@ def stage(request: HelperRequest, workspace: Workspace, archive: Iterable[bytes]
     source = KEPT + job.retained_id if job.retained_id else source
     if not (directory := workspace.start_staging(job.operation_id, source)):
         return
-    try:
+    # A canceled upload both fails the read and causes one interrupt, which may cut a revert short.
+    with _reverting(workspace, job, KeyboardInterrupt), _reverting(workspace, job, BaseException):
         with _suggesting(suggest_remedy(job, has_files=workspace.has_files())):
             _write(request, workspace, directory, archive)
         workspace.finish_staging(job.operation_id, source)
-    except BaseException:
+
+
+@contextlib.contextmanager
+def _reverting(workspace: Workspace, job: BackupJob, error: type[BaseException]) -> Iterator[None]:
+    try:
+        yield
+    except error:
         with contextlib.suppress(OSError):
             workspace.revert(job.operation_id)
         raise
