@@ -386,7 +386,7 @@ class UpdateChecker:
         # While the old task still serves, the slot has merely not been updated.
         if is_excluded and is_pinned and not any(map(is_serving, tasks)):
             return True
-        if node is not None and not node.is_working(service.spec.task.engine):
+        if node is not None and node.find_outage(service.spec.task.engine) is not None:
             return True
         return self._takes_no_tasks(placed[-1]) or (
             has_host_port(service.spec)
