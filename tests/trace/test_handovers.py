@@ -19,6 +19,7 @@ from skep.domain.spec.order import Condition
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import (
     DOCKER,
+    FailureAction,
     HttpRoute,
     NetworkSpec,
     NetworkUse,
@@ -233,6 +234,41 @@ def test_a_pruned_service_takes_the_traffic_back_from_a_successor_that_exits(sta
     stage.fail("site.1")
     stage.settle()
     assert client.seen["80/tcp"] == ["web", "site", "site (down)", "web"]
+
+
+def test_a_pruned_service_takes_the_traffic_back_from_an_updated_successor(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("site"))
+    deploy(stage, app("site", 2, ports=(HTTP,)), app("other"))
+    run(stage, 16, stalled=("other",))
+    assert stage.service("site").is_updated
+    stage.fail("site.1")
+    stage.settle()
+    assert client.seen["80/tcp"] == ["web", "site", "site (down)", "web"]
+
+
+def test_a_successor_whose_failures_are_tolerated_never_gets_the_traffic(stage: Stage) -> None:
+    policy = UpdatePolicy(failure_action=FailureAction.CONTINUE)
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("site"))
+    deploy(stage, app("site", CRASHING, ports=(HTTP,), update=policy))
+    run(stage, 400)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert client.seen["80/tcp"] == ["web"]
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_deploy_waits_for_a_service_that_went_down_after_its_update(
+    stage: Stage, recovers: bool
+) -> None:
+    """Its time to recover starts with the failure, however long the deploy has run."""
+    slow = app("other", update=UpdatePolicy(healthy_deadline_ns=3600 * SECOND_NS))
+    start(stage, [], app("web"))
+    deploy(stage, app("web", 2), slow)
+    run(stage, 400, stalled=("other",))
+    stage.fail("web.1")
+    run(stage, 200, stalled=("web",))
+    assert update(stage).state is UpdateState.UPDATING
+    run(stage, 200, stalled=() if recovers else ("web",))
+    finish(stage, UpdateState.COMPLETED if recovers else UpdateState.ROLLBACK_COMPLETED)
 
 
 def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:

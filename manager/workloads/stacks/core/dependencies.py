@@ -147,7 +147,7 @@ class DependencyChecker:
         status = self.service(change.name)
         if status is None or change.is_waiting:
             return not change.is_waiting
-        if self._is_dropped(change):
+        if self._is_dropped(change) or self._is_outage_tolerated(status):
             return True
         if self._is_healthy(status):
             return self._stable_at(change, status) <= self._now_ns
@@ -210,7 +210,7 @@ class DependencyChecker:
 
     def _failure_reason(self, change: ServiceChange, status: ServiceView) -> Text:
         update = status.service.update
-        if is_prepared_early(self._view, status.service):
+        if is_prepared_early(self._view, status.service) or self._is_outage_tolerated(status):
             return ""
         if self._is_healthy(status):
             if not self.is_rollback and leaves_gap(self._view, status.service, self._predecessors):
@@ -265,9 +265,8 @@ class DependencyChecker:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
         if status.service.holds and status.desired:
             return False
-        # A completed update says nothing about a service that has slept since.
-        is_waking = status.service.spec.can_sleep and not status.running
-        is_updated = status.service.is_updated and not is_waking
+        # A completed update excuses the failures of some tasks, but not of all.
+        is_updated = status.service.is_updated and self._is_up(status)
         if status.is_converged or (is_updated and not self._unready_tasks(status)):
             return True
         if status.phase is not Phase.STARTING or not status.running:
@@ -283,6 +282,24 @@ class DependencyChecker:
             }
             return all(task.slot in serving or _has_no_node(task) for task in pending)
         return bool(pending) and all(map(_has_no_node, pending))
+
+    def _is_up(self, status: ServiceView) -> bool:
+        """Return whether a task is available. Only a successor's new tasks serve what it gains."""
+        service = status.service
+        if service.name not in self._successors:
+            return status.running > 0
+        tasks = self._view.tasks_of_service(service.id)
+        return any(is_running(task) and task.revision == service.task_revision for task in tasks)
+
+    def _is_outage_tolerated(self, status: ServiceView) -> bool:
+        """Return whether a service's policy let its update complete although every slot failed.
+
+        A successor must serve, whatever its policy.
+        """
+        service, update = status.service, status.service.update
+        if update is None or not service.is_updated or service.name in self._successors:
+            return False
+        return not status.running and len(update.failed_slots) >= status.desired > 0
 
     def _unready_tasks(self, status: ServiceView) -> list[Task]:
         """Return a service's unready tasks, except in slots that its update was allowed to skip."""
@@ -383,9 +400,7 @@ class DependencyChecker:
             return status.phase is Phase.COMPLETED
         if status.service.is_sleeping:
             return False  # The waiting service wakes it.
-        # A completed update does not show that any of its tasks is still running.
-        is_up = status.is_converged or status.running > 0
-        is_healthy = is_up and self._is_healthy(status)
+        is_healthy = self._is_healthy(status)
         if is_changed and status.service.update is not None:
             is_required = not self.is_optional(status.service.name)
             return is_healthy or (is_required and self._overlap.may_follow(status))
@@ -460,6 +475,13 @@ class DependencyChecker:
         )
         since_ns = max(since_ns, self._update.started_at_ns, self._resumed_at_ns)
         since_ns = max(since_ns, status.service.hold_ended_at_ns, *unready_at_ns)
+        if status.service.is_updated:
+            # So does a service that fails after it has passed its monitor period.
+            tasks = self._view.tasks_of_service(status.service.id)
+            ends_ns = (
+                task.finished_at_ns or task.lost_at_ns or 0 for task in tasks if task.healthy_at_ns
+            )
+            since_ns = max((since_ns, *ends_ns))
         # A dependent starts only after the owners that are updated along with it.
         names = (name for name in self._groups.list_owners(spec.name) if name in self._changes)
         return since_ns + sum(
