@@ -193,7 +193,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "request_id": WORD,
         "statuses": Budget(items=PATHS_LIMIT),
         "volumes": Budget(items=2 * PATHS_LIMIT),
-        "unavailable_engines": Budget(length=1 * KIB, items=2),
+        "unavailable_engines": Budget(length=1 * KIB, items=16),
         "comparisons": Budget(items=PATHS_LIMIT),
     },
     "FileComparison": {"groups": Budget(items=8)},
