@@ -217,7 +217,7 @@ def changes(draw: st.DrawFn) -> Object | WireChange:
         return on_networks(row, *uses)
     state = draw(st.sampled_from((TaskState.STARTING, TaskState.RUNNING, TaskState.FAILED)))
     return serving_task(
-        f"t{draw(st.integers(1, 6))}",
+        f"t{number + draw(st.sampled_from((0, 3)))}",  # A task never changes its service.
         f"s{number}",
         node_id=NodeId(draw(st.sampled_from(("n1", "n2")))),
         desired_state=draw(st.sampled_from(DesiredState)),
