@@ -108,7 +108,10 @@ class Processes:
         for name, text in self.files.items():
             if self.shortens_deadlines:
                 text = with_deadline(text)
-            if not self._uses_containers:
+            if self._uses_containers:
+                # A relative path would become a volume that each node has, and keeps between cases.
+                text = text.replace("./s:", f"{self._directory}/s:")
+            else:
                 text = as_process(text, self._directory)
             (self._directory / name).write_text(text)
         words = ["stack", "deploy", "--quiet", NAME]
