@@ -19,7 +19,7 @@ from tests.support.conformance import STACKS
 from tests.support.suite import Unavailable
 
 SOURCES = STACKS / "selfhosted"
-# Debian's Compose 2.40 rejects files that override an included service.
+# Debian's Compose 2.40 cannot override an included service (findings/compose-include-override.sh).
 COMPOSE_VERSION = "5.5.1"
 # Every stand-in listens on this port, which no file declares. Compose allows any port.
 PROBE_PORT = 7999
