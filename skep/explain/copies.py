@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from skep.domain.rows.copies import LossCause, RecordedCopy
 from skep.domain.rows.objects import LostVolume, Volume
@@ -110,6 +110,18 @@ def advise_pending(operations: Iterable[Operation], name: str, lost: LostVolume)
         elif any((p.volume, p.lost_node) == (name, lost.node_name) for p in row.restore.parts):
             return f"its restore is pending; follow it with 'skep operation wait {display_id(row)}'"
     return ""
+
+
+def advise_losses(
+    operations: Collection[Operation], name: str, losses: Sequence[LostVolume]
+) -> str:
+    """Explain how to recover lost copies of a volume, or how to follow their pending restore.
+
+    One pending restore replaces all commands, because `--empty` gives up every lost copy.
+    """
+    pending = (advise_pending(operations, name, lost) for lost in losses)
+    commands = f"restore a backup, or {advise_recovery(name, losses[0].node_name)}"
+    return next(filter(None, pending), commands)
 
 
 def describe_diverged(volume: Volume, copy: RecordedCopy, node_name: str) -> str:

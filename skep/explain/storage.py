@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from skep.domain.base import lookup, replace
 from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
@@ -14,6 +14,7 @@ from skep.domain.options.values import duration_text
 from skep.domain.project import display
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Task, Volume, VolumeLocation
+from skep.domain.rows.operations import Operation
 from skep.domain.spec.service import (
     Fencing,
     PortMode,
@@ -36,7 +37,7 @@ from skep.domain.writers import (
     count_writers,
     list_common_storage,
 )
-from skep.explain.copies import advise_recovery
+from skep.explain.copies import advise_losses
 from skep.explain.text import join_names
 
 
@@ -140,13 +141,15 @@ def _pinning_conflicts(
             )
 
 
-def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
+def loss_notes(
+    node_name: str, volumes: Iterable[Volume], operations: Collection[Operation]
+) -> list[str]:
     """Warn about volumes that were lost with a removed node, and explain how to recover."""
     return [
-        f"warning: {volume.name} was lost with {node_name}; tasks that mount it remain pending "
-        f"until you restore a backup, or {advise_recovery(volume.name, node_name)}"
+        f"warning: {volume.name} was lost with {node_name}, so tasks that mount it cannot start: "
+        f"{advise_losses(operations, volume.name, losses)}"
         for volume in volumes
-        if any(place.node_name == node_name for place in volume.lost)
+        if (losses := [lost for lost in volume.lost if lost.node_name == node_name])
     ]
 
 

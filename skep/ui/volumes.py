@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from skep.client import ClientError, Cluster, FailedPrecondition, NotFound, PermissionDenied
 from skep.client.volume_data import measure_copies
@@ -15,6 +15,7 @@ from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.storage import SHARED
 from skep.explain import copies
@@ -54,11 +55,11 @@ async def volume(cluster: Cluster, params: Params) -> dict[str, object]:
     nodes = {str(node.id): node for node in await cluster.nodes.list()}
     catalog = _select(await cluster.backups.list(name), name)
     views = [v for v in await cluster.volumes.list(bind_mounts=True) if v.volume.name == name]
-    operations = await cluster.operations.list(include_finished=True)
-    operations = tuple(row for row in operations if name in backups.list_volume_names(row))
+    all_operations = await cluster.operations.list(include_finished=True)
+    operations = tuple(row for row in all_operations if name in backups.list_volume_names(row))
     if not (views or catalog.series or operations):
         raise NotFound(f"volume {name[:100]!r} not found")
-    advice = [text for view in views for text in _list_advice(view, nodes)]
+    advice = [text for view in views for text in _list_advice(view, nodes, all_operations)]
     data = {
         "warnings": [*advice, *backups.list_concerns(catalog)],
         "activity": backups.list_activity(operations, catalog, views),
@@ -68,6 +69,7 @@ async def volume(cluster: Cluster, params: Params) -> dict[str, object]:
         return data
     view = views[0]
     is_restoring = any(row.restore and not row.is_finished for row in operations)
+    is_restoring |= _has_pending_restore(view.volume, all_operations)
     can_recover = role is not UserRole.VIEWER and not is_restoring
     return data | {
         "volume": _build_volume(view, nodes, catalog),
@@ -139,15 +141,17 @@ def _rate_volume(row: Volume, nodes: Nodes, names: Mapping[str, str]) -> tuple[s
     return "bad" if text else "", text
 
 
-def _list_advice(view: VolumeView, nodes: Nodes) -> list[str]:
+def _has_pending_restore(row: Volume, operations: Sequence[Operation]) -> bool:
+    return any(copies.advise_pending(operations, row.name, lost) for lost in row.lost)
+
+
+def _list_advice(view: VolumeView, nodes: Nodes, operations: Sequence[Operation]) -> list[str]:
     """Explain how to resolve the states for which the page has no recovery choices."""
     row = view.volume
     diverged = (nodes.get(copy.node_id) for copy in row.copies if copy.is_undecided)
     advice = [copies.advise_diverged(row.name, node.name) for node in diverged if node]
-    if row.lost and not _list_stranded(view, nodes):
-        advice.append(
-            f"restore a backup, {copies.advise_recovery(row.name, row.lost[0].node_name)}"
-        )
+    if row.lost and (_has_pending_restore(row, operations) or not _list_stranded(view, nodes)):
+        advice.append(copies.advise_losses(operations, row.name, row.lost))
     if row.partly_restored_on and not row.lock:
         advice.append("no task can use this volume until you restore a backup or a retained copy")
     return advice

@@ -41,7 +41,7 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
 
 async def print_losses(cluster: Cluster, node_name: str) -> None:
     """Warn about volumes that were lost when a node was removed."""
-    _print(storage.loss_notes(node_name, await _volumes(cluster)))
+    _print(storage.loss_notes(node_name, await _volumes(cluster), await cluster.operations.list()))
 
 
 async def _tasks(cluster: Cluster, services: Iterable[str]) -> list[Task]:

@@ -274,6 +274,17 @@ def queue_restore_without_a_node(shell: Shell) -> None:
     cluster.advance(5)
 
 
+def test_removing_a_node_does_not_advise_starting_empty_during_a_restore(
+    shell: Shell, nodes: Nodes
+) -> None:
+    nodes.failing[BackupAction.STAGE.value] = Code.UNAVAILABLE
+    node = kill_database_node(shell)
+    succeed(shell, "service recover shop_db --latest --allow-empty -y --detach")
+    succeed(shell, f"node rm --force {node}")
+    assert "--empty" not in shell.err
+    assert "its restore is pending" in shell.err
+
+
 def test_pending_restore_replaces_the_advice_to_start_empty(shell: Shell) -> None:
     queue_restore_without_a_node(shell)
     shell.skep("why service/shop_db")

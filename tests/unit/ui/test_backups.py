@@ -13,15 +13,22 @@ from skep.client import Cluster
 from skep.domain.base import replace
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.principal import DataRestriction
-from skep.domain.rows.backups import Backup
-from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.backups import Backup, RepositoryLocation
+from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
+from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.users import UserRole
 from skep.ui.calls import BadRequest
 from skep.ui.changes import plan_or_apply
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import Shell
 from tests.support.ui import list_offers, plan_and_apply, read_page
-from tests.unit.cli.test_backup_restore import kill_database_node, list_restores, succeed, wait_for
+from tests.unit.cli.test_backup_restore import (
+    kill_database_node,
+    list_restores,
+    queue_restore_without_a_node,
+    succeed,
+    wait_for,
+)
 from tests.unit.cli.test_backup_restore import nodes as nodes
 
 
@@ -77,6 +84,30 @@ def test_a_recovery_uses_the_selected_backup(shell: Shell) -> None:
     assert plan["command"] == "skep service recover shop_db --backup dump --allow-empty"
     assert "shop_logs" in plan["effects"][0]
     assert {part.backup_id for part in list_restores(shell)[0].parts} == {"dump", ""}
+
+
+def test_pending_restore_of_an_unused_volume_replaces_the_advice_to_start_empty(
+    shell: Shell,
+) -> None:
+    queue_restore_without_a_node(shell)
+    succeed(shell, "service rm shop_db")
+    page = call(shell, lambda sdk: read_page(sdk, "volume", ref="shop_data"))
+    assert "--empty" not in str(page)
+    assert "'skep operation wait restore'" in page["warnings"][0]
+    succeed(shell, "operation cancel restore")
+    page = call(shell, lambda sdk: read_page(sdk, "volume", ref="shop_data"))
+    assert "'skep volume recover shop_data --empty'" in page["warnings"][0]
+
+
+def test_cluster_restore_replaces_the_offer_to_start_empty(shell: Shell) -> None:
+    succeed(shell, f"node rm --force {kill_database_node(shell)}")
+    assert "Recover shop_db without its data" in read_offers(shell)
+    repository = RepositoryLocation(destination="offsite", path="cluster")
+    recovery = Recovery(repository=repository, node_count=10)
+    shell.cluster.put(Operation(id="recovery", kind=OperationKind.RECOVERY, recovery=recovery))
+    page = call(shell, lambda sdk: read_page(sdk, "volume", ref="shop_data"))
+    assert not page["recoveries"]
+    assert "follow it with 'skep cluster restore'" in page["warnings"][0]
 
 
 def test_only_those_who_may_read_a_backup_are_offered_its_restore(shell: Shell) -> None:
