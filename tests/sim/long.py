@@ -276,7 +276,14 @@ def run_ablations(shard: str) -> int:
     missed = 0
     for name, ablation in ablations.items():
         started_at = time.process_time()
-        seed = ablation.find_failing_seed()
+        try:
+            seed = ablation.find_failing_seed()
+        except SeedFailed as failure:
+            # Usually, the replacement no longer matches the code that it replaces.
+            missed += 1
+            reason = "\n".join(str(failure).splitlines()[-2:])
+            print(f"without {name}: fails for another reason\n{reason}", flush=True)
+            continue
         elapsed_s = time.process_time() - started_at
         missed += seed is None
         print(
