@@ -11,6 +11,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.claims import Claimant, add_requests, list_requests, resolve_claims
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.rows.listening import Listening
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Network, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
@@ -269,6 +270,43 @@ def test_a_deploy_waits_for_a_service_that_went_down_after_its_update(
     assert update(stage).state is UpdateState.UPDATING
     run(stage, 200, stalled=() if recovers else ("web",))
     finish(stage, UpdateState.COMPLETED if recovers else UpdateState.ROLLBACK_COMPLETED)
+
+
+def start_long_deploy(stage: Stage, **changes: Any) -> ServiceSpec:
+    """Update web in a deploy that outlasts its deadline, and return the service that delays it."""
+    slow = app("other", update=UpdatePolicy(healthy_deadline_ns=3600 * SECOND_NS))
+    start(stage, [], app("web", **changes))
+    deploy(stage, app("web", 2, **changes), slow)
+    run(stage, 10, stalled=("other",))
+    stage.advance(400)
+    return slow
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+@pytest.mark.parametrize("action", ["restart", "remove", "drain"])
+def test_an_updated_service_that_is_stopped_briefly_does_not_fail_the_deploy(
+    stage: Stage, action: str, recovers: bool
+) -> None:
+    start_long_deploy(stage, mounts=(DATA,))
+    task = stage.task("web.1")
+    assert task.node_id is not None
+    if action == "drain":
+        stage.set_availability(task.node_id, Availability.DRAIN)
+    elif action == "remove":
+        stage.remove_task(task.id)
+    else:
+        stage.restart_task(task.id)
+    stage.settle()
+    while stage.work(lambda _, state: None if state is TaskState.RUNNING else state):
+        stage.settle()
+    stage.advance(200)
+    assert update(stage).state is UpdateState.UPDATING, update(stage).message
+    if recovers:
+        stage.set_availability(task.node_id, Availability.ACTIVE)
+        finish(stage)
+    else:
+        stage.advance(200)
+        assert update(stage).failed == "web"
 
 
 def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:

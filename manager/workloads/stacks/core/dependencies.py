@@ -476,18 +476,27 @@ class DependencyChecker:
         since_ns = max(since_ns, self._update.started_at_ns, self._resumed_at_ns)
         since_ns = max(since_ns, status.service.hold_ended_at_ns, *unready_at_ns)
         if status.service.is_updated:
-            # So does a service that fails after it has passed its monitor period.
+            # So does a service that goes down after it has passed its monitor period.
             tasks = self._view.tasks_of_service(status.service.id)
-            ends_ns = (
-                task.finished_at_ns or task.lost_at_ns or 0 for task in tasks if task.healthy_at_ns
-            )
-            since_ns = max((since_ns, *ends_ns))
+            since_ns = max((since_ns, *map(_down_since_ns, tasks)))
         # A dependent starts only after the owners that are updated along with it.
         names = (name for name in self._groups.list_owners(spec.name) if name in self._changes)
         return since_ns + sum(
             item.task.run.start_bound_ns + item.update.healthy_deadline_ns
             for item in (spec, *(self.specs[name] for name in names))
         )
+
+
+def _down_since_ns(task: Task) -> int:
+    """Return when a task's slot went down, or 0 if the task does not show that."""
+    if task.healthy_at_ns is None:
+        # The row of a removed predecessor is deleted. Failed attempts must not extend a deadline,
+        # and a dependent gets a first attempt for each attempt of its owner.
+        return 0 if task.attempt or task.owner_task_ids else task.created_at_ns
+    if is_running(task) or unready_tasks([task]):
+        return 0
+    # A task that is stopping, unhealthy or of unknown health has not finished yet.
+    return task.finished_at_ns or task.lost_at_ns or task.updated_at_ns
 
 
 def _has_no_node(task: Task) -> bool:
