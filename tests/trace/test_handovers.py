@@ -309,6 +309,21 @@ def test_an_updated_service_that_is_stopped_briefly_does_not_fail_the_deploy(
         assert update(stage).failed == "web"
 
 
+def test_the_time_to_recover_does_not_depend_on_the_task_history_limit(stage: Stage) -> None:
+    def crash_web(task: Task, state: TaskState | None) -> TaskState | None:
+        if task.service_name != "web":
+            return None
+        return TaskState.FAILED if state is TaskState.RUNNING else state
+
+    start_long_deploy(stage)
+    stage.fail("web.1")
+    for elapsed_s in range(0, 400, 10):
+        assert elapsed_s > 290 or not update(stage).failed, update(stage).message
+        stage.work(crash_web)
+        stage.advance(10)
+    assert update(stage).failed == "web"
+
+
 def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)))
     deploy(stage, app("site", CRASHING, ports=(HTTP,), mounts=(DATA,)))

@@ -36,6 +36,7 @@ from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.reaper import (
+    find_last_healthy,
     is_needed_by_group,
     reapable_tasks,
     watched_crashes,
@@ -357,7 +358,7 @@ class Reaper(ServiceReconciler):
         unneeded = (task for task in reapable if not is_needed_by_group(tx, task))
         deleted = list(itertools.islice(unneeded, CHANGES_LIMIT))
         if service is not None and deleted:
-            needed = watched_crashes(tx, service)
+            needed = watched_crashes(tx, service) | find_last_healthy(tx, service)
             deleted = [task for task in deleted if task.id not in needed]
             service = downgrades.record_starts(tx, service, deleted)
         for task in deleted:

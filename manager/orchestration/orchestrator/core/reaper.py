@@ -97,6 +97,23 @@ def watched_crashes(view: View, service: Service) -> set[str]:
     return completed | {task.id for chain in slots.values() for task in chain[-LOOP_CRASHES:]}
 
 
+def find_last_healthy(view: View, service: Service) -> set[str]:
+    """Return the ID of the task that was healthy last, if the service's stack is being updated.
+
+    The service's time to recover starts when that task has terminated.
+    """
+    stack = view.get(Stack, service.stack_id or "")
+    if stack is None or stack.update is None or not stack.update.state.is_active:
+        return set()
+    healthy = (
+        task
+        for task in view.tasks_of_service(service.id)
+        if task.healthy_at_ns is not None and task.desired_state is not DesiredState.REMOVE
+    )
+    last = max(healthy, key=lambda task: task.finished_at_ns or 0, default=None)
+    return set() if last is None or service.is_removing else {last.id}
+
+
 def is_needed_by_group(view: View, task: Task) -> bool:
     """Return whether the row of a finished task is needed for a binding.
 
