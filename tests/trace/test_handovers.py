@@ -324,6 +324,18 @@ def test_the_time_to_recover_does_not_depend_on_the_task_history_limit(stage: St
     assert update(stage).failed == "web"
 
 
+def test_a_successor_with_only_old_tasks_never_gets_the_traffic(stage: Stage) -> None:
+    policy = UpdatePolicy(failure_action=FailureAction.CONTINUE)
+    too_much = Resources(memory_bytes=1 << 40)
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("site"))
+    deploy(stage, app("site", 2, ports=(HTTP,), update=policy, reservations=too_much))
+    run(stage, 4)
+    stage.advance(400)
+    run(stage, 20)
+    assert client.seen["80/tcp"] == ["web"]
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+
+
 def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)))
     deploy(stage, app("site", CRASHING, ports=(HTTP,), mounts=(DATA,)))

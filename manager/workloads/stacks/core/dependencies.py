@@ -269,7 +269,7 @@ class DependencyChecker:
         is_updated = status.service.is_updated and self._is_up(status)
         if status.is_converged or (is_updated and not self._unready_tasks(status)):
             return True
-        if status.phase is not Phase.STARTING or not status.running:
+        if status.phase is not Phase.STARTING or not self._is_up(status):
             return False
         tasks = self._view.tasks_of_service(status.service.id)
         pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
