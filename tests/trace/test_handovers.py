@@ -336,6 +336,20 @@ def test_a_successor_with_only_old_tasks_never_gets_the_traffic(stage: Stage) ->
     assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
 
 
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_released_version_is_restored_even_if_it_was_down_when_it_was_replaced(
+    stage: Stage, is_down: bool
+) -> None:
+    slow = start_long_deploy(stage)
+    if is_down:
+        stage.fail("web.1")
+        stage.settle()
+    deploy(stage, app("web", CRASHING), slow)
+    run(stage, 40, stalled=("other",))
+    assert [version_of(stage, task) for task in stage.tasks("web") if task.is_wanted] == [2]
+    assert exists(stage, "other")
+
+
 def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)))
     deploy(stage, app("site", CRASHING, ports=(HTTP,), mounts=(DATA,)))

@@ -154,6 +154,17 @@ class DependencyChecker:
         may_fail = change.is_retained or self.is_optional(change.name)
         return may_fail and bool(self._failure_reason(change, status))
 
+    def is_released(self, change: ServiceChange) -> bool:
+        """Return whether a change is done, or was done before the service went down."""
+        if self.is_done(change):
+            return True
+        status = self.service(change.name)
+        if status is None or change.is_waiting or change.before in (None, status.service.revision):
+            return False
+        service, update = status.service, status.service.update
+        has_succeeded = service.is_updated and update is not None and not update.failed_slots
+        return has_succeeded and not service.holds and service.name not in self._successors
+
     def find_awaiting_promotion(self, changes: Sequence[ServiceChange]) -> tuple[str, ...]:
         """Return the services that await promotion, or () while other changes are in progress."""
         names = []

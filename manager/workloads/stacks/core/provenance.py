@@ -68,7 +68,7 @@ def list_unreleased(tx: Transaction, stack: Stack, update: StackUpdate) -> Itera
     for change in update.services:
         service = tx.named(Service, change.name)
         is_rolled_back = service is not None and service.is_rolled_back
-        if change.name == update.failed or is_rolled_back or not checker.is_done(change):
+        if change.name == update.failed or is_rolled_back or not checker.is_released(change):
             yield change.name
 
 
