@@ -44,7 +44,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, run, shop, version_of
 from tests.trace.test_release_watch import crash
-from tests.trace.test_stack_order import after, exists, service, update
+from tests.trace.test_stack_order import ONCE, after, exists, service, update
 from tests.trace.test_storage_handover import nodes_of, running
 
 __all__ = ["stage"]
@@ -348,6 +348,20 @@ def test_a_released_version_is_restored_even_if_it_was_down_when_it_was_replaced
     run(stage, 40, stalled=("other",))
     assert [version_of(stage, task) for task in stage.tasks("web") if task.is_wanted] == [2]
     assert exists(stage, "other")
+
+
+def test_max_failure_ratio_applies_to_a_service_that_runs_once(stage: Stage) -> None:
+    def exit_at_once(task: Task, state: TaskState | None) -> TaskState | None:
+        exited = TaskState.FAILED if task.slot == 2 else TaskState.COMPLETE
+        return exited if state is TaskState.RUNNING else state
+
+    policy = UpdatePolicy(max_failure_ratio=0.5, order=UpdateOrder.STOP_FIRST)
+    start(stage, [], app("web", replicas=2, restart=ONCE, update=policy))
+    deploy(stage, app("web", 2, replicas=2, restart=ONCE, update=policy))
+    for _ in range(15):
+        stage.advance(2)
+        stage.work(exit_at_once)
+    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
 
 
 def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:

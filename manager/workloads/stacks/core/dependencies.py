@@ -303,14 +303,15 @@ class DependencyChecker:
         return any(is_running(task) and task.revision == service.task_revision for task in tasks)
 
     def _is_outage_tolerated(self, status: ServiceView) -> bool:
-        """Return whether a service's policy let its update complete although every slot failed.
+        """Return whether a service's policy let its update complete with no task left to run.
 
-        A successor must serve, whatever its policy.
+        Each slot has either failed or completed. A successor must serve, whatever its policy.
         """
         service, update = status.service, status.service.update
         if update is None or not service.is_updated or service.name in self._successors:
             return False
-        return not status.running and len(update.failed_slots) >= status.desired > 0
+        failed = len(update.failed_slots)
+        return not status.running and failed > 0 and failed + status.completed >= status.desired > 0
 
     def _unready_tasks(self, status: ServiceView) -> list[Task]:
         """Return a service's unready tasks, except in slots that its update was allowed to skip."""
