@@ -31,6 +31,7 @@ from skep.manager.api.control.core import lifecycle
 from skep.manager.api.control.core.services import remove_service
 from skep.manager.api.dockerapi.core.container_objects import container_object
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support.stage import Stage
@@ -178,6 +179,29 @@ def test_join_continues_if_a_task_fails_in_a_slot_that_the_owner_has_not_reached
         stage.settle()
     old = next(task for task in stage.tasks("shop_app") if (task.slot, task.revision) == (2, 1))
     stage.report(old, TaskState.FAILED, "exit 1")
+    run(stage, 60)
+    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+
+
+@pytest.mark.parametrize("order", UpdateOrder)
+def test_failure_during_a_join_costs_at_most_one_restart_of_the_last_task(
+    stage: Stage, order: UpdateOrder
+) -> None:
+    """With stop-first, the last task stops only once its successor and their owner are ready."""
+    start_join(stage, order)
+    stage.settle()
+    stage.work()
+    stage.settle()
+    old = next(task for task in stage.tasks("shop_app") if (task.slot, task.revision) == (2, 1))
+    stage.report(old, TaskState.FAILED, "exit 1")
+    run(stage, 20, stalled=("shop_vpn",))
+    assert [task.slot for task in stage.tasks("shop_app") if is_running(task)] == [1]
+    steps_down = 0
+    while stage.work():
+        stage.settle()
+        steps_down += not any(map(is_running, stage.tasks("shop_app")))
+    # In one step, the old task exits. In the next, the new task starts.
+    assert steps_down == (2 if order is UpdateOrder.STOP_FIRST else 0)
     run(stage, 60)
     assert update(stage).state is UpdateState.COMPLETED, update(stage).message
 
