@@ -40,7 +40,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.services.listening import find_policy, record_listening
 from skep.manager.workloads.stacks.core.handover.storage import is_same_application
-from tests.trace.support.events import stage
+from tests.trace.support.events import stage, status_of
 from tests.trace.support.stage import Stage, spec
 from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, run, shop, version_of
 from tests.trace.test_release_watch import crash
@@ -362,6 +362,20 @@ def test_max_failure_ratio_applies_to_a_service_that_runs_once(stage: Stage) -> 
         stage.advance(2)
         stage.work(exit_at_once)
     assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+
+
+def test_a_tolerated_failure_does_not_excuse_a_later_outage(stage: Stage) -> None:
+    policy = UpdatePolicy(failure_action=FailureAction.CONTINUE, order=UpdateOrder.STOP_FIRST)
+    start(stage, [], app("web", update=policy))
+    deploy(stage, app("web", 2, update=policy), app("other"))
+    run(stage, 2, stalled=("other",))
+    stage.fail("web.1")
+    run(stage, 60, stalled=("other",))
+    assert status_of(stage).failed_slots == (1,)
+    stage.fail("web.1")
+    run(stage, 10, stalled=("web",))
+    assert update(stage).state is UpdateState.UPDATING
+    finish(stage)
 
 
 def test_a_failed_successor_with_its_own_volume_is_rolled_back(stage: Stage) -> None:

@@ -311,7 +311,15 @@ class DependencyChecker:
         if update is None or not service.is_updated or service.name in self._successors:
             return False
         failed = len(update.failed_slots)
-        return not status.running and failed > 0 and failed + status.completed >= status.desired > 0
+        if status.running or not (failed and failed + status.completed >= status.desired > 0):
+            return False
+        # If a task has outlasted the monitor period since, this is a different outage.
+        return not any(
+            _down_since_ns(task) - task.healthy_at_ns >= update.policy.monitor_ns
+            for task in self._view.tasks_of_service(service.id)
+            if task.revision == service.task_revision and task.healthy_at_ns is not None
+            if task.slot in update.failed_slots
+        )
 
     def _unready_tasks(self, status: ServiceView) -> list[Task]:
         """Return a service's unready tasks, except in slots that its update was allowed to skip."""
