@@ -86,7 +86,11 @@ def test_only_unschedulable_slots_are_ignored(tasks: tuple[Task, ...], is_health
 @pytest.mark.parametrize(("revision", "is_done"), [(1, True), (2, False)])
 def test_completed_rollout_counts_only_for_its_revision(revision: int, is_done: bool) -> None:
     update = replace(ROLLOUT, revision=revision)
-    assert make_checker(make_service(DB, update=update)).is_done(DB_CHANGED) is is_done
+    assert make_checker(make_service(DB, update=update), RUNNING).is_done(DB_CHANGED) is is_done
+
+
+def test_completed_rollout_does_not_count_while_no_task_is_running() -> None:
+    assert not make_checker(make_service(DB, update=ROLLOUT)).is_done(DB_CHANGED)
 
 
 @pytest.mark.parametrize(
