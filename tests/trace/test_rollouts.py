@@ -227,6 +227,25 @@ def test_a_host_port_is_freed_before_the_new_task_starts(stage: Stage) -> None:
 # Failed updates
 
 
+@pytest.mark.parametrize("condition", RestartCondition)
+@pytest.mark.parametrize("was_healthy", [False, True])
+def test_start_first_fails_if_the_new_task_completes_before_it_takes_over(
+    stage: Stage, condition: RestartCondition, was_healthy: bool
+) -> None:
+    restart = RestartPolicy(condition=condition)
+    policy = replace(START_FIRST, failure_action=FailureAction.PAUSE)
+    stage.create(spec(image="v1", restart=restart))
+    stage.run()
+    stage.update(spec(image="v2", restart=restart, update=policy))
+    stage.settle()
+    if was_healthy:
+        stage.run()
+    stage.report(stage.tasks()[-1], TaskState.COMPLETE)
+    stage.settle()
+    assert status_of(stage).state is UpdateState.PAUSED
+    assert running_revisions(stage) == [1]
+
+
 def test_late_failure_rolls_back_to_previous_revision(stage: Stage) -> None:
     policy = UpdatePolicy(
         failure_action=FailureAction.ROLLBACK,
