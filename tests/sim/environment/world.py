@@ -9,6 +9,7 @@ failure.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
@@ -353,13 +354,14 @@ def simulate(name: str, scenario: Scenario, seed: int, *, is_full_trace: bool = 
     try:
         return run(seed, main())
     except Exception as error:
-        raise SeedFailed(_format_failure(name, seed, worlds, error)) from error
+        shown = sys.maxsize if is_full_trace else LINES_SHOWN
+        raise SeedFailed(_format_failure(name, seed, worlds, error, shown)) from error
 
 
-def _format_failure(name: str, seed: int, worlds: list[World], error: Exception) -> str:
+def _format_failure(name: str, seed: int, worlds: list[World], error: Exception, shown: int) -> str:
     text = [f"{name}: seed {seed}: {type(error).__name__}: {error}"]
     for world in worlds:
-        text += [f"  {line}" for line in world.trace.lines(LINES_SHOWN)]
+        text += [f"  {line}" for line in world.trace.lines(shown)]
         text += [f"problem: {problem}" for problem in world.problems()[:PROBLEMS_SHOWN]]
     text.append(f"replay: python -m tests.sim.long --scenario {name} --seed {seed}")
     return "\n".join(text)
