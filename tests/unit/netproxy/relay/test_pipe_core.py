@@ -289,7 +289,9 @@ class Simulation:
     def check(self) -> None:
         for side, end in enumerate(self.ends):
             assert self.sent[side ^ 1].startswith(end.written), "output must be a prefix of input"
-            assert end.is_closed or not end.is_corked, "data must not stay corked"
+            # The write that waits for a full socket uncorks it.
+            is_waiting = not end.capacity and end.written != self.sent[side ^ 1]
+            assert end.is_closed or is_waiting or not end.is_corked, "data must not stay corked"
             if end.write_ended:
                 assert self.ends[side ^ 1].peer_has_ended
                 assert end.written == self.sent[side ^ 1]
