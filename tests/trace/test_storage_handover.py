@@ -10,6 +10,7 @@ import pytest
 from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
 from skep.domain.fencing import DEFAULT_STOP_AFTER_NS
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
+from skep.domain.messages.oneoffs import StartOneOffRequest
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import AnonymousMount, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState, TaskState
@@ -29,6 +30,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
+from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_partial_rollback import (
@@ -101,6 +103,48 @@ def test_a_new_service_waits_for_a_removed_writer(stage: Stage) -> None:
     assert stage.task("postgres.1").desired_state is DesiredState.READY
     run(stage)
     assert len(running(stage, "postgres")) == 1
+
+
+@pytest.mark.parametrize("outage_s", [10, 700])
+def test_a_service_waits_for_a_run_on_the_lost_node_that_has_its_data(
+    stage: Stage, outage_s: int
+) -> None:
+    deploy(stage, db(1))
+    deploy(stage, db(1, replicas=0))
+    request = StartOneOffRequest(request_id="r", ref="db")
+    stage.store.commit(lambda tx: start_one_off(tx, request, stage.env.ids.new_id))
+    stage.run()
+    [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
+    stage.deploy(shop(db(1, update=UpdatePolicy(healthy_deadline_ns=3600 * SECOND_NS))))
+    stage.run()
+    _check_wait_for_lost_writer(stage, one_off, "db", outage_s)
+
+
+def test_a_new_writer_waits_for_the_old_one_on_a_lost_node(stage: Stage) -> None:
+    deploy(stage, db(1))
+    [old] = stage.tasks("db")
+    stage.deploy(shop(db(2, mounts=()), db(1, "postgres")))
+    while stage.tasks("db")[0].is_wanted:
+        stage.settle()
+        stage.work(lambda task, state: None if task.id == old.id else state)
+    _check_wait_for_lost_writer(stage, old, "postgres", 10)
+
+
+def _check_wait_for_lost_writer(stage: Stage, writer: Task, name: str, outage_s: int) -> None:
+    def keep_writing(seconds: int) -> None:
+        for _ in range(0, seconds, 5):
+            while stage.work(lambda task, state: None if task.id == writer.id else state):
+                stage.settle()
+            stage.advance(5.0)
+
+    stage.mark_down(str(writer.node_id))
+    keep_writing(outage_s)
+    stage.register(str(writer.node_id))
+    keep_writing(10)
+    assert running(stage, name) == []
+    stage.report(writer, TaskState.COMPLETE)
+    run(stage)
+    assert nodes_of(stage, name) == {writer.node_id}
 
 
 # Renames

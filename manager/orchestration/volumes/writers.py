@@ -6,8 +6,9 @@ another service must not share it, so it waits until the previous writer's tasks
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
+from skep.domain.base import NodeId
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
@@ -16,6 +17,7 @@ from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import (
     has_writable_storage,
     may_retain_anonymous_volumes,
+    writable_storage_of,
     write_same_storage,
     writes_to_any,
 )
@@ -30,7 +32,8 @@ def previous_writers(view: View, service: Service) -> list[Task]:
 
     These tasks write to the service's storage and may still be running. Their service is its
     predecessor in a rename, is being removed, or no longer mounts that storage. A task on a lost
-    node counts only if it is fenced, since nothing else would ever report its exit.
+    node counts only if it is fenced, or if the service's data is on that node. The service has to
+    wait for that node anyway, and must not start as soon as it returns.
 
     A one-off run of the service's default command also counts as a writer, as does any task of
     a predecessor in a stop-first handover.
@@ -61,19 +64,28 @@ def _find_writers(view: View, service: Service) -> list[Task]:
     service_tasks = tuple(view.tasks_of_service(service.id))
     retained = {name for task in service_tasks for _, name in task.volumes}
     targets = _target_specs(view, service)
-    writers = _excluding_tasks(view, service)
+    homes = _find_data_nodes(view, service)
+    # An update does not wait for the old tasks on a lost node.
+    stopping = {
+        task.service_id
+        for node_id in homes
+        for task in view.tasks_of_node(node_id)
+        if not (task.is_wanted or task.is_terminal)
+    }
+    writers = _excluding_tasks(view, service, homes)
     for other_service in view.all(Service):
         if service.name in other_service.heirs and not other_service.is_removing:
             writers += _list_blockers(view, other_service)
         elif other_service.id != service.id and (
             other_service.name in volume_owners
             or other_service.name in targets
+            or other_service.id in stopping
             or _is_changing(other_service)
         ):
             target = targets.get(other_service.name, other_service.spec)
             # Comparing mounts is slow, and gives the same result for all tasks of a revision.
             is_handing_over: dict[int, bool] = {}
-            for task, spec in _live_tasks(view, other_service):
+            for task, spec in _live_tasks(view, other_service, homes):
                 if task.revision not in is_handing_over:
                     is_handing_over[task.revision] = (
                         write_same_storage(spec, service.spec)
@@ -93,12 +105,28 @@ def _find_writers(view: View, service: Service) -> list[Task]:
     return writers
 
 
-def _excluding_tasks(view: View, service: Service) -> list[Task]:
+def _find_data_nodes(view: View, service: Service) -> set[NodeId]:
+    """Return the nodes that hold the local storage that a service writes to."""
+    volumes: list[Volume | None] = []
+    for storage in (item for item in writable_storage_of(service.spec) if item.is_local):
+        if "{{" in storage.name:
+            volumes += (row for row in view.all(Volume) if storage.may_be(row.name))
+        else:
+            volumes.append(view.named(Volume, storage.name))
+    if may_retain_anonymous_volumes(service.spec):
+        volumes += (
+            r for r in view.all(Volume) if r.anonymous and service.name in r.anonymous.services
+        )
+    places = (place for row in volumes if row is not None for place in row.locations)
+    return {place.node_id for place in places if not place.is_network}
+
+
+def _excluding_tasks(view: View, service: Service, homes: Container[NodeId] = ()) -> list[Task]:
     """Return the tasks of the one-off runs that exclude the service, even if not yet scheduled."""
     tasks: list[Task] = []
     for run in find_excluding_runs(view, service):
         tasks += (t for t in view.tasks_of_service(run.id) if t.is_wanted and t.node_id is None)
-        tasks += (task for task, _ in _live_tasks(view, run))
+        tasks += (task for task, _ in _live_tasks(view, run, homes))
     return tasks
 
 
@@ -117,13 +145,16 @@ def _is_changing(service: Service) -> bool:
     return service.is_removing or is_updating
 
 
-def _live_tasks(view: View, service: Service) -> Iterator[tuple[Task, ServiceSpec]]:
+def _live_tasks(
+    view: View, service: Service, homes: Container[NodeId] = ()
+) -> Iterator[tuple[Task, ServiceSpec]]:
+    """Yield the tasks that may be running. Of lost nodes, only `homes` and fenced tasks count."""
     for task in view.tasks_of_service(service.id, include_extra=True):
         node = None if task.node_id is None else view.get(Node, task.node_id)
         spec = spec_of(view, service.id, task.revision)
         if task.is_terminal or node is None or spec is None:
             continue
-        if node.state is not NodeState.DOWN or spec.task.is_exclusive:
+        if node.state is not NodeState.DOWN or spec.task.is_exclusive or node.id in homes:
             yield task, spec
 
 
