@@ -168,7 +168,8 @@ def _find_problem(case: Case, fault: str, victim: Worker, findings: Findings) ->
         return "a usable machine is rejected"
     # The netproxies of a failed manager cannot take part until they have reconnected.
     has_lost_manager = fault == "down" and victim.node_id != victim.name
-    if has_lost_manager and not errors and "netproxy is not responding" in warnings:
+    is_silent = "netproxy is not responding" in warnings or "no responding netproxy" in warnings
+    if has_lost_manager and not errors and is_silent:
         return ""
     if not case.is_usable:
         return "" if defect in errors else "an unusable machine is not rejected for its defect"
