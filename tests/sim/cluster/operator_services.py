@@ -28,6 +28,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.manager.orchestration.services.revisions import needs_new_tasks
 
 REPLICAS_LIMIT = 5
 MILLI_CPU_NANO = 1_000_000
@@ -180,6 +181,6 @@ def is_as_acknowledged(
         and abandoned is not None
         and abandoned.spec == spec
         and base is not None
-        # Scaling during the update is kept.
-        and base.spec == replace(service.spec, replicas=base.spec.replicas)
+        # Changes that were made during the update are kept, if they needed no new tasks.
+        and not needs_new_tasks(base.spec, service.spec)
     )
