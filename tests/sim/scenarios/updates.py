@@ -96,15 +96,17 @@ async def system_memory(world: World) -> None:
         task=TaskSpec(run=run, reservations=Resources(memory_bytes=1 << 30)),
         update=UpdatePolicy(monitor_ns=SECOND_NS, order=rng.choice(tuple(UpdateOrder))),
     )
+    is_lost = rng.random() < 0.5
     with errors_are_problems(world):
-        cluster = SimCluster(world, is_calm=True)
+        # The tasks of a lost machine keep running next to their replacements.
+        cluster = SimCluster(world, is_calm=not is_lost)
         client = await start_cluster(cluster)
         await client.services.create(spec)
         await _wait_for_replicas(cluster, WORKERS, READY_WITHIN_S)
         for worker in cluster.workers:
             await client.nodes.update(worker.name, labels_set={SYSTEM_MEMORY_LABEL: "8G"})
         worker = rng.choice(cluster.workers)
-        if rng.choice(("drain", "loss")) == "loss":
+        if is_lost:
             worker.agent.pause()
             await asyncio.sleep(LOST_AFTER_S)
         else:
