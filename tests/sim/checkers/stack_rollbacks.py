@@ -70,6 +70,18 @@ class StackRollbackChecker:
             return []
         return [name for name in update.removed if _is_live(tables, name)]
 
+    def list_left_behind(self, stack_name: str) -> list[str]:
+        """Return the services that are not removed because the stack's rollback is paused."""
+        tables = self._tables
+        stack = None if tables is None else tables.named(Stack, stack_name)
+        if tables is None or stack is None or stack.update is None:
+            return []
+        if stack.update.state is not UpdateState.ROLLBACK_PAUSED:
+            return []
+        listed = {spec.name for spec in stack.spec.services}
+        own = (row for row in tables.all(Service) if row.stack_id == stack.id)
+        return [row.name for row in own if row.name not in listed and not row.is_removing]
+
     def _record(self, row: StackRevision, revisions: Sequence[Revision], tables: Tables) -> None:
         specs = {spec.name: spec for spec in row.spec.services}
         restored = {
