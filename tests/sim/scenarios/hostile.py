@@ -34,6 +34,7 @@ from tests.sim.hostile.specs import HOST_DIRECTORY, build_service
 from tests.sim.hostile.worker import NODE, HostileWorker
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
+WRITE_WITHIN_S = 10.0
 ATTACK_S = 30.0
 # Fewer than usual, since idle machines take most of a run's time.
 HONEST_WORKERS = 2
@@ -119,7 +120,10 @@ async def write_user(cluster: SimCluster) -> None:
         with contextlib.suppress(CallError, Retryable):
             if (leader := cluster.leader()) is not None:
                 env = cluster.world.nodes[leader.config.node_id].env
-                return await env.spawn("create user", leader.store.update(write))
+                writing = env.spawn("create user", leader.store.update(write))
+                # The task never ends if the leader dies.
+                if (await asyncio.wait([writing], timeout=WRITE_WITHIN_S))[0]:
+                    return writing.result()
         await asyncio.sleep(POLL_S)
 
 
