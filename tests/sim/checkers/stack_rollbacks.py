@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from skep.domain.base import replace
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -62,21 +61,10 @@ class StackRollbackChecker:
         return [rollback for rollback in self.rollbacks if rollback.stack == stack_name]
 
     def list_unpruned(self, stack_name: str) -> list[str]:
-        """Return the services that are not pruned because the stack's update is paused."""
+        """Return the services that remain because the stack's update or rollback is paused."""
         tables = self._tables
         stack = None if tables is None else tables.named(Stack, stack_name)
-        update = None if stack is None else stack.update
-        if tables is None or update is None or update.state is not UpdateState.PAUSED:
-            return []
-        return [name for name in update.removed if _is_live(tables, name)]
-
-    def list_left_behind(self, stack_name: str) -> list[str]:
-        """Return the services that are not removed because the stack's rollback is paused."""
-        tables = self._tables
-        stack = None if tables is None else tables.named(Stack, stack_name)
-        if tables is None or stack is None or stack.update is None:
-            return []
-        if stack.update.state is not UpdateState.ROLLBACK_PAUSED:
+        if tables is None or stack is None or not (stack.update and stack.update.state.is_paused):
             return []
         listed = {spec.name for spec in stack.spec.services}
         own = (row for row in tables.all(Service) if row.stack_id == stack.id)

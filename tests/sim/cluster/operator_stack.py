@@ -49,8 +49,7 @@ class StackModel:
 
     def list_unpruned(self) -> list[str]:
         """Return the services that a deploy or a rollback dropped, but paused before removing."""
-        unpruned = [name for name in self._history.list_unpruned(STACK) if name in self._pruned]
-        return unpruned + self._history.list_left_behind(STACK)
+        return [name for name in self._history.list_unpruned(STACK) if name not in self._wanted]
 
     def record_write(self, service: Service) -> None:
         """Record an acknowledged write, which overrides earlier rollbacks of the service."""
