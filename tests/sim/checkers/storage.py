@@ -85,8 +85,8 @@ class StorageChecker:
                     self._renewed(msgspec.msgpack.decode(row.response, type=VolumeView))
                 case Service() if row.heirs != getattr(change.old, "heirs", ()):
                     self._renamed(row)
-                case Operation() if row.move and row.phase is OperationPhase.STARTING:
-                    self._moved(row.move)
+                case Operation() if row.move:
+                    self._moved(row.move, getattr(change.old, "phase", None), row.phase)
                 case Node() if is_gone:
                     self._node_removed(row.id, tables)
                 case Task():
@@ -126,12 +126,18 @@ class StorageChecker:
                 )
             homes[slot] = node_id
 
-    def _moved(self, move: VolumeMove) -> None:
-        """Let slots follow the files that a move has copied."""
+    def _moved(
+        self, move: VolumeMove, before: OperationPhase | None, phase: OperationPhase
+    ) -> None:
+        """Let slots follow the files that a move has copied, and return if it is reverted."""
+        if phase is OperationPhase.STARTING:
+            old_id, new_id = move.source_id, move.target_id
+        elif before is OperationPhase.STARTING and not move.is_committed:
+            old_id, new_id = move.target_id, move.source_id
+        else:
+            return
         for homes in (self._homes.get(name, {}) for name in move.names):
-            homes.update(
-                {slot: move.target_id for slot, at in homes.items() if at == move.source_id}
-            )
+            homes.update({slot: new_id for slot, at in homes.items() if at == old_id})
 
     def _renewed(self, view: VolumeView) -> None:
         """Let slots follow an operator's choice of another copy."""
