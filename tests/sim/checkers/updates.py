@@ -227,13 +227,12 @@ class UpdateChecker:
         """
         if status.state is not UpdateState.ROLLBACK_STARTED:
             return frozenset()
-        slots = set()
-        for slot, tasks in self._slots(new).items():
-            desired = [task for task in tasks if task.is_wanted]
-            last = max(desired, key=lambda task: task.created_at_ns, default=None)
-            if last is not None and last.revision == new.task_revision:
-                slots.add(slot)
-        return frozenset(slots)
+        # A canary is newer than the stable task in its slot.
+        return frozenset(
+            slot
+            for slot, tasks in self._slots(new).items()
+            if any(task.is_wanted and task.revision == new.task_revision for task in tasks)
+        )
 
     def _is_step(
         self, old: Service, new: Service, before: UpdateStatus, after: UpdateStatus
