@@ -382,8 +382,8 @@ class UpdateChecker:
         node = self._nodes.get(placed[-1])
         is_excluded = node and not are_met(service.spec.task.placement.constraints, node)
         is_pinned = any(storage.is_local for storage in writable_storage_of(service.spec))
-        # While the old task still serves, the slot has merely not been updated.
-        if is_excluded and is_pinned and not any(map(is_serving, tasks)):
+        # Constraints apply to all revisions, so a rollback would not help such a slot.
+        if is_excluded and is_pinned:
             return True
         if node is not None and node.find_outage(service.spec.task.engine) is not None:
             return True
