@@ -19,7 +19,7 @@ from skep.domain.revisions import is_same_definition
 from skep.domain.rows.stacks import ReleasedService, StackRevision
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.stackhistory import with_outcomes
-from skep.domain.storage import has_writable_storage
+from skep.domain.storage import has_writable_storage, write_same_storage
 
 _Specs = Mapping[str, ServiceSpec]
 
@@ -244,7 +244,25 @@ def _with_base(undo: Undo, revisions: Sequence[StackRevision]) -> Undo:
     for row in (undo.base, *(row for row in revisions[1:] if not _has_failed(row))):
         if not undo.conflicts and is_same_stack(row.spec, undo.spec):
             return Undo(row.spec, row, undo.deploys, {}, row.is_checked, undo.steps)
+    if reason := _find_second_writer(undo.spec, revisions):
+        return dataclasses.replace(undo, conflicts={"": reason, **undo.conflicts})
     return undo
+
+
+def _find_second_writer(spec: StackSpec, revisions: Sequence[StackRevision]) -> str:
+    """Describe services that would share storage although no deploy has combined them, or ""."""
+    deployed = [by_name(row.spec.services) for row in revisions]
+    writers = [
+        item for item in spec.services if has_writable_storage(item) and not item.mode.is_job
+    ]
+    for restored in (item for item in writers if item != deployed[0].get(item.name)):
+        for other in (item for item in writers if write_same_storage(restored, item)):
+            pairs = ((specs.get(restored.name), specs.get(other.name)) for specs in deployed)
+            if other is not restored and not any(
+                a and b and write_same_storage(a, b) for a, b in pairs
+            ):
+                return f"{restored.name} and {other.name} would write to the same storage"
+    return ""
 
 
 def _find_spec_before(rows: Mapping[int, StackRevision], number: int) -> StackSpec | None:

@@ -536,6 +536,15 @@ def test_rollback_is_rejected_if_it_would_undo_a_service_update(
     assert stage.service("web").spec == web(1)
 
 
+def test_abort_does_not_restore_a_writer_whose_storage_a_later_service_has(stage: Stage) -> None:
+    deploy(stage, api(1), db(1))
+    deploy(stage, api(2), db(1, mounts=()))
+    deploy(stage, api(2), db(1, mounts=()), db(1, "postgres"))
+    abort(stage)
+    assert not stage.service("db").spec.task.run.mounts
+    assert "db and postgres would write to the same storage" in update(stage).message
+
+
 def test_rollback_is_rejected_after_another_deploy(undecided: Stage) -> None:
     with pytest.raises(CallError, match="has changed from revision 1 to 2"):
         undecided.deploy(undecided.stack().spec, rollback=True, undo_from=1)
