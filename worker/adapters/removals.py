@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from skep.domain.base import replace
+from skep.domain.members import SLOT
 from skep.domain.messages.session import NodeDirective, VolumeDeleted
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.nodes import RemovedVolume
@@ -107,10 +108,11 @@ class VolumeRemovals:
         if core is None:
             return "the agent has not recovered its tasks yet"
         for machine in core.tasks:
-            mounts = machine.assignment.spec.task.run.mounts
+            task, mounts = machine.assignment.task, machine.assignment.spec.task.run.mounts
             if not machine.is_finished and any(
-                mount.kind is MountKind.VOLUME and may_expand_to(mount.source, name)
+                may_expand_to(mount.source.replace(SLOT, task.slot_name), name)
                 for mount in mounts
+                if mount.kind is MountKind.VOLUME
             ):
-                return f"task {machine.assignment.task.name} has not exited yet"
+                return f"task {task.name} has not exited yet"
         return ""

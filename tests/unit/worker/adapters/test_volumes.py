@@ -13,12 +13,14 @@ from unittest import mock
 
 import pytest
 
-from skep.domain.base import VolumeId, pairs, replace
+from skep.domain.base import ServiceId, TaskId, VolumeId, pairs, replace
 from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
-from skep.domain.messages.session import NodeDirective, VolumeDeleted
+from skep.domain.messages.session import Assignment, NodeDirective, VolumeDeleted
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import RemovedVolume
-from skep.domain.spec.service import DOCKER, PROCESS
+from skep.domain.rows.objects import Task
+from skep.domain.spec.service import DOCKER, PROCESS, RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.worker.adapters.removals import VolumeRemovals
@@ -216,6 +218,28 @@ def test_removed_volume_with_invalid_name_is_confirmed_without_deletion() -> Non
 
     asyncio.run(go())
     assert not remove.mock_calls
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"), [("db-1", "task db.1 has not exited yet"), ("db-2", "")]
+)
+def test_deletion_waits_only_for_the_slot_that_mounts_the_volume(name: str, problem: str) -> None:
+    mount = Mount(kind=MountKind.VOLUME, source="db-{{.Task.Slot}}", target="/data")
+    spec = ServiceSpec(name="db", task=TaskSpec(run=RunSpec(mounts=(mount,))))
+    task = Task(id=TaskId("t"), service_id=ServiceId("s"), service_name="db", revision=1, slot=1)
+    assignment = Assignment(task=task, spec=spec, principal=CLUSTER_PRINCIPAL)
+    core = mock.Mock(tasks=[mock.Mock(assignment=assignment, is_finished=False)])
+
+    async def go() -> None:
+        reports: asyncio.Queue[VolumeDeleted] = asyncio.Queue()
+        removals = VolumeRemovals(new_env(), mock.AsyncMock(), lambda: core, reports.put_nowait)
+        removed = RemovedVolume(id=VolumeId("v"), name=name, principal=CLUSTER_PRINCIPAL)
+        removals.apply_directive(mock.Mock(NodeDirective, removed_volumes=(removed,)))
+        running = asyncio.create_task(removals.run())
+        assert (await reports.get()).problem == problem
+        running.cancel()
+
+    asyncio.run(go())
 
 
 def test_agent_that_cannot_mount_rejects_volume_with_device(
