@@ -35,6 +35,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_partial_rollback import (
     CRASHING,
+    DATA,
     START_FIRST,
     UNPULLABLE,
     db,
@@ -263,6 +264,22 @@ def test_an_existing_heir_keeps_the_locations_of_additional_slots(stage: Stage) 
     assert list_slots() == [1, 2, 3]
     stage.deploy(shop(wiki(mounts=(first, second))), prune=True)
     assert list_slots() == [1, 2, 3]
+
+
+def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:
+    """Its predecessor may have left for another node, where it started with an empty volume."""
+    deploy(stage, db(1, mounts=(replace(DATA, is_movable=True),), update=START_FIRST))
+    [home] = nodes_of(stage, "db")
+    renamed = shop(db(1, "postgres", update=START_FIRST))
+    stage.deploy(renamed, prune=True)
+    stage.run()
+    stage.set_availability(str(home), Availability.DRAIN)
+    stage.run()
+    assert nodes_of(stage, "db") - {home}
+    stage.deploy(renamed, prune=True)
+    stage.set_availability(str(home), Availability.ACTIVE)
+    run(stage)
+    assert nodes_of(stage, "postgres") == {home}
 
 
 def test_a_successor_follows_a_host_path_into_a_subdirectory(stage: Stage) -> None:

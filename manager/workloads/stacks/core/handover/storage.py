@@ -310,13 +310,17 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
 
     With `is_merge`, the new service exists or has already inherited, and keeps its locations for
     the slots that the old service does not have. It always keeps its locations in the volumes that
-    the old service has not used.
+    the old service has not used, and once it has started as the old service's heir.
     """
     old, new = rename.old.name, rename.new.name
+    heir = tx.named(Service, new) if new in rename.old.heirs else None
+    has_started = heir is not None and any(t.healthy_at_ns for t in tx.tasks_of_service(heir.id))
     inherited = {volume.id for volume in rename.anonymous}
     for volume in tx.all(Volume):
         is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
         if not is_mounted and volume.id not in inherited:
+            continue
+        if has_started and any(place.service_name == new for place in volume.locations):
             continue
         slots = {place.slot for place in volume.locations if place.service_name == old}
         slots |= {place.slot for place in volume.lost if place.service_name == old}
