@@ -386,6 +386,8 @@ class SimCluster:
         now, task = self.world.now(), assignment.task
         self._check_requests(worker, machine)
         self.checker.traffic.check(network_states, now)
+        if machine.status.state is TaskState.STARTING:
+            return  # It is only a backend of last resort, and is not drained.
         for network_state in network_states:
             if routes := self.checker.traffic.routes_to(task, network_state):
                 details = (
