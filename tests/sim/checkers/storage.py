@@ -26,9 +26,11 @@ from skep.domain.rows.objects import (
     revision_id,
 )
 from skep.domain.rows.operations import Operation, OperationPhase
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.spec.storage import Mount
+from skep.domain.storage import storage_of
 from skep.domain.volumes import is_node_local
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import KINDS, Tables
@@ -84,7 +86,7 @@ class StorageChecker:
                 case IdempotencyRecord() if row.method.endswith("/RenewVolume") and not is_gone:
                     self._renewed(msgspec.msgpack.decode(row.response, type=VolumeView))
                 case Service() if row.heirs != getattr(change.old, "heirs", ()):
-                    self._renamed(row)
+                    self._renamed(row, tables)
                 case Operation() if row.move:
                     self._moved(row.move, getattr(change.old, "phase", None), row.phase)
                 case Node() if is_gone:
@@ -151,13 +153,15 @@ class StorageChecker:
         for slot in {(lost.service_name, lost.slot) for lost in old.lost} - placed:
             self._homes.get(new.name, {}).pop(slot, None)
 
-    def _renamed(self, old: Service) -> None:
-        """Give a renamed service's successors the locations of its slots."""
-        for homes in self._homes.values():
+    def _renamed(self, old: Service, tables: Tables) -> None:
+        """Give a renamed service's successors its slots' locations in the volumes they mount."""
+        stack = tables.get(Stack, old.stack_id or "")
+        heirs = [spec for spec in (stack.spec.services if stack else ()) if spec.name in old.heirs]
+        for volume, homes in self._homes.items():
             slot_homes = {slot: home for (name, slot), home in homes.items() if name == old.name}
-            homes.update(
-                {(name, slot): slot_homes[slot] for name in old.heirs for slot in slot_homes}
-            )
+            for heir in heirs:
+                if any(storage.may_be(volume) for storage in storage_of(heir)):
+                    homes.update({(heir.name, slot): home for slot, home in slot_homes.items()})
 
     def _node_removed(self, node_id: NodeId, tables: Tables) -> None:
         # If the machine rejoins, its volumes are treated as new.
