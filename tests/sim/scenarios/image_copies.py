@@ -6,6 +6,8 @@ The managers' part is real. A node's image store is reduced to whether it has th
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Callable
 from functools import partial
 
 from skep.domain.messages.images import ImageReport
@@ -13,7 +15,9 @@ from skep.domain.messages.session import NodeDirective
 from skep.domain.rows.images import PORT_ATTRIBUTE
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import DOCKER, ENGINES, RunSpec, ServiceSpec, TaskSpec
-from skep.errors import Retryable
+from skep.errors import CallError, Retryable
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.store import Store
 from skep.manager.workloads.images.core import cached, peers
 from skep.manager.workloads.images.core.registry import address_of
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
@@ -66,7 +70,13 @@ class Images:
                 report = ImageReport(cached_id=copy.id)
                 write = partial(cached.apply_cache_report, node_id=worker.node_id, report=report)
                 env = self._cluster.world.nodes[leader.config.node_id].env
-                env.spawn("report", leader.store.update(write))
+                env.spawn("report", _report(leader.store, write))
+
+
+async def _report(store: Store, write: Callable[[Transaction], object]) -> None:
+    # The next directive asks for the report again.
+    with contextlib.suppress(CallError, Retryable):
+        await store.update(write)
 
 
 async def image_copies(world: World) -> None:
