@@ -377,7 +377,8 @@ class UpdateChecker:
         placed = [task.node_id for task in tasks if task.node_id is not None]
         if not placed or tasks[-1].node_id is not None:
             return not placed
-        if (cause := tasks[-1].status.cause) and "free devices" in dict(cause.details):
+        cause = tasks[-1].status.cause
+        if cause and (cause.is_data_lost or "free devices" in dict(cause.details)):
             return True
         node = self._nodes.get(placed[-1])
         is_excluded = node and not are_met(service.spec.task.placement.constraints, node)
