@@ -249,16 +249,16 @@ class DataChecker:
             return ""
         created_at = self._created_at[old.task.id]
         was_lost = new.machine != old.machine and self._lost_at.get(old.machine, 0) >= created_at
-        is_fenced = old.assignment.spec.task.is_exclusive
-        for directory in _list_common(new, old):
-            is_fenced |= created_at < self._services[old.task.service_id].unfenced_at
-            if is_fenced or not was_lost:
-                return str(directory)
         # A task that was lost before it started may start on its return, next to its replacement.
         new_at = self._created_at[new.task.id]
         is_late = new_at < created_at and self._lost_at.get(new.machine, 0) >= new_at
         is_exclusive = new.assignment.spec.task.is_exclusive
         was_lost |= is_late and new.machine != old.machine and not is_exclusive
+        is_fenced = old.assignment.spec.task.is_exclusive
+        for directory in _list_common(new, old):
+            is_fenced |= created_at < self._services[old.task.service_id].unfenced_at
+            if is_fenced or not was_lost:
+                return str(directory)
         is_same_slot = (new.task.service_id, new.task.slot) == (old.task.service_id, old.task.slot)
         is_stop_first = is_same_slot and orders == {UpdateOrder.STOP_FIRST}
         return "its stop-first slot" if is_stop_first and not was_lost else ""
