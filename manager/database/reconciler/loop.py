@@ -153,11 +153,21 @@ class Reconciler(Actor[Hashable]):
             await self.env.clock.sleep(0.0)
 
     async def update_if_due(self, write: Callable[[Transaction], object]) -> None:
-        """Run a transaction, unless it would write nothing."""
+        """Run a transaction, unless it would write nothing.
+
+        Raises:
+            Retryable: The write was due, but is not yet at the transaction's time, which can be
+                earlier if this machine's clock is behind. No change would trigger another pass.
+        """
         probe = Transaction(self.store.tables, self.store.wall_ns)
         write(probe)
-        if not probe.is_empty:
-            await self.store.update(write, term=self.term)
+
+        def is_early(tx: Transaction) -> bool:
+            write(tx)
+            return tx.is_empty and tx.now_ns < probe.now_ns
+
+        if not probe.is_empty and await self.store.update(is_early, term=self.term):
+            raise Retryable("the time has gone back since the write became due")
 
     def requeue_after(self, key: Hashable, delay_s: float) -> None:
         """Queue a key after a delay, unless it is already scheduled for an earlier time."""

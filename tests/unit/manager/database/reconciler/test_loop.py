@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Hashable
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Node
-from skep.errors import Fatal
+from skep.errors import Fatal, Retryable
 from skep.manager.database.raft.core.model import NotLeader
 from skep.manager.database.reconciler import index as index_module
 from skep.manager.database.reconciler.index import LiveIndex
@@ -146,6 +148,21 @@ def test_pass_is_retried_after_transient_error() -> None:
         await asyncio.sleep(1.0)
         assert [key for _, key in reconciler.calls] == ["a", "a", "a"]
         assert round(reconciler.calls[2][0] - reconciler.calls[0][0], 2) >= 2 * RETRY_S
+
+    with_reconciler(body)
+
+
+def test_due_write_is_retried_if_the_time_goes_back_before_it() -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
+        due_ns = reconciler.store.wall_ns + SECOND_NS
+        times = iter((due_ns, due_ns - 1))
+        with (
+            mock.patch.object(Store, "wall_ns", property(lambda _: next(times, due_ns - 1))),
+            pytest.raises(Retryable, match="time has gone back"),
+        ):
+            await reconciler.update_if_due(lambda tx: tx.now_ns < due_ns or write("n")(tx))
 
     with_reconciler(body)
 
