@@ -349,6 +349,13 @@ def test_the_old_name_loses_an_inherited_volume(stage: Stage) -> None:
     assert holders(stage, "db", "postgres") == [("postgres.1", "n2")]
 
 
+def test_a_former_name_gets_its_volume_back_even_with_more_replicas(stage: Stage) -> None:
+    with_retained_volume(stage, 1)
+    deploy(stage, db(1, "postgres", mounts=()), prune=True)
+    deploy(stage, db(1, mounts=(), replicas=2, update=START_FIRST), prune=True)
+    assert holders(stage, "db") == [("db.1", "n2")]
+
+
 # Fencing
 
 

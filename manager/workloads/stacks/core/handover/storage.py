@@ -263,7 +263,8 @@ def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[V
         return False
     # A service that was scaled up still has the volumes of its single replica. One that is being
     # renamed has already passed them on, and its successor may have been scaled up.
-    if is_single_replica(old.spec) and not is_single_replica(new) and not old.heirs:
+    is_scaled_up = is_single_replica(old.spec) and not is_single_replica(new)
+    if is_scaled_up and not (old.heirs or _previously_owned(new, volumes)):
         return False
     if view.named(Service, new.name) is not None and new.name not in old.heirs:
         return False
