@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -14,6 +15,9 @@ from tests.sim.scenarios import storms
 # With their safeguards, these scenarios converge within 15 s. Without them, some never converge,
 # and simulating the default timeout would take longer than the rest of the run.
 CONVERGED_WITHIN_S = 40.0
+
+# The errors of a replacement that no longer matches the code that it replaces.
+_BROKEN = re.compile("TypeError|AttributeError")
 
 
 @dataclass(frozen=True)
@@ -40,7 +44,8 @@ class Ablation:
                 try:
                     simulate(name, world, seed)
                 except SeedFailed as failure:
-                    if not any(word in str(failure) for word in self.words):
+                    text = str(failure)
+                    if _BROKEN.search(text) or not any(word in text for word in self.words):
                         raise
                     return seed
         return None

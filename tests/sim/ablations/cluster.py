@@ -222,7 +222,7 @@ def _skip_first_batch_verification(patch: pytest.MonkeyPatch) -> None:
 
 
 def _counted_failures(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rollout, "_with_failures", lambda status, *_: status)
+    patch.setattr(rollout, "_with_failures", lambda _snapshot, status, _updates: status)
 
 
 def _healthy_deadline(patch: pytest.MonkeyPatch) -> None:
