@@ -172,7 +172,7 @@ class DataChecker:
         is_single = all(map(_is_single, self._list_specs_of(new.task)))
         if is_single:
             name, at = self._original_name(new.task.service_name), self._service_created_at(new)
-            self._single_since[name] = min(at, self._single_since.get(name, at))
+            self._single_since.setdefault(name, at)
         for mounted in new.mounts:
             self._check_data(new, mounted, is_single=is_single)
         self.write(new, is_single=is_single)
@@ -232,6 +232,7 @@ class DataChecker:
         """Return whether an anonymous volume is declared scratch, or predates the retained ones.
 
         A renamed service with several replicas may still run after its successor is scaled to one.
+        If that rename is undone, it keeps its own volumes.
         """
         since = self._single_since.get(self._original_name(process.task.service_name), 0)
         is_earlier = self._service_created_at(process) < since
