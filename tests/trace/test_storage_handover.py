@@ -18,6 +18,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     PROCESS,
+    FailureAction,
     Fencing,
     Placement,
     Port,
@@ -280,6 +281,26 @@ def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) 
     stage.set_availability(str(home), Availability.ACTIVE)
     run(stage)
     assert nodes_of(stage, "postgres") == {home}
+
+
+def test_the_rollback_of_a_rename_follows_a_slot_that_only_the_heir_has_located(
+    stage: Stage,
+) -> None:
+    deploy(stage, db(1, replicas=2))
+    policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
+    stage.deploy(shop(db(CRASHING, "postgres", replicas=2, update=policy)), prune=True)
+    volume = stage.store.tables.named(Volume, "data")
+    assert volume is not None
+    # Slot 2 has lost its data, and the heir has started again next to slot 1.
+    first = tuple(at for at in volume.locations if at.slot == 1)
+    locations = (*first, replace(first[0], service_name="postgres", slot=2))
+    stage.store.commit(lambda tx: tx.update(replace(volume, locations=locations)))
+    while exists(stage, "db"):
+        stage.work()
+        stage.settle()
+    run(stage, 400)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert [task.node_id for task in running(stage, "db")] == [first[0].node_id] * 2
 
 
 def test_a_successor_follows_a_host_path_into_a_subdirectory(stage: Stage) -> None:

@@ -68,6 +68,7 @@ def plan_rollback(
         The `pruned` services that must keep serving until their successors are ready.
     """
     services = _list_services(tx, stack)
+    storage.return_locations(tx, spec, [service for service in services if service.name in pruned])
     planned = _Planner(tx, services, spec, pruned, {}).plan()
     services = [service for service in services if not is_handover_of(service, others)]
     handovers = {}

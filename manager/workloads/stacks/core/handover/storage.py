@@ -118,6 +118,26 @@ def _undo_rename(
     return tuple(waiting)
 
 
+def return_locations(tx: Transaction, stack: StackSpec, dropped: Sequence[Service]) -> None:
+    """Give the services that a rollback restores the slots that only their successors have located.
+
+    Such a slot has lost its data during the rename, and has started again on another node.
+    """
+    for old in dropped:
+        for new in stack.services:
+            if _may_succeed(tx, new, old) and write_same_storage(old.spec, new):
+                for volume in [row for row in tx.all(Volume) if writes_to_any(new, (row.name,))]:
+                    _copy_missing_locations(tx, volume, old.name, new.name)
+
+
+def _copy_missing_locations(tx: Transaction, volume: Volume, source: str, target: str) -> None:
+    known = {at.slot for at in volume.locations if at.service_name == target}
+    known |= {at.slot for at in volume.lost if at.service_name == target}
+    missing = (at for at in volume.locations if at.service_name == source and at.slot not in known)
+    if added := tuple(replace(at, service_name=target) for at in missing):
+        tx.update(replace(volume, locations=volume.locations + added))
+
+
 def may_give_up_storage(old: Service, target: ServiceSpec | None) -> bool:
     """Return whether a service stays in its stack, and its next spec has other storage."""
     if target is None or target.task.run.mounts == old.spec.task.run.mounts:
