@@ -132,6 +132,15 @@ def test_a_new_writer_waits_for_the_old_one_on_a_lost_node(stage: Stage) -> None
     _check_wait_for_lost_writer(stage, old, "postgres", 10)
 
 
+def test_a_writer_on_a_lost_node_does_not_delay_tasks_on_other_nodes(stage: Stage) -> None:
+    deploy(stage, db(1, replicas=2))
+    lost, healthy = (task.node_id for task in stage.tasks("db"))
+    stage.kill_node(str(lost))
+    deploy(stage, db(2, replicas=2, mounts=()), db(1, "postgres", replicas=2))
+    run(stage, 100)
+    assert nodes_of(stage, "postgres") == {healthy}
+
+
 def _check_wait_for_lost_writer(stage: Stage, writer: Task, name: str, outage_s: int) -> None:
     def keep_writing(seconds: int) -> None:
         for _ in range(0, seconds, 5):

@@ -27,19 +27,19 @@ from skep.manager.orchestration.services.oneoffs import find_excluding_runs
 from skep.manager.orchestration.services.revisions import spec_of
 
 
-def previous_writers(view: View, service: Service) -> list[Task]:
+def previous_writers(view: View, service: Service, *, include_lost: bool = True) -> list[Task]:
     """Return the tasks of other services that must exit before a task of this service starts.
 
     These tasks write to the service's storage and may still be running. Their service is its
     predecessor in a rename, is being removed, or no longer mounts that storage. A task on a lost
-    node counts only if it is fenced, or if the service's data is on that node. The service has to
-    wait for that node anyway, and must not start as soon as it returns.
+    node counts only if it is fenced, or if the service's data is on that node and
+    `include_lost` is set. A task that needs that node must not start as soon as it returns.
 
     A one-off run of the service's default command also counts as a writer, as does any task of
     a predecessor in a stop-first handover.
     """
     replaced = [task for old in list_replaced(view, service) for task in _list_blockers(view, old)]
-    return [*replaced, *_find_writers(view, service)]
+    return [*replaced, *_find_writers(view, service, include_lost=include_lost)]
 
 
 def _list_blockers(view: View, old: Service) -> list[Task]:
@@ -50,7 +50,7 @@ def _list_blockers(view: View, old: Service) -> list[Task]:
     return [task for task in tasks if not task.is_terminal or (task.is_wanted and not task.run)]
 
 
-def _find_writers(view: View, service: Service) -> list[Task]:
+def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[Task]:
     if service.spec.update.order is UpdateOrder.START_FIRST:
         return _excluding_tasks(view, service) if service.spec.task.is_exclusive else []
     volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
@@ -72,6 +72,7 @@ def _find_writers(view: View, service: Service) -> list[Task]:
         for task in view.tasks_of_node(node_id)
         if not (task.is_wanted or task.is_terminal)
     }
+    homes = homes if include_lost else set()
     writers = _excluding_tasks(view, service, homes)
     for other_service in view.all(Service):
         if service.name in other_service.heirs and not other_service.is_removing:

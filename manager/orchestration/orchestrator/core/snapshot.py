@@ -101,6 +101,8 @@ class Snapshot:
     """The nodes for which `has_capacity` has been called."""
     previous_writers: Callable[[], Sequence[Task]] = tuple
     """Returns the tasks of other services that must exit before this service uses its storage."""
+    writers_for_any_node: Callable[[], Sequence[Task]] = tuple
+    """Returns `previous_writers`, without those that matter only to tasks on their lost node."""
     awaits_predecessor: Callable[[], bool] = bool
     """Returns whether one of `previous_writers` may still keep running, in a handover."""
     awaits_restored_dependency: Callable[[], bool] = bool
@@ -346,7 +348,11 @@ class Snapshot:
         service_blockers = [
             old for old in candidates if old.id != new.id and self._blocks(old, new)
         ]
-        return [*service_blockers, *self.previous_writers()]
+        writers = self.previous_writers()
+        if writers and new.node_id is not None:
+            ids = {old.id for old in self.writers_for_any_node()}
+            writers = [old for old in writers if old.id in ids or old.node_id == new.node_id]
+        return [*service_blockers, *writers]
 
     def _blocks(self, old: Task, new: Task) -> bool:
         if old.owner_task_ids and old.owner_task_ids != new.owner_task_ids and old.is_wanted:
@@ -795,6 +801,9 @@ def read_snapshot(
         base_task_revision=base_task_revision(view, service),
         capacity_checks=capacity_checks,
         previous_writers=writers,
+        writers_for_any_node=functools.cache(
+            lambda: previous_writers(view, service, include_lost=False)
+        ),
         awaits_predecessor=functools.cache(lambda: awaits_predecessor(view, service, writers())),
         awaits_restored_dependency=lambda: awaits_restored_dependency(view, service),
         protected_task_revision=lambda: protected_task_revision(view, service),
