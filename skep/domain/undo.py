@@ -244,25 +244,34 @@ def _with_base(undo: Undo, revisions: Sequence[StackRevision]) -> Undo:
     for row in (undo.base, *(row for row in revisions[1:] if not _has_failed(row))):
         if not undo.conflicts and is_same_stack(row.spec, undo.spec):
             return Undo(row.spec, row, undo.deploys, {}, row.is_checked, undo.steps)
-    if reason := _find_second_writer(undo.spec, revisions):
-        return dataclasses.replace(undo, conflicts={"": reason, **undo.conflicts})
+    if conflicts := dict(_find_second_writers(undo.spec, revisions)):
+        return dataclasses.replace(undo, conflicts={**conflicts, **undo.conflicts})
     return undo
 
 
-def _find_second_writer(spec: StackSpec, revisions: Sequence[StackRevision]) -> str:
-    """Describe services that would share storage although no deploy has combined them, or ""."""
+def _find_second_writers(
+    spec: StackSpec, revisions: Sequence[StackRevision]
+) -> Iterator[tuple[str, str]]:
+    """Yield each service that would get back storage that no deploy has shared with its writer.
+
+    The reason comes with the service's name, because there is no conflict if it is retained.
+    """
     deployed = [by_name(row.spec.services) for row in revisions]
     writers = [
         item for item in spec.services if has_writable_storage(item) and not item.mode.is_job
     ]
-    for restored in (item for item in writers if item != deployed[0].get(item.name)):
+    for restored in writers:
+        current = deployed[0].get(restored.name)
+        if current is not None and current.task.run.mounts == restored.task.run.mounts:
+            continue
         for other in (item for item in writers if write_same_storage(restored, item)):
             pairs = ((specs.get(restored.name), specs.get(other.name)) for specs in deployed)
             if other is not restored and not any(
                 a and b and write_same_storage(a, b) for a, b in pairs
             ):
-                return f"{restored.name} and {other.name} would write to the same storage"
-    return ""
+                names = f"{restored.name} and {other.name}"
+                yield restored.name, f"{names} would write to the same storage"
+                break
 
 
 def _find_spec_before(rows: Mapping[int, StackRevision], number: int) -> StackSpec | None:

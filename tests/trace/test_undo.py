@@ -41,7 +41,7 @@ from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_canary import MANUAL
-from tests.trace.test_partial_rollback import CRASHING, db, deploy, run, shop, specified
+from tests.trace.test_partial_rollback import CRASHING, DATA, db, deploy, run, shop, specified
 from tests.trace.test_release_watch import crash
 from tests.trace.test_stack_order import after, commands, exists, service, update
 
@@ -543,6 +543,16 @@ def test_abort_does_not_restore_a_writer_whose_storage_a_later_service_has(stage
     abort(stage)
     assert not stage.service("db").spec.task.run.mounts
     assert "db and postgres would write to the same storage" in update(stage).message
+
+
+def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: Stage) -> None:
+    moved = db(2, mounts=(replace(DATA, source="other"),))
+    deploy(stage, api(1), db(1))
+    deploy(stage, api(2), moved)
+    deploy(stage, api(2), moved, db(1, "legacy"))
+    abort(stage)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert specified(stage) == {"api": 1, "db": 2, "legacy": 1}
 
 
 def test_rollback_is_rejected_after_another_deploy(undecided: Stage) -> None:
