@@ -8,6 +8,8 @@ retries.
 
 from __future__ import annotations
 
+import asyncio
+
 from skep.client.calls import Caller
 from skep.domain.base import replace
 from skep.domain.messages.control import CreateServiceRequest, RemoveRequest, RemoveResponse
@@ -86,7 +88,10 @@ async def lost_answers(world: World) -> None:
             spec = replace(_spec(f"s{number}", 8000 + number), replicas=0)
             # Without deduplication, this fails if an earlier attempt created the service.
             request = CreateServiceRequest(request_id=spec.name, spec=spec)
-            await call_until_definite(caller, "CreateService", request)
+            async with asyncio.timeout(CONVERGED_WITHIN_S):
+                await call_until_definite(caller, "CreateService", request)
+            # The answer may have been faster than the crash.
+            await asyncio.sleep(RESPONSE_TIME_S if process.is_up else 0.0)
             process.boot()
         await caller.close()
 
