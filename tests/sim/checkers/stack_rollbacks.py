@@ -111,7 +111,8 @@ class StackRollbackChecker:
                 continue
             if not update.revision:
                 continue  # The deploy only scaled it, so `before` may predate a retained release.
-            if update.before in row.undoes:
+            history = (other for other in tables.all(StackRevision) if other.stack_id == old.id)
+            if any(update.before in other.undoes for other in history):
                 continue  # The deploy that introduced that spec is undone too.
             if _undoes_rollback(row, tables):
                 continue  # This brings back the deploys that the earlier rollback had undone.
