@@ -555,6 +555,22 @@ def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: S
     assert specified(stage) == {"api": 1, "db": 2, "legacy": 1}
 
 
+def test_an_earlier_rollback_does_not_fail_a_change_that_was_withdrawn(stage: Stage) -> None:
+    def release(api_version: int, web_version: int) -> None:
+        stage.deploy(shop(service("api", api_version), web(web_version), dependencies=NEEDS_API))
+
+    for version in (1, CRASHING):
+        release(1, version)
+        run(stage)
+    for version in (3, 1):
+        release(2, version)
+        run(stage, 2, stalled=("api",))
+    run(stage)
+    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+    assert [row.number for row in history(stage) if row.is_automatic] == [3]
+    assert serving(stage) == ["2", "1"]
+
+
 def test_rollback_is_rejected_after_another_deploy(undecided: Stage) -> None:
     with pytest.raises(CallError, match="has changed from revision 1 to 2"):
         undecided.deploy(undecided.stack().spec, rollback=True, undo_from=1)

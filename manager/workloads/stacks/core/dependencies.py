@@ -226,8 +226,10 @@ class DependencyChecker:
         if self._is_healthy(status):
             if not self.is_rollback and leaves_gap(self._view, status.service, self._predecessors):
                 return _problems(status) or "it cannot run where the service that it replaces does"
-            is_rolled_back = status.service.is_rolled_back
-            return update.reason or update.message if is_rolled_back and update else ""
+            # A change that was withdrawn while it waited leaves an earlier rollback in place.
+            if update is None or update.started_at_ns < change.since_ns:
+                return ""
+            return update.reason or update.message if status.service.is_rolled_back else ""
         if status.phase in _FAILED and update is not None and not update.is_requested:
             return update.reason or update.message
         if status.phase is Phase.GAVE_UP:
