@@ -183,6 +183,7 @@ class Dockerd:
         of containers. Volumes stay, and `BUSYBOX` is imported again.
         """
         version = self.get("/version")["Version"]
+        forgotten = {row["Id"] for row in self.containers()}
         self.kill(signal.SIGTERM)
         if self.kind.is_podman:
             podman.forget_containers(self.data)
@@ -196,7 +197,8 @@ class Dockerd:
                 path.unlink()
         self.start()
         self.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
-        assert self.containers() == []
+        # An agent may already have created their replacements.
+        assert forgotten.isdisjoint(row["Id"] for row in self.containers())
 
     def remove(self) -> None:
         """Stop all of the engine's processes and remove its files and mounts."""
