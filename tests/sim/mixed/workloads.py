@@ -22,6 +22,7 @@ from skep.domain.rows.users import Quota
 from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec
+from skep.manager.controllers.notifications.actor import MAX_RETRY_S
 from skep.manager.controllers.notifications.adapters import sender
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -348,7 +349,7 @@ async def run_notifications(stage: Stage) -> None:
 
     await stage.repeat(act, rng, 10.0)
     inbox.broken.clear()
-    await _wait_for_none(stage, list_differences)
+    await _wait_for_none(stage, list_differences, WITHIN_S + MAX_RETRY_S)
 
 
 async def run_logs(stage: Stage) -> None:
@@ -400,11 +401,13 @@ def _call_with_each_agent(worker: Worker, call: Callable[[Worker, Agent], None])
     worker.equip = equip_and_call
 
 
-async def _wait_for_none(stage: Stage, list_problems: Callable[[], list[str]]) -> None:
-    deadline = stage.world.now() + WITHIN_S
+async def _wait_for_none(
+    stage: Stage, list_problems: Callable[[], list[str]], within_s: float = WITHIN_S
+) -> None:
+    deadline = stage.world.now() + within_s
     while problems := list_problems():
         if stage.world.now() > deadline:
-            raise Violation(f"not within {WITHIN_S} s: {'; '.join(problems[:8])}")
+            raise Violation(f"not within {within_s} s: {'; '.join(problems[:8])}")
         await asyncio.sleep(storms.POLL_INTERVAL_S)
 
 
