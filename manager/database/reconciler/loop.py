@@ -156,8 +156,8 @@ class Reconciler(Actor[Hashable]):
         """Run a transaction, unless it would write nothing.
 
         Raises:
-            Retryable: The write was due, but is not yet at the transaction's time, which can be
-                earlier if this machine's clock is behind. No change would trigger another pass.
+            Retryable: The store's clock moved backward, so the write is no longer due. This can
+                happen if this machine's clock is behind, and nothing else would trigger a retry.
         """
         probe = Transaction(self.store.tables, self.store.wall_ns)
         write(probe)
@@ -167,7 +167,7 @@ class Reconciler(Actor[Hashable]):
             return tx.is_empty and tx.now_ns < probe.now_ns
 
         if not probe.is_empty and await self.store.update(is_early, term=self.term):
-            raise Retryable("the time has gone back since the write became due")
+            raise Retryable("the clock moved backward after the write became due")
 
     def requeue_after(self, key: Hashable, delay_s: float) -> None:
         """Queue a key after a delay, unless it is already scheduled for an earlier time."""

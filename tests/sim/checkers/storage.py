@@ -131,7 +131,7 @@ class StorageChecker:
     def _moved(
         self, move: VolumeMove, before: OperationPhase | None, phase: OperationPhase
     ) -> None:
-        """Let slots follow the files that a move has copied, and return if it is reverted."""
+        """Let slots follow a move to its target, or back to its source if it is reverted."""
         if phase is OperationPhase.STARTING:
             old_id, new_id = move.source_id, move.target_id
         elif before is OperationPhase.STARTING and not move.is_committed:

@@ -463,7 +463,7 @@ def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[Text
         if (
             is_target
             and finished_at_ns >= status.started_at_ns
-            and (_exited_early(snapshot, task, status) or _has_left_predecessor(slot, task))
+            and (_exited_early(snapshot, task, status) or _completed_before_takeover(slot, task))
         ):
             detail = explain_status(task.status)
             return f"{_label(task)}: " + detail, task.status.cause
@@ -476,7 +476,7 @@ def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[Text
     return "", None
 
 
-def _has_left_predecessor(slot: Slot, task: Task) -> bool:
+def _completed_before_takeover(slot: Slot, task: Task) -> bool:
     """Return whether a task exited with code 0 before it took over from a running task."""
     return task.status.state is TaskState.COMPLETE and any(
         old.revision != task.revision and old.created_at_ns < task.created_at_ns and is_running(old)

@@ -98,9 +98,9 @@ def watched_crashes(view: View, service: Service) -> set[str]:
 
 
 def find_last_healthy(view: View, service: Service) -> set[str]:
-    """Return the ID of the task that was healthy last, if the service's stack is being updated.
+    """Return a set with the ID of the last healthy task, if the service's stack is updating.
 
-    The service's time to recover starts when that task has terminated.
+    That task must be retained, because the service's recovery deadline counts from its exit.
     """
     stack = view.get(Stack, service.stack_id or "")
     if stack is None or stack.update is None or not stack.update.state.is_active:

@@ -119,7 +119,7 @@ def _undo_rename(
 
 
 def return_locations(tx: Transaction, stack: StackSpec, dropped: Sequence[Service]) -> None:
-    """Give the services that a rollback restores the slots that only their successors have located.
+    """Copy missing slot locations from dropped successors to the services being restored.
 
     Such a slot has lost its data during the rename, and has started again on another node.
     """

@@ -160,7 +160,7 @@ def test_due_write_is_retried_if_the_time_goes_back_before_it() -> None:
         times = iter((due_ns, due_ns - 1))
         with (
             mock.patch.object(Store, "wall_ns", property(lambda _: next(times, due_ns - 1))),
-            pytest.raises(Retryable, match="time has gone back"),
+            pytest.raises(Retryable, match="clock moved backward"),
         ):
             await reconciler.update_if_due(lambda tx: tx.now_ns < due_ns or write("n")(tx))
 
