@@ -33,8 +33,9 @@ def get_digest(shop: Following) -> str:
 
 def move_tag(shop: Following) -> bool:
     """Move the tag, and return whether the service has followed it."""
+    # An update to an earlier image may be due at the next full minute, and must finish first.
+    shop.cluster.advance(71)
     before = get_digest(shop)
-    shop.cluster.advance(6)
     shop.cluster.agents.image_builds += 1
     assert shop.shell.skep("image outdated") == 8, shop.shell.out
     shop.cluster.advance(65)
