@@ -56,7 +56,7 @@ def measure(effort: Effort) -> Iterator[Row]:
         objects, trials = effort.select((OBJECTS, 20), (OBJECTS, 3), (PER_COMMAND, 1))
         yield from asyncio.run(_many_objects(Path(directory), objects, trials))
     with tempfile.TemporaryDirectory() as directory:
-        yield asyncio.run(growth(Path(directory), effort))
+        yield asyncio.run(_growth(Path(directory), effort))
 
 
 # ----------------------------------------------------------------------------------- objects
@@ -179,12 +179,12 @@ async def _time_catch_up(directory: Path, me: Member, leader: Manager) -> float:
 # -------------------------------------------------------------------------------------- growth
 
 
-async def growth(directory: Path, effort: Effort) -> Row:
+async def _growth(directory: Path, effort: Effort) -> Row:
     """Compare write latency on a single manager with few and with many objects, alternately."""
     stores = []
     large_count, rounds = effort.select((MANY, 100), (MANY, 20), (2 * FEW, 1))
     for count in (FEW, large_count):
-        [manager] = await managers.bootstrap(directory / f"{count}", range(1, 2), SETTINGS)
+        [manager] = await managers.bootstrap(directory / f"{count}", range(1, 2), Settings())
         stores.append(manager)
         await _fill(manager.store, count)
     times: tuple[list[float], list[float]] = ([], [])

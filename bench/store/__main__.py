@@ -29,7 +29,6 @@ from bench.report import (
     spread,
     with_min_ratio,
 )
-from bench.storage import growth
 from bench.store import inside, load
 from bench.store.etcd import etcd
 from bench.store.load import Load
@@ -76,8 +75,6 @@ def measure(effort: Effort) -> Iterable[Row]:
         lambda folder: inside.measure_wakeups(folder, effort.select(10.0, 2.0, 0.1))
     )
     yield at_most("Raft timer wakeups of an idle manager", "1/s", wakeups, 20)
-    if effort is not Effort.ONCE:  # Covered by `bench.storage`.
-        yield _run_in_temp_dir(lambda folder: growth(folder, effort))
 
 
 def _run_in_temp_dir(work: Callable[[Path], Coroutine[Any, Any, T]]) -> T:
