@@ -1,4 +1,4 @@
-"""Smoke tests of the Docker CLI and docker-py against a cluster.
+"""Smoke tests of the Docker CLI, docker-py and the Python client against a cluster.
 
 The clients suite tests these and all other clients in depth.
 """
@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from skep.client import sync
 from tests.clients.dockercli import IDLE, PLAIN, SYSTEM_DOCKER, Docker
 from tests.clients.programs import load
 from tests.clients.servers import Server
@@ -70,3 +71,16 @@ def running(service: Any, count: int) -> list[Any]:
     tasks = service.tasks({"desired-state": "running"})
     running_tasks = [task for task in tasks if task["Status"]["State"] == "running"]
     return running_tasks if len(running_tasks) == count else []
+
+
+def test_closing_a_python_client_logs_no_error_in_another(
+    cluster: LocalCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    addresses = [str(row["address"]) for row in cluster.processes() if row["kind"] == "manager"]
+    version = cluster.sdk.info().version
+    # About one in six canceled watches ends after its client's event loop has closed.
+    for _ in range(50):
+        with sync.connect(addresses, identity=cluster.identity) as other:
+            next(other.watch(from_version=version - 1))
+        cluster.sdk.info()
+    assert [record.exc_info for record in caplog.records if record.name == "asyncio"] == []

@@ -302,9 +302,13 @@ def _join(shared: _Shared) -> None:
 
 
 def _handle_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Report event loop errors, except for BlockingIOError.
+    """Report event loop errors, except for those that only concern gRPC's other loops.
 
-    gRPC wakes every loop in the process for each event, and all but one have nothing to read.
+    gRPC wakes every loop in the process for each event, and all but one have nothing to read. That
+    one passes the event to the call's own loop, which fails if its client has been closed.
     """
-    if not isinstance(context.get("exception"), BlockingIOError):
+    error = context.get("exception")
+    is_from_poller = "PollerCompletionQueue" in context.get("message", "")
+    is_late = is_from_poller and str(error) == "Event loop is closed"
+    if not (is_late or isinstance(error, BlockingIOError)):
         loop.default_exception_handler(context)
