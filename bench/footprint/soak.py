@@ -20,7 +20,7 @@ from pathlib import Path
 from bench.footprint import clusters
 from bench.footprint.clusters import SkepCluster
 from bench.footprint.usage import SKEP, Sample, take_sample, total
-from bench.report import Effort, Row, against, run, skipped
+from bench.report import Effort, Row, against, run, skipped, with_max_ratio
 from tests.support.testmachines import inside, isolated_machines
 
 MACHINES = {"manager": "m1", "worker": "w1"}
@@ -114,10 +114,12 @@ def _report(role: str, before: Samples, during: Samples, after: Samples) -> Iter
         if not component.startswith(SKEP):
             continue
         label = f"{role}, {component}"
-        for field in ("descriptors", "threads"):
+        # Thread pools grow on demand, up to a limit, and keep their threads.
+        for field, max_ratio in (("descriptors", 1), ("threads", None)):
             # Health checks continue while idle. The minimum excludes what they hold briefly.
             first, last = (min(series(idle, field, component)) for idle in (before, after))
-            yield against(f"{label}: idle {field}", "", last, ("before", first), 1)
+            row = Row(f"{label}: idle {field}", "", last, "before", first)
+            yield with_max_ratio(row, max_ratio)
         memory = series(during, "pss_mb", component)
         window = max(1, len(memory) // 20)
         halfway = statistics.median(memory[: len(memory) // 2][-window:])

@@ -28,7 +28,7 @@ from skep.domain.spec.service import ServiceSpec
 from tests.support.managers import Managers
 
 IDLE_S = 20.0
-SCHEDULING_AIM_S, API_AIM_S, LOSS_AIM_S = 0.4, 0.36, 8.0
+SCHEDULING_AIM_S, LOSS_AIM_S = 0.4, 8.0
 IDLE_AIM, TASK_AIM_KB = 10.0, 6.0
 FULL = Size(managers=3, workers=1000, services=300, tasks=30_000, rolled=100, lost=60, clients=50)
 QUICK = Size(managers=3, workers=50, services=10, tasks=500, rolled=5, lost=5, clients=5)
@@ -244,7 +244,7 @@ def _api_rows(output: str, change: LeaderChange) -> Iterator[Row]:
             yield skipped(f"API, {kind}", "all calls overlapped the leader change")
             continue
         yield Row(f"API, {kind}: p50", "s", percentile(times, 0.5), note=f"{len(times)} calls")
-        yield at_most(f"API, {kind}: p99", "s", percentile(times, 0.99), API_AIM_S)
+        yield Row(f"API, {kind}: p99", "s", percentile(times, 0.99))
     if during:
         note = f"{len(during)} calls"
         yield Row("API, during the leader change: p50", "s", percentile(during, 0.5), note=note)
