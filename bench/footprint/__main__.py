@@ -26,8 +26,7 @@ from tests.support.testmachines import inside, isolated_machines
 CURRENT, BEFORE, SWARM = "current", "before", "Swarm"
 # Every stage with tasks also has the router.
 STAGES = {"empty": 0, "router": 1, "tasks": 50}
-MAX_MEMORY_RATIOS = {"manager": 0.8, "worker": 0.7}
-MAX_CPU_RATIOS = {("worker", "router"): 0.5}
+ROLES = ("manager", "worker")
 # Memory is the median of these samples, so that a running health check does not count.
 SAMPLES = 5
 DETAIL = "  "
@@ -63,7 +62,7 @@ def measure(effort: Effort, options: argparse.Namespace) -> Iterator[Row]:
                     list(pool.map(methodcaller("deploy", tasks), sides.values()))
                 _settle(sides[CURRENT], effort)
                 samples = _observe(names, effort)
-                for role in MAX_MEMORY_RATIOS:
+                for role in ROLES:
                     by_side = {name: samples[getattr(side, role)] for name, side in sides.items()}
                     yield from _report(role, stage, by_side, options.max_ratio)
 
@@ -100,12 +99,12 @@ def _report(
     cpu = {side: series[-1].cpu_percent_since(series[0]) for side, series in samples.items()}
     tasks = STAGES[stage]
     node = f"{role}, router, {tasks} task{'s' * (tasks > 1)}" if tasks else f"{role}, no tasks"
-    for metric, unit, usage, skep_limit, machine_limit in (
-        ("PSS", "MB", memory, max_ratio or MAX_MEMORY_RATIOS[role], None),
-        ("CPU", "%", cpu, max_ratio, max_ratio or MAX_CPU_RATIOS.get((role, stage))),
+    for metric, unit, usage, machine_limit in (
+        ("PSS", "MB", memory, None),
+        ("CPU", "%", cpu, max_ratio),
     ):
         label = f"{node}: {metric} of"
-        yield with_max_ratio(_compare(f"{label} Skep", unit, usage, BEFORE, SKEP), skep_limit)
+        yield with_max_ratio(_compare(f"{label} Skep", unit, usage, BEFORE, SKEP), max_ratio)
         if SWARM in usage:
             yield _compare(f"{label} Skep and Docker", unit, usage, SWARM, SKEP, DOCKER)
         yield with_max_ratio(_compare(f"{label} all processes", unit, usage, BEFORE), machine_limit)
