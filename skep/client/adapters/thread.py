@@ -309,6 +309,6 @@ def _handle_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any])
     """
     error = context.get("exception")
     is_from_poller = "PollerCompletionQueue" in context.get("message", "")
-    is_late = is_from_poller and str(error) == "Event loop is closed"
+    is_late = is_from_poller and isinstance(error, RuntimeError)
     if not (is_late or isinstance(error, BlockingIOError)):
         loop.default_exception_handler(context)
