@@ -578,10 +578,18 @@ def test_only_spurious_grpc_wakeups_are_suppressed() -> None:
         def default_exception_handler(self, context: dict[str, object]) -> None:
             output.append(context)
 
-    real_error = {"message": "fault", "exception": ValueError()}
-    for context in ({"exception": BlockingIOError()}, real_error):
+    poller = "Exception in callback PollerCompletionQueue._handle_events()"
+    spurious: list[dict[str, object]] = [
+        {"exception": BlockingIOError()},
+        {"message": poller, "exception": RuntimeError()},
+    ]
+    real_errors = [
+        {"message": "fault", "exception": RuntimeError()},
+        {"message": poller, "exception": ValueError()},
+    ]
+    for context in (*spurious, *real_errors):
         thread._handle_loop_error(typing.cast(asyncio.AbstractEventLoop, Loop()), context)
-    assert output == [real_error]
+    assert output == real_errors
 
 
 START = """
