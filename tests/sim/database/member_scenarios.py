@@ -44,12 +44,16 @@ class QuietCluster:
         return [seat for seat in self.machines.founders if seat.raft is not self.leader]
 
     async def begin(self) -> None:
-        """Start the managers, and wait until the leader knows all journal IDs."""
+        """Start the managers, and wait until each of them knows all journal IDs."""
         for seat in self.machines.founders:
             seat.process.boot()
         await self.until("a leader", lambda: self.machines.leader() is not None)
         await self.until(
-            "journals", lambda: all(member.journal for member in self.leader.members.members)
+            "journals",
+            lambda: all(
+                seat.raft and all(member.journal for member in seat.raft.members.members)
+                for seat in self.machines.founders
+            ),
         )
 
     async def until(self, what: str, is_true: Callable[[], bool], within_s: float = 5.0) -> None:
