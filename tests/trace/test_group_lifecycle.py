@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from skep.domain.base import replace
 from skep.domain.crashes import CrashFinder
 from skep.domain.rows.nodes import Availability, Node
@@ -22,6 +24,7 @@ from skep.domain.spec.service import (
 )
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
 from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.members import set_status
 from tests.trace.support.stage import Stage
@@ -249,6 +252,23 @@ def test_global_group_runs_where_all_members_may(stage: Stage) -> None:
     assert_paired(stage, 2)
     stage.set_availability("n1", Availability.DRAIN)
     run(stage, 4)
+    assert_paired(stage, 1)
+
+
+@pytest.mark.parametrize("is_updating", [False, True])
+def test_global_group_survives_the_removal_of_a_node_with_pending_tasks(
+    stage: Stage, is_updating: bool
+) -> None:
+    mode = ServiceMode.GLOBAL
+    if is_updating:
+        deploy(stage, vpn(mode=mode), app(mode=mode))
+    stage.deploy(shop(vpn(mode=mode), app(2, mode=mode)))
+    while not any(task.pinned_node_id and not task.node_id for task in stage.tasks("app")):
+        assert stage.step("orchestrator") or stage.step("stacks")
+    stage.mark_down("n1")
+    stage.remove_node("n1")
+    assert service_view(stage.store.tables, stage.service("app")).desired == 1
+    run(stage)
     assert_paired(stage, 1)
 
 

@@ -246,7 +246,9 @@ def _is_unavailable(snapshot: Snapshot, slot: Slot) -> bool:
     current = slot.current
     if current.node_id is not None:
         return snapshot.loss_reason(current) is not None
-    node = snapshot.nodes[current.pinned_node_id or NodeId("")]
+    node = snapshot.nodes.get(current.pinned_node_id or NodeId(""))
+    if node is None:
+        return True  # A dependent keeps its slot on a removed node until its root's slot is gone.
     if not (node.is_responsive if survives_drain(snapshot.spec) else accepts_tasks(node)):
         return True
     details = {} if current.status.cause is None else dict(current.status.cause.details)
