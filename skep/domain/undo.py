@@ -115,13 +115,20 @@ def released_spec(previous: StackSpec, released: Iterable[ReleasedService]) -> S
     return previous if services == previous.services else with_services(previous, services)
 
 
-def has_effect(rows: Mapping[int, StackRevision], number: int, spec: StackSpec) -> bool:
-    """Return whether a spec still has any of the changes of a retained deploy."""
-    before = _find_spec_before(rows, number)
-    if before is None:
-        return False
-    reverted, conflicts = revert_stack(before, rows[number].spec, spec)
-    return bool(conflicts) or not is_same_stack(reverted, spec)
+def list_effective(
+    rows: Mapping[int, StackRevision], numbers: Iterable[int], spec: StackSpec
+) -> Iterator[int]:
+    """Yield the retained deploys that make a difference when all of them are undone in `spec`.
+
+    Each is compared with the result of undoing the later ones. For example, undoing the return to
+    a service's former name removes the service, and only undoing the first rename restores it.
+    """
+    for number in sorted(numbers, reverse=True):
+        if (before := _find_spec_before(rows, number)) is not None:
+            reverted, conflicts = revert_stack(before, rows[number].spec, spec)
+            if conflicts or not is_same_stack(reverted, spec):
+                yield number
+            spec = spec if conflicts else reverted
 
 
 def is_same_stack(first: StackSpec, second: StackSpec) -> bool:

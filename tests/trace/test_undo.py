@@ -15,6 +15,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.messages.files import CreateConfigRequest
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Config, Network, Service
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
@@ -41,7 +42,16 @@ from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_canary import MANUAL
-from tests.trace.test_partial_rollback import CRASHING, DATA, db, deploy, run, shop, specified
+from tests.trace.test_partial_rollback import (
+    CRASHING,
+    DATA,
+    UNPULLABLE,
+    db,
+    deploy,
+    run,
+    shop,
+    specified,
+)
 from tests.trace.test_release_watch import crash
 from tests.trace.test_stack_order import after, commands, exists, service, update
 
@@ -543,6 +553,49 @@ def test_abort_does_not_restore_a_writer_whose_storage_a_later_service_has(stage
     abort(stage)
     assert not stage.service("db").spec.task.run.mounts
     assert "db and postgres would write to the same storage" in update(stage).message
+
+
+def start_rollback(stage: Stage, stalled: str, **target: int) -> None:
+    """Roll back to revision 1, which does not complete because a service is stalled."""
+    stage.deploy(history(stage)[-1].spec, prune=True, rollback=True, **target)
+    run(stage, 4, stalled=[stalled])
+    assert update(stage).state is UpdateState.UPDATING
+
+
+@pytest.mark.parametrize("target", [{"undo_from": 2}, {"rollback_to": 1}])
+def test_failed_deploy_does_not_bring_back_what_a_user_is_rolling_back(
+    stage: Stage, target: dict[str, int]
+) -> None:
+    deploy(stage, web(1, replicas=2))
+    stage.deploy(shop(web(2, replicas=2)))
+    run(stage, 2)
+    assert update(stage).state is UpdateState.UPDATING
+    start_rollback(stage, "web", **target)
+    deploy(stage, web(CRASHING, replicas=2))
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert specified(stage) == {"web": 1}
+
+
+@pytest.mark.parametrize("is_deployed", [True, False])
+@pytest.mark.parametrize("target", [{"undo_from": 3}, {"rollback_to": 1}])
+def test_failure_during_the_rollback_of_a_rename_leaves_one_writer(
+    stage: Stage, target: dict[str, int], is_deployed: bool
+) -> None:
+    deploy(stage, db(1))
+    stage.set_availability(stage.task("db.1").node_id or "", Availability.DRAIN)
+    deploy(stage, db(2))
+    stage.deploy(shop(db(2, "postgres")), prune=True)
+    start_rollback(stage, "db", **target)
+    for node in ("n1", "n2"):
+        stage.set_availability(node, Availability.ACTIVE)
+    if is_deployed:
+        stage.deploy(shop(db(UNPULLABLE)), prune=True)
+    else:
+        stage.settle()
+        stage.fail("db.1")
+    run(stage)
+    assert not exists(stage, "postgres")
+    assert specified(stage) == {"db": 1}
 
 
 def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: Stage) -> None:

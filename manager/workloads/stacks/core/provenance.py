@@ -19,7 +19,7 @@ from skep.domain.rows.stacks import ReleasedService, Stack, StackRevision, stack
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.modes import with_replicas_of
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.undo import has_effect, is_same_stack, released_spec
+from skep.domain.undo import is_same_stack, list_effective, released_spec
 from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -203,6 +203,14 @@ def _find_released(
     return released.find_released(view, service)
 
 
+def is_irreversible(stack: Stack, row: StackRevision) -> bool:
+    """Return whether a revision is a rollback of deploys that never completed.
+
+    Undoing it would bring back versions that were rejected before they had been released.
+    """
+    return max(row.undoes, default=0) > stack.complete_revision
+
+
 def _with_replaced(
     view: View, stack: Stack, entries: tuple[ReleasedService, ...], numbers: Collection[int]
 ) -> Lineage:
@@ -212,10 +220,9 @@ def _with_replaced(
     been overwritten. The earliest one stays, because a rollback returns to the revision before it.
     """
     rows = {row.number: row for row in revisions_of(view, stack)} if numbers else {}
-    direct = {number for number in numbers if number in rows}
+    direct = {n for n in numbers if n in rows and not is_irreversible(stack, rows[n])}
     earlier = sorted({number for later in direct for number in rows[later].replaces})
-    before = released_spec(stack.spec, entries)
-    kept = (number for number in earlier[1:] if has_effect(rows, number, before))
+    kept = list_effective(rows, {*direct, *earlier}, released_spec(stack.spec, entries))
     return Lineage(entries, tuple(sorted({*direct, *earlier[:1], *kept}, reverse=True)))
 
 

@@ -24,7 +24,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import released
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
-from skep.manager.workloads.stacks.core.provenance import list_unreleased
+from skep.manager.workloads.stacks.core.provenance import is_irreversible, list_unreleased
 
 
 class ServiceReverter:
@@ -139,6 +139,8 @@ def plan_reversal(tx: Transaction, stack: Stack, update: StackUpdate) -> Reversa
     failed = next((change for change in update.services if change.name == update.failed), None)
     history = revisions_of(tx, stack)
     if failed is None or update.base_revision is None:
+        return None
+    if any(row.number == failed.revision and is_irreversible(stack, row) for row in history):
         return None
     unchanged = Undo(stack.spec, history[0], is_checked=history[0].is_checked)
     unreleased = set(list_unreleased(tx, stack, update))
