@@ -354,6 +354,8 @@ class SimCluster:
                 if core is not None and (newer := core.task(new.id)) is not None:
                     # The whole slot is being removed while the newer task starts.
                     is_handover |= newer.should_stop
+                # The start may have been under way when the other task was told to stop.
+                is_handover |= not self.checker.updates.was_unwanted_before(old.id, new.id)
                 is_lost = old.id in peer.host.list_unlisted()
                 is_apart = is_lost or self.checker.are_in_different_instances(old, new)
                 is_handover &= is_apart or (old.revision, old.run) != (new.revision, new.run)
