@@ -85,13 +85,17 @@ async def unrecorded_volume(world: World) -> None:
             worker.host.behavior.mean_call_s = 0.5
         await client.services.create(make_database("db", Kind.IMAGE, ""))
 
-        def list_assigned() -> list[Worker]:
-            return [worker for worker in cluster.workers if worker.kernel.attached]
+        isolated: list[Worker] = []
 
-        await world.eventually(
-            "the task is assigned", lambda: bool(list_assigned()), within_s=IMMEDIATE_S
-        )
-        cluster.isolate(list_assigned()[0].name)
+        def isolate_assigned() -> None:
+            if not isolated:
+                isolated.extend(worker for worker in cluster.workers if worker.kernel.attached)
+                for worker in isolated:
+                    cluster.isolate(worker.name)
+
+        # Polling would sometimes give the node time to report the volume.
+        world.always(isolate_assigned)
+        await world.eventually("the task is assigned", lambda: bool(isolated), within_s=IMMEDIATE_S)
         await wait_for_services(cluster)
 
 
