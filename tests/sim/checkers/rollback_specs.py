@@ -48,6 +48,9 @@ def find_mismatch(
         if "rollback" in new.note:
             in_place.clear()
     unexplained = (restored ^ actual) - edited - _list_undone(service, history, undone, actual)
+    # A later change that has edited the same list keeps the whole list.
+    latest, paths = _read(history[-1].spec), {path for path, _ in in_place}
+    unexplained -= {s for s in unexplained if s[0] in paths and (s in actual) == (s in latest)}
     if unexplained:
         return f"it differs in {_describe(unexplained)}"
     # A user may name the target, and the protection of storage may choose another one.

@@ -15,7 +15,7 @@ from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.operations import Operation
+from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import (
     DisruptionBudget,
@@ -177,7 +177,11 @@ class GroupOperator:
     async def _wait_for_moves(self) -> None:
         await self._cluster.world.eventually(
             "the moves end",
-            lambda: all(row.is_finished for row in read_tables(self._cluster).all(Operation)),
+            lambda: all(
+                row.is_finished
+                for row in read_tables(self._cluster).all(Operation)
+                if row.kind is not OperationKind.REBALANCE  # Another workload keeps starting them.
+            ),
             within_s=storms.CONVERGED_WITHIN_S,
         )
 
