@@ -71,9 +71,13 @@ def plan_rollback(
     reasons = dict.fromkeys(retained, _HAS_STORAGE)
     previous = by_name((*base.spec.services, *update.removed_writers))
     _retain_conflicting(view, update, previous, retained, reasons)
+    # A deploy does not prune a service that a user has removed already.
+    dropped = sorted(previous.keys() - by_name(stack.spec.services))
+    gone = [name for name in dropped if _current_revision(view, name) is None]
+    gone += (change.name for change in update.services if change.before is None)
     superseded = [
         name
-        for name in dict.fromkeys((*update.removed, *update.restorable))
+        for name in dict.fromkeys((*update.removed, *update.restorable, *gone))
         if name in previous and name not in retained
         if _is_superseded(view, previous[name], previous, retained)
     ]

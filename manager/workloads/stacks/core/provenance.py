@@ -6,7 +6,7 @@ A release can stay undecided for days, so an update may hold the changes of seve
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -95,6 +95,8 @@ def find_lineage(
         if change is not None and not pending.is_replaced(name, new.get(name)):
             continue  # The earlier deploy continues.
         if change is not None:
+            if is_irreversible(tx, stack, change.revision):
+                continue  # It is returning to the released version.
             replaced.add(change.revision)
             if change.before is None and _is_first(tx, stack, change.revision):
                 continue  # A rollback must not remove the services of the first deploy.
@@ -111,8 +113,24 @@ def find_lineage(
             entries += _list_recreated(tx, stack, old, change)
         elif not is_same_definition(row.spec, old):
             entries.append(_describe(row, old))
+    entries += _list_redeclared(tx, stack, pending, new.keys() & written, replaced)
     entries = entries if replaced else _without_adopted(tx, stack, spec, entries)
     return _with_replaced(tx, stack, tuple(entries), replaced)
+
+
+def _list_redeclared(
+    view: View, stack: Stack, pending: Pending, names: Set[str], replaced: Collection[int]
+) -> Iterator[ReleasedService]:
+    """Yield the services among `names` that a replaced deploy was still going to remove.
+
+    Undoing this deploy must keep them, even if the other one has been undone by then.
+    """
+    rows = [row for row in revisions_of(view, stack) if row.number in replaced]
+    for name in sorted(names - pending.specs.keys()):
+        if pending.is_pruning(name) and any(name in row.removed for row in rows):
+            change = pending.changes.get(name) if name in pending.unreleased else None
+            if row := _find_released(view, view.named(Service, name), change):
+                yield _describe(row, row.spec)
 
 
 def _without_adopted(
@@ -203,12 +221,13 @@ def _find_released(
     return released.find_released(view, service)
 
 
-def is_irreversible(stack: Stack, row: StackRevision) -> bool:
+def is_irreversible(view: View, stack: Stack, number: int) -> bool:
     """Return whether a revision is a rollback of deploys that never completed.
 
     Undoing it would bring back versions that were rejected before they had been released.
     """
-    return max(row.undoes, default=0) > stack.complete_revision
+    row = view.get(StackRevision, stack_revision_id(stack.id, number))
+    return row is not None and max(row.undoes, default=0) > stack.complete_revision
 
 
 def _with_replaced(
@@ -220,7 +239,7 @@ def _with_replaced(
     been overwritten. The earliest one stays, because a rollback returns to the revision before it.
     """
     rows = {row.number: row for row in revisions_of(view, stack)} if numbers else {}
-    direct = {n for n in numbers if n in rows and not is_irreversible(stack, rows[n])}
+    direct = {n for n in numbers if n in rows and not is_irreversible(view, stack, n)}
     earlier = sorted({number for later in direct for number in rows[later].replaces})
     kept = list_effective(rows, {*direct, *earlier}, released_spec(stack.spec, entries))
     return Lineage(entries, tuple(sorted({*direct, *earlier[:1], *kept}, reverse=True)))

@@ -73,6 +73,13 @@ class ServiceReverter:
         first = next((row for row in undone if change.name in by_name(row.spec.services)), None)
         if service is None or first is None or change.before is None or change.name in self._result:
             return change.before
+        # The undone deploys have only interrupted its removal, which must resume.
+        removals = (row for row in self._history if row.number < first.number)
+        if any(
+            change.name in row.removed and service.created_at_ns <= row.created_at_ns
+            for row in removals
+        ):
+            return None
         earlier = {
             row.number: row.spec
             for row in self._view.revisions_of(service.id)
@@ -140,7 +147,7 @@ def plan_reversal(tx: Transaction, stack: Stack, update: StackUpdate) -> Reversa
     history = revisions_of(tx, stack)
     if failed is None or update.base_revision is None:
         return None
-    if any(row.number == failed.revision and is_irreversible(stack, row) for row in history):
+    if is_irreversible(tx, stack, failed.revision):
         return None
     unchanged = Undo(stack.spec, history[0], is_checked=history[0].is_checked)
     unreleased = set(list_unreleased(tx, stack, update))
