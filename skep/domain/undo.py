@@ -177,12 +177,18 @@ def _extend(
     undone: Collection[int],
     introduced: Collection[str] = (),
 ) -> Undo | None:
-    """Also undo a deploy, and the deploys that it replaced unless that causes a conflict."""
+    """Also undo a deploy, and the deploys that it replaced unless that causes a conflict.
+
+    An unfinished rename is undone in spite of a conflict. Otherwise, neither name would remain.
+    """
     result = _add_step(undo, rows, number, introduced)
     for replaced in () if result is None else rows[number].replaces:
         assert result is not None, number
         extended = None if replaced in undone else _add_step(result, rows, replaced, introduced)
-        if extended is not None and extended.conflicts.keys() <= result.conflicts.keys():
+        if extended is None:
+            continue
+        is_rename = rows[replaced].removed and any(not e.spec for e in rows[number].released)
+        if is_rename or extended.conflicts.keys() <= result.conflicts.keys():
             result = extended
     return result
 

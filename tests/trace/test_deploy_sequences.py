@@ -8,53 +8,68 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from random import Random
+from typing import Any
 
 import pytest
 
+from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.order import Condition
+from skep.domain.spec.service import DOCKER, Port, ServiceSpec
 from skep.errors import CallError
+from skep.manager.api.control.core.canary import abort_service, promote_service
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import CRASHING, UNPULLABLE, db, run, shop, workers
-from tests.trace.test_stack_order import service, update
+from tests.trace.test_canary import MANUAL
+from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, db, run, shop, workers
+from tests.trace.test_stack_order import after, service, update
+from tests.trace.test_storage_handover import BIND
 from tests.trace.test_undo import history
 
 NODES = ("n1", "n2")
-NAMES = ("db", "db2", "db3")
+DB, WEB = ("db", "db2", "db3"), ("web", "web2")
+PORT = Port(target=80, published=80)
 STEPS = 14
 _WEIGHTS = {
-    "release": 3,
-    "rename": 3,
-    "release_web": 2,
+    "release": 4,
+    "rename": 4,
+    "release_both": 1,
     "undo": 2,
     "roll_back": 1,
     "roll_back_service": 1,
+    "decide": 1,
     "restart": 0.5,
     "remove": 0.5,
-    "toggle_drain": 1.5,
+    "toggle_drain": 1,
     "step": 3,
     "wait": 2,
 }
+_FINISHED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
 
+Role = tuple[str, ...]
+"""The names that one service may have."""
 Step = tuple[str, int]
 """The name of a `Sequencer` method, and the number that determines its choices."""
 
 
 class Sequencer:
-    """Changes a stack that has a web service and a database, whose name varies."""
+    """Changes a stack that has a database and a web service. The seed selects their settings."""
 
-    def __init__(self) -> None:
-        self.stage = stage = Stage()
+    def __init__(self, seed: int) -> None:
+        rng = Random(f"settings {seed}")
+        self.stage = Stage()
+        self._mount, self._is_ordered = rng.choice((DATA, BIND)), rng.random() < 0.4
+        self._web: dict[str, Any] = {"engine": DOCKER, "image": "web", "ports": (PORT,)}
+        self._web |= rng.choice(({}, {"replicas": 2}, {"canary": MANUAL}))
         self._version, self._was_removed = 100, False
         self._data_node: str | None = None
+        self._specs = {role: self._make(role, 1, role[0]) for role in (DB, WEB)}
         for node in NODES:
-            stage.register(node)
-        self._db, self._web = db(1), service("web")
-        self._deploy()
-        run(stage, 10)
+            self.stage.register(node)
+        self._deploy({})
+        run(self.stage, 10)
 
     def perform(self, steps: Sequence[Step]) -> None:
         """Perform the steps, and require that a good release completes afterward."""
@@ -65,23 +80,25 @@ class Sequencer:
         for node in NODES:
             self.stage.set_availability(node, Availability.ACTIVE)
         self.wait(2)
-        self._db, self._web = db(2, self._get_name()), service("web", 2)
-        self._deploy()
+        self._web.pop("canary", None)
+        self._deploy({role: self._make(role, 2) for role in (DB, WEB)})
         self.wait(2)
         assert update(self.stage).state is UpdateState.COMPLETED, update(self.stage).message
-        assert [task.service_name for task in self._list_writers()] == [self._db.name]
+        for role, spec in self._specs.items():
+            assert {task.service_name for task in self._list_running(role)} == {spec.name}
 
-    def release(self, choice: int, name: str = "") -> None:
-        self._db = db(self._choose_version(choice), name or self._get_name())
-        self._deploy()
+    def release(self, choice: int) -> None:
+        role = _choose_role(choice)
+        self._deploy({role: self._make(role, self._choose_version(choice))})
 
     def rename(self, choice: int) -> None:
-        self.release(choice // len(NAMES), NAMES[choice % len(NAMES)])
+        role = _choose_role(choice)
+        name = role[choice // 3 % len(role)]
+        self._deploy({role: self._make(role, self._choose_version(choice), name)})
 
-    def release_web(self, choice: int) -> None:
-        self._db = self._get_database()
-        self._web = service("web", self._choose_version(choice))
-        self._deploy()
+    def release_both(self, choice: int) -> None:
+        versions = {DB: self._choose_version(choice), WEB: self._choose_version(choice // 5)}
+        self._deploy({role: self._make(role, version) for role, version in versions.items()})
 
     def undo(self, _: int) -> None:
         stack = self.stage.stack()
@@ -93,15 +110,22 @@ class Sequencer:
         row, options = rows[choice % len(rows)], {"prune": True, "keep_on_failure": True}
         self.stage.deploy(row.spec, rollback=True, rollback_to=row.number, **options)
 
-    def roll_back_service(self, _: int) -> None:
-        self.stage.roll_back(self._get_name())
+    def roll_back_service(self, choice: int) -> None:
+        self.stage.roll_back(self._get_spec(_choose_role(choice)).name)
+
+    def decide(self, choice: int) -> None:
+        ref, commit = self._get_spec(WEB).name, self.stage.store.commit
+        if choice % 2:
+            commit(lambda tx: abort_service(tx, AbortServiceRequest(request_id="r", ref=ref)))
+        else:
+            commit(lambda tx: promote_service(tx, PromoteServiceRequest(request_id="r", ref=ref)))
 
     def restart(self, _: int) -> None:
-        for task in self._list_writers():
+        for task in self._list_running(DB):
             self.stage.restart_task(task.id)
 
-    def remove(self, _: int) -> None:
-        self.stage.remove(self._get_name())
+    def remove(self, choice: int) -> None:
+        self.stage.remove(self._get_spec(_choose_role(choice)).name)
         self._was_removed = True
 
     def toggle_drain(self, _: int) -> None:
@@ -116,7 +140,7 @@ class Sequencer:
             self._work()
 
     def wait(self, choice: int) -> None:
-        for _ in range((1, 4, 15)[choice % 3]):
+        for _ in range((1, 4, 20)[choice % 3]):
             while self._work():
                 pass
             self.stage.advance(2.0)
@@ -131,40 +155,53 @@ class Sequencer:
         self._version += 1
         return (self._version, self._version, CRASHING, UNPULLABLE, 1)[choice % 5]
 
-    def _get_name(self) -> str:
-        return self._get_database().name
+    def _make(self, role: Role, version: int, name: str = "") -> ServiceSpec:
+        name = name or self._get_spec(role).name
+        if role is DB:
+            return db(version, name, mounts=(self._mount,))
+        return service(name, version, **self._web)
 
-    def _get_database(self) -> ServiceSpec:
-        return next((s for s in self.stage.stack().spec.services if s.name in NAMES), self._db)
+    def _get_spec(self, role: Role) -> ServiceSpec:
+        specs = self.stage.stack().spec.services if self._version > 100 else ()
+        return next((spec for spec in specs if spec.name in role), self._specs[role])
 
-    def _deploy(self) -> None:
-        self.stage.deploy(shop(self._db, self._web), prune=True)
+    def _deploy(self, changes: dict[Role, ServiceSpec]) -> None:
+        self._specs = {role: self._get_spec(role) for role in (DB, WEB)} | changes
+        edge = after(self._specs[WEB].name, self._specs[DB].name, Condition.HEALTHY)
+        spec = shop(*self._specs.values(), dependencies=(edge,) if self._is_ordered else ())
+        self.stage.deploy(spec, prune=True)
 
-    def _list_writers(self) -> list[Task]:
-        tasks = (task for name in NAMES for task in self.stage.tasks(name) if task.node_id)
+    def _list_running(self, role: Role) -> list[Task]:
+        tasks = (task for name in role for task in self.stage.tasks(name) if task.node_id)
         return [task for task in tasks if self.stage.status(task).state is TaskState.RUNNING]
 
     def _check(self) -> None:
-        stack, writers = self.stage.stack(), self._list_writers()
-        names = {spec.name for spec in stack.spec.services}
-        expected = (1, 2) if self._was_removed else (2,)
-        assert len(names) in expected and "web" in names, f"the stack has {sorted(names)}"
+        names = {spec.name for spec in self.stage.stack().spec.services}
+        for role in (DB, WEB):
+            count = len(names.intersection(role))
+            assert count == 1 or (not count and self._was_removed), f"the stack has {sorted(names)}"
+        writers = self._list_running(DB)
         assert len(writers) <= 1, f"second writer: {[task.name for task in writers]}"
         for task in writers:
             self._data_node = self._data_node or task.node_id
             assert task.node_id == self._data_node, f"{task.name} runs without its data"
-        if update(self.stage).state in (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED):
+        assert self._list_running(WEB) or self._was_removed, "nothing serves the port"
+        if update(self.stage).state in _FINISHED:
             rows = self.stage.store.tables.all(Service)
             left = {row.name for row in rows if not row.is_removing} - names
             assert not left, f"left behind: {left}"
 
 
+def _choose_role(choice: int) -> Role:
+    return DB if choice % 3 else WEB
+
+
 def draw_steps(seed: int) -> list[Step]:
     rng = Random(seed)
     actions = rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=STEPS)
-    return [(action, rng.randrange(60)) for action in actions]
+    return [(action, rng.randrange(90)) for action in actions]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_database_keeps_its_data_and_has_one_writer(seed: int) -> None:
-    Sequencer().perform(draw_steps(seed))
+def test_services_survive_a_sequence_of_deploys(seed: int) -> None:
+    Sequencer(seed).perform(draw_steps(seed))

@@ -15,7 +15,6 @@ from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import (
     DisruptionBudget,
@@ -36,6 +35,7 @@ from tests.sim.cluster.operator_services import MILLI_CPU_NANO, Bad, draw_restar
 from tests.sim.cluster.volumes import DATA
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios import storms
+from tests.sim.scenarios.claims import wait_for_operations
 from tests.sim.scenarios.moves import start_transfer
 from tests.sim.scenarios.updates import start_cluster
 
@@ -159,7 +159,7 @@ class GroupOperator:
             with self._tolerate_errors():
                 await self._activate()
                 if self._mounts:
-                    await self._wait_for_moves()
+                    await wait_for_operations(self._cluster, storms.CONVERGED_WITHIN_S)
                     await self._activate()
                     self._specs = self._list_placeable()
                 self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
@@ -173,17 +173,6 @@ class GroupOperator:
     async def _activate(self) -> None:
         for worker in self._cluster.workers:
             await self._client.nodes.update(worker.name, availability=Availability.ACTIVE)
-
-    async def _wait_for_moves(self) -> None:
-        await self._cluster.world.eventually(
-            "the moves end",
-            lambda: all(
-                row.is_finished
-                for row in read_tables(self._cluster).all(Operation)
-                if row.kind is not OperationKind.REBALANCE  # Another workload keeps starting them.
-            ),
-            within_s=storms.CONVERGED_WITHIN_S,
-        )
 
     def _list_placeable(self) -> dict[str, ServiceSpec]:
         """Return the last accepted specs, without the constraints that may exclude their data."""
