@@ -29,6 +29,7 @@ from skep.domain.spec.service import (
 )
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.databases import Kind, make_database, make_reader
+from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.operator_services import Bad, with_release
 
 STACKS = 4
@@ -142,6 +143,11 @@ class DataOperator:
         """
         old = (await self._client.services.get(file.database.name)).service
         if old.is_removing or not self._cluster.starts[f"{file.name}_db.1"]:
+            return
+        # Skep learns of an anonymous volume only when a single replica has been prepared.
+        mounts = (row.anonymous for row in read_tables(self._cluster).all(Volume) if row.anonymous)
+        is_anonymous = Kind[file.name.upper()] in (Kind.ANONYMOUS, Kind.IMAGE)
+        if is_anonymous and not any(old.name in mount.services for mount in mounts):
             return
         name = f"{file.name}_db{next(self._serials)}"
         self._cluster.checker.data.note_rename(old.name, name)

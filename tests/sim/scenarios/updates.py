@@ -249,7 +249,7 @@ async def hanging(world: World) -> None:
         update=UpdatePolicy(
             order=UpdateOrder.START_FIRST,
             failure_action=FailureAction.PAUSE,
-            healthy_deadline_ns=3 * SECOND_NS,
+            healthy_deadline_ns=2 * SECOND_NS,  # Two hung calls always take longer.
         ),
     )
     with errors_are_problems(world):
