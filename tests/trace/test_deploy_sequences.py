@@ -46,6 +46,8 @@ _WEIGHTS = {
     "step": 3,
     "wait": 2,
 }
+# Seeds that have found bugs. They depend on the weights.
+_REGRESSIONS = (561, 890, 1176, 1357)
 _FINISHED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
 
 Role = tuple[str, ...]
@@ -202,6 +204,6 @@ def draw_steps(seed: int) -> list[Step]:
     return [(action, rng.randrange(90)) for action in actions]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(20), *_REGRESSIONS])
 def test_services_survive_a_sequence_of_deploys(seed: int) -> None:
     Sequencer(seed).perform(draw_steps(seed))

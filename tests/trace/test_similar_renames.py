@@ -14,6 +14,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
 from tests.trace.test_partial_rollback import db, deploy
 from tests.trace.test_stack_order import exists
+from tests.trace.test_undo import roll_back
 
 __all__ = ["stage"]
 
@@ -39,6 +40,20 @@ def test_service_with_named_storage_does_not_make_rename_ambiguous(stage: Stage)
     volumes = report_volume(stage, "a")
     deploy(stage, anonymous("x"), db(1, "y"), prune=True)
     assert stage.task("x.1").volumes == volumes
+
+
+@pytest.mark.parametrize("is_gone", [True, False])
+def test_rollback_of_a_rename_finds_the_volume_of_a_removed_service(
+    stage: Stage, is_gone: bool
+) -> None:
+    deploy(stage, anonymous("a"))
+    volumes, node_id = report_volume(stage, "a"), stage.task("a.1").node_id
+    deploy(stage, anonymous("x"), prune=True)
+    stage.remove("x")
+    if is_gone:
+        stage.run()
+    roll_back(stage)
+    assert (stage.task("a.1").volumes, stage.task("a.1").node_id) == (volumes, node_id)
 
 
 def test_services_with_same_image_are_matched_by_environment(stage: Stage) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
 from skep.domain.claims import claims_after
+from skep.domain.exposure import address_of
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.principal import Principal
 from skep.domain.releases import release_identity
@@ -379,10 +380,22 @@ def find_publishers(
         numbers = ports_of(service.spec) if is_router(service.spec) else ()
         router_ports = (Port(target=number, published=number) for number in numbers)
         retained = () if service.handover is None else service.handover.retained.ports
+        withdrawn = set(map(address_of, _list_withdrawn_ports(tx, service, specs)))
         for port in (*(service.ports or ()), *service.spec.ports, *router_ports, *retained):
-            if port.published in requested:
+            if port.published in requested and address_of(port) not in withdrawn:
                 taken.setdefault((port.published, port.protocol), {})[port] = service.name
     return taken
+
+
+def _list_withdrawn_ports(
+    view: View, service: Service, specs: Collection[ServiceSpec]
+) -> tuple[Port, ...]:
+    """Return the ports that a pruned service never took over, if `specs` belong to its stack."""
+    if service.handover is None or not service.handover.is_pruned:
+        return ()
+    stack = view.get(Stack, service.stack_id or "")
+    names = {spec.name for spec in stack.spec.services} if stack else set()
+    return service.handover.withheld.ports if all(spec.name in names for spec in specs) else ()
 
 
 def list_port_conflicts(spec: ServiceSpec, taken: Publishers) -> Iterator[tuple[int, str]]:

@@ -82,7 +82,10 @@ from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_sc
 from skep.manager.workloads.stacks.core.emptied import reject_emptied
 from skep.manager.workloads.stacks.core.handover.early import reject_unprovable
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
-from skep.manager.workloads.stacks.core.handover.storage import reject_circular_handovers
+from skep.manager.workloads.stacks.core.handover.storage import (
+    reclaim_volumes,
+    reject_circular_handovers,
+)
 from skep.manager.workloads.stacks.core.host_paths import HostPathChecker
 from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 
@@ -233,6 +236,8 @@ def _plan_handovers(
     with rejections.attempt(tx):
         if not request.rollback:
             reject_circular_handovers(tx, request.spec)
+        else:
+            reclaim_volumes(tx, request.spec)
         handovers = plan_deploy(tx, old, request.spec, removed)
         if not request.rollback:
             reject_unprovable(tx, old, request.spec)
@@ -344,17 +349,21 @@ class _ServiceWriter:
             # The file may now declare the count that the service was scaled to.
             if (declared := with_writers(self._tx, service)) is not service:
                 self._tx.update(declared)
-            if self._adopts_canary(service):
+            if self._is_unproven(service):
                 self.before[spec.name] = service.released_revision
         else:
             self.before[spec.name] = service.released_revision
             self.updated.append(spec.name)
 
-    def _adopts_canary(self, service: Service) -> bool:
-        """Return whether the deploy must wait for a release that began outside of the stack."""
-        if service.canary is None or not service.canary.phase.is_undecided:
-            return False
+    def _is_unproven(self, service: Service) -> bool:
+        """Return whether the deploy must wait for an unchanged service that no update watches.
+
+        Its release has begun outside of the stack, or it was about to be pruned.
+        """
         update = self._stack.unfinished_update
+        is_undecided = service.canary is not None and service.canary.phase.is_undecided
+        if not is_undecided and (update is None or service.name not in update.removed):
+            return False
         changes = () if update is None else update.services
         return all(change.name != service.name for change in changes)
 

@@ -92,11 +92,12 @@ def find_lineage(
         service = tx.named(Service, name)
         service = service if service and service.stack_id == stack.id else None
         change = pending.changes.get(name) if name in pending.unreleased else None
-        if change is not None and not pending.is_replaced(name, new.get(name)):
-            continue  # The earlier deploy continues.
+        if change is not None and (
+            not pending.is_replaced(name, new.get(name))
+            or is_irreversible(tx, stack, change.revision)
+        ):
+            continue  # The earlier deploy continues, or has restored the released version.
         if change is not None:
-            if is_irreversible(tx, stack, change.revision):
-                continue  # It is returning to the released version.
             replaced.add(change.revision)
             if change.before is None and _is_first(tx, stack, change.revision):
                 continue  # A rollback must not remove the services of the first deploy.

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import AnonymousMount, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.order import DependencyGraph
@@ -128,6 +128,40 @@ def return_locations(tx: Transaction, stack: StackSpec, dropped: Sequence[Servic
             if _may_succeed(tx, new, old) and write_same_storage(old.spec, new):
                 for volume in [row for row in tx.all(Volume) if writes_to_any(new, (row.name,))]:
                     _copy_missing_locations(tx, volume, old.name, new.name)
+
+
+def reclaim_volumes(tx: Transaction, stack: StackSpec) -> None:
+    """Return anonymous volumes to the former names that a rollback recreates.
+
+    This is for volumes whose service a user has removed, which leaves no predecessor to inherit
+    from. A service that has a volume of its own at the same target keeps that one.
+    """
+    declared = {spec.name for spec in stack.services}
+    rows = (row for row in tx.all(Volume) if row.stack == stack.name)
+    mounts = [(row, row.anonymous) for row in rows if row.anonymous]
+    owned = {(name, mount.target) for _, mount in mounts for name in mount.services}
+    for volume, mount in mounts:
+        owners = (tx.named(Service, name) for name in mount.services)
+        if declared & {*mount.services} or any(row and not row.is_removing for row in owners):
+            continue
+        names = (name for name in reversed(mount.former_services) if name in declared)
+        name = next(names, "")
+        if name and (name, mount.target) not in owned and tx.named(Service, name) is None:
+            tx.update(_pass_to(volume, mount, name))
+            owned.add((name, mount.target))
+
+
+def _pass_to(volume: Volume, mount: AnonymousMount, name: str) -> Volume:
+    """Add a service to an anonymous volume's owners, with the locations of the latest one."""
+    old = mount.services[-1]
+    places = (replace(at, service_name=name) for at in volume.locations if at.service_name == old)
+    lost = (replace(at, service_name=name) for at in volume.lost if at.service_name == old)
+    return replace(
+        volume,
+        anonymous=replace(mount, services=(*mount.services, name)[-_NAMES_LIMIT:]),
+        locations=(*volume.locations, *places),
+        lost=(*volume.lost, *lost),
+    )
 
 
 def _copy_missing_locations(tx: Transaction, volume: Volume, source: str, target: str) -> None:
