@@ -78,7 +78,10 @@ class InstanceChecker:
         elif not is_in_place and not _must_stop_first(tables, service, group, old):
             self._fail(f"{context}: its slot has no other instance, although it could have one")
         elif all(t.revision != old.revision and t.id not in self._successors for t in prepared):
-            self._check_parallelism(service, (group.root, old.slot), context)
+            spec = spec_of(tables, service.id, old.revision)
+            # A service that joins other owners waits for no other member's update.
+            if spec is None or owners_of(spec) == owners_of(service.spec):
+                self._check_parallelism(service, (group.root, old.slot), context)
 
     def _check_parallelism(self, service: Service, key: tuple[str, int], context: str) -> None:
         status = service.update

@@ -46,6 +46,9 @@ def _is_overdue(service: Service) -> bool:
     return "did not become" in reveal(update.message)
 
 
+_UNEXPECTED_ENDS = (TaskState.FAILED, TaskState.REJECTED, TaskState.COMPLETE)
+
+
 class ReleaseChecker:
     """Calls `fail` with violations. It ignores services without a mark in `steps`."""
 
@@ -71,7 +74,7 @@ class ReleaseChecker:
         names = {name for name, _ in self.steps}
         for task in (change.row for change in changes if isinstance(change.row, Task)):
             revision = tables.get(Revision, revision_id(task.service_id, task.revision))
-            has_failed = task.status.state in (TaskState.FAILED, TaskState.REJECTED)
+            has_failed = task.status.state in _UNEXPECTED_ENDS
             if revision and (has_failed or task.status.is_healthy is False):
                 self._failed.add(version_of(revision.spec))
         for change in changes:

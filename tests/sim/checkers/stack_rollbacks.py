@@ -111,9 +111,8 @@ class StackRollbackChecker:
                 continue
             if not update.revision:
                 continue  # The deploy only scaled it, so `before` may predate a retained release.
-            history = (other for other in tables.all(StackRevision) if other.stack_id == old.id)
-            if any(update.before in other.undoes for other in history):
-                continue  # The deploy that introduced that spec is undone too.
+            if _is_outdated_target(service, update.before or 0, row, tables):
+                continue
             if _undoes_rollback(row, tables):
                 continue  # This brings back the deploys that the earlier rollback had undone.
             target = tables.get(Revision, revision_id(service.id, update.before or 0))
@@ -129,6 +128,15 @@ class StackRollbackChecker:
             replicas = target.spec.replicas
             if all(replace(s, replicas=replicas) != target.spec for s in (service.spec, *specs)):
                 self._fail(f"stack rollback did not restore {update.name} to {update.before}")
+
+
+def _is_outdated_target(service: Service, before: int, row: StackRevision, tables: Tables) -> bool:
+    """Return whether a rollback has undone revision `before` of a service, or a part of it."""
+    history = [other for other in tables.all(StackRevision) if other.stack_id == row.stack_id]
+    between = (other for other in history if other.undoes and before < other.number < row.number)
+    return any(before in other.undoes for other in history) or any(
+        tables.get(Revision, revision_id(service.id, other.number)) for other in between
+    )
 
 
 def _undoes_rollback(row: StackRevision, tables: Tables) -> bool:
