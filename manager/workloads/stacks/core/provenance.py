@@ -126,7 +126,9 @@ def _list_redeclared(
 
     Undoing this deploy must keep them, even if the other one has been undone by then.
     """
-    rows = [row for row in revisions_of(view, stack) if row.number in replaced]
+    history = revisions_of(view, stack) if replaced else []
+    numbers = {n for row in history if row.number in replaced for n in (row.number, *row.replaces)}
+    rows = [row for row in history if row.number in numbers]
     for name in sorted(names - pending.specs.keys()):
         if pending.is_pruning(name) and any(name in row.removed for row in rows):
             change = pending.changes.get(name) if name in pending.unreleased else None
