@@ -300,12 +300,12 @@ class UpdateChecker:
             for task in self._tasks.get(new.id, {}).values()
             if task.revision == new.task_revision and task.slot not in status.failed_slots
         ]
-        # An eviction may stop the task that proves the release in the same command.
+        # The same command may evict or lose the task that proves the release.
         serving = [task for task in tasks if is_serving(task)] or [
             task
             for task in tasks
-            if task.id in self._just_stopped
-            and is_serving(replace(task, desired_state=DesiredState.RUNNING))
+            if task.id in self._just_stopped or task.lost_at_ns is not None
+            if is_serving(replace(task, desired_state=DesiredState.RUNNING, lost_at_ns=None))
         ]
         if new.id in self._members:
             # An update does not wait for incomplete or additional instances.

@@ -16,7 +16,7 @@ from skep.client import Cluster
 from skep.client.errors import ClientError, FailedPrecondition, NotFound
 from skep.domain.base import replace
 from skep.domain.messages.control import ResolveImage
-from skep.domain.rows.copies import CopyState, RecordedCopy
+from skep.domain.rows.copies import RecordedCopy
 from skep.domain.rows.nodes import Availability, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import (
@@ -205,7 +205,7 @@ class DataOperator:
         """Follow Skep's advice for each volume that needs a decision."""
         for view in await self._client.volumes.list():
             for copy in view.volume.copies:
-                if copy.state is CopyState.DIVERGED:
+                if copy.is_undecided:
                     await self._copy_live_data(view.volume.name, copy)
             if view.volume.lost:
                 await self._accept_loss(view.volume)
