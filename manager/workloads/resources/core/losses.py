@@ -15,9 +15,9 @@ from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.copies import LossCause
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.operations import Operation
-from skep.domain.rows.states import TaskState, order
+from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.database.store.core.command import Database
@@ -284,9 +284,11 @@ def _was_used(view: View, volume: Volume, place: VolumeLocation) -> bool:
     # These rows may have been created later than the data.
     if volume.is_bind or volume.anonymous is not None:
         return True
-    return any(
-        order(task.status.state) >= order(TaskState.STARTING)
-        and task.status.state is not TaskState.REJECTED
-        for task in slot_tasks
-        if task.node_id == place.node_id
-    )
+    return any(_may_have_started(task) for task in slot_tasks if task.node_id == place.node_id)
+
+
+def _may_have_started(task: Task) -> bool:
+    if order(task.status.state) < order(TaskState.STARTING):
+        # An isolated node cannot report the start.
+        return task.desired_state is not DesiredState.READY
+    return task.status.state is not TaskState.REJECTED

@@ -351,8 +351,10 @@ def test_removing_a_node_records_its_lost_volumes() -> None:
         (web(volume_mount(), mode=ServiceMode.REPLICATED_JOB), 1, [], True),
         (web(volume_mount()), 1, [TaskState.RUNNING], True),
         (web(volume_mount()), 1, [TaskState.FAILED], True),
+        # The node may have started the task after it was last heard from.
+        (web(volume_mount()), 1, [TaskState.REJECTED, TaskState.PREPARING], True),
         # Nothing was ever written there.
-        (web(volume_mount()), 1, [TaskState.REJECTED, TaskState.PREPARING], False),
+        (web(volume_mount()), 1, [TaskState.REJECTED], False),
     ],
 )
 def test_removing_node_with_only_copy_of_a_volume_requires_force(
