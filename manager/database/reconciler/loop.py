@@ -138,6 +138,10 @@ class Reconciler(Actor[Hashable]):
         except Fatal:
             raise
         except Exception:
+            if not self.store.is_in_term(self.term):
+                # The next leader's writes may contradict this one's uncommitted writes in an index.
+                log.info("actor=%s key=%s abandoned why=term ended", self.mailbox.name, message)
+                return
             self._failures[message] = self._failures.get(message, 0) + 1
             backoff_s = backoff_delay(self._failures[message] - 1, INITIAL_BACKOFF_S, MAX_BACKOFF_S)
             log.exception(

@@ -167,6 +167,10 @@ class Store:
         since_ns = int((self._env.now() - self._stamped_at) * SECOND_NS)
         return max(self._env.wall(), self._database.wall_ns + since_ns)
 
+    def is_in_term(self, term: int) -> bool:
+        """Return whether no later Raft term is known, so that no other leader has written."""
+        return self._raft is None or self._raft.term == term
+
     def attach(self, raft: RaftNode) -> None:
         """Set the Raft node that replicates this store."""
         self._raft = raft

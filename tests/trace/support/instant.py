@@ -93,6 +93,9 @@ class InstantStore:
         since_ns = int((self._clock.now() - self._stamped_at) * SECOND_NS)
         return max(self._clock.wall(), self.database.wall_ns + since_ns)
 
+    def is_in_term(self, term: int) -> bool:
+        return True
+
     def subscribe(
         self, callback: Callable[[list[Change]], None], kinds: object = None
     ) -> Callable[[], None]:

@@ -187,6 +187,19 @@ def test_failing_key_backs_off_without_blocking_other_keys() -> None:
     with_reconciler(body)
 
 
+def test_key_that_fails_after_the_term_has_ended_is_abandoned() -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
+        raft.term += 1
+        reconciler.errors = [AssertionError("allocated twice")]
+        reconciler.mailbox.send("a")
+        await asyncio.sleep(5.0)
+        assert [key for _, key in reconciler.calls] == ["a"]
+
+    with_reconciler(body)
+
+
 def test_fatal_error_stops_the_actor() -> None:
     async def body(
         reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
