@@ -95,11 +95,16 @@ def revert_stack(
         ),
         services.values(),
     )
+    return spec, conflicts | find_invalidity(spec)
+
+
+def find_invalidity(spec: StackSpec) -> dict[str, str]:
+    """Return the conflict of a merged spec that fails validation, or nothing if it passes."""
     try:
         check_stack(spec)
     except Rejected as error:
-        conflicts.setdefault("", f"the stack would be invalid ({error})")
-    return spec, conflicts
+        return {"": f"the stack would be invalid ({error})"}
+    return {}
 
 
 def with_services(stack: StackSpec, services: Iterable[ServiceSpec]) -> StackSpec:

@@ -14,7 +14,13 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import replace
 from skep.domain.releases import is_same_version, with_preserved_fields
-from skep.domain.reverts import by_name, revert_service, revert_stack, with_services
+from skep.domain.reverts import (
+    by_name,
+    find_invalidity,
+    revert_service,
+    revert_stack,
+    with_services,
+)
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.stacks import ReleasedService, StackRevision
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -257,7 +263,7 @@ def _with_base(undo: Undo, revisions: Sequence[StackRevision]) -> Undo:
     for row in (undo.base, *(row for row in revisions[1:] if not _has_failed(row))):
         if not undo.conflicts and is_same_stack(row.spec, undo.spec):
             return Undo(row.spec, row, undo.deploys, {}, row.is_checked, undo.steps)
-    if conflicts := dict(_find_second_writers(undo.spec, revisions)):
+    if conflicts := dict(_find_second_writers(undo.spec, revisions)) | find_invalidity(undo.spec):
         return dataclasses.replace(undo, conflicts={**conflicts, **undo.conflicts})
     return undo
 
