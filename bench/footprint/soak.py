@@ -20,7 +20,7 @@ from pathlib import Path
 from bench.footprint import clusters
 from bench.footprint.clusters import SkepCluster
 from bench.footprint.usage import SKEP, Sample, take_sample, total
-from bench.report import Effort, Row, against, run, skipped, with_max_ratio
+from bench.report import Effort, Row, run, skipped, with_max_ratio
 from tests.support.testmachines import inside, isolated_machines
 
 MACHINES = {"manager": "m1", "worker": "w1"}
@@ -124,7 +124,9 @@ def _report(role: str, before: Samples, during: Samples, after: Samples) -> Iter
         window = max(1, len(memory) // 20)
         halfway = statistics.median(memory[: len(memory) // 2][-window:])
         final = statistics.median(memory[-window:])
-        yield against(f"{label}: final PSS", "MB", final, ("halfway", halfway), MAX_GROWTH)
+        row = Row(f"{label}: final PSS", "MB", final, "halfway", halfway)
+        # The manager's buffers take longer to fill than the benchmark runs.
+        yield with_max_ratio(row, None if component == f"{SKEP} manager" else MAX_GROWTH)
 
 
 def main() -> None:
