@@ -64,6 +64,8 @@ class ReleaseChecker:
         self._withdrawn: set[Mark] = set()
         self._failed: set[Mark] = set()
         """The versions with a task that has failed, which injected faults also cause."""
+        self._bundled: set[Mark] = set()
+        """The marks that reached a service together with a version, because they had to wait."""
         self._fail = fail
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
@@ -110,6 +112,8 @@ class ReleaseChecker:
         previous = version_of(old.spec) if isinstance(old, Service) else None
         if version == previous or version not in self.steps:
             return
+        if isinstance(old, Service):
+            self._bundled |= list_marks([service.spec]) - list_marks([old.spec]) - {version}
         if version not in self.released and version not in self.requested:
             self._fail(f"{version} was never released, but is restored")
         self._withdrawn.discard(version)
@@ -151,6 +155,8 @@ class ReleaseChecker:
         doomed = (v for v in versions if v in excused or v[1].startswith(Bad.CRASH.value))
         limit = max(self.undone_step, *(self.steps.get(version, 0) for version in doomed), 0)
         lost = self._list_lost(was_running, running)
+        if stack.revision == old_stack.revision:
+            lost -= self._bundled  # The stack's rollback, which follows, brings them back.
         lost |= self._list_lost(old_stack.spec.services, stack.spec.services)
         names = {spec.name for spec in old_stack.spec.services}
         lost |= {(spec.name, PRUNED) for spec in stack.spec.services if spec.name not in names}
