@@ -67,7 +67,7 @@ class Sequencer:
         self._web |= rng.choice(({}, {"replicas": 2}, {"canary": MANUAL}))
         self._version, self._was_removed = 100, False
         self._data_node: str | None = None
-        self._specs = {role: self._make(role, 1, role[0]) for role in (DB, WEB)}
+        self._specs: dict[Role, ServiceSpec] = {r: self._make(r, 1, r[0]) for r in (DB, WEB)}
         for node in NODES:
             self.stage.register(node)
         self._deploy({})
