@@ -69,6 +69,7 @@ class _Floor:
 
     rules: object = None
     is_armed: bool = False
+    serving: int = 0
 
 
 @dataclass
@@ -672,7 +673,9 @@ class UpdateChecker:
             minimum -= (status.policy.parallelism or minimum) + len(status.failed_slots)
             # A slot that has lost its node and cannot be placed does not block an update.
             minimum -= sum(self._has_lost_node(service, tasks) for tasks in idle)
-        if floor.is_armed and serving < minimum:
+        # The minimum also rises, when a slot that had lost its node gets another one.
+        has_fallen, floor.serving = serving < floor.serving, serving
+        if floor.is_armed and has_fallen and serving < minimum:
             floor.is_armed = False
             self.fail(f"{service.name} has {serving} serving slots, expected at least {minimum}")
 
