@@ -598,6 +598,25 @@ def test_failure_during_the_rollback_of_a_rename_leaves_one_writer(
     assert specified(stage) == {"db": 1}
 
 
+def test_failed_deploy_keeps_an_adopted_service_whose_removal_was_rolled_back(stage: Stage) -> None:
+    deploy(stage, web(1), service("worker", 1))
+    deploy(stage, web(CRASHING), prune=True)
+    deploy(stage, web(2))
+    deploy(stage, web(CRASHING), service("worker", 2))
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert serving(stage, "web", "worker") == ["2", "1"]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_failed_deploy_does_not_prune_for_an_undecided_one(stage: Stage, version: int) -> None:
+    deploy(stage, api(1), web(1), service("worker", 1))
+    deploy(stage, api(2), web(1), prune=True)
+    deploy(stage, api(2), web(CRASHING), service("worker", version))
+    assert serving(stage, "worker") == ["1"]
+    abort(stage)
+    assert specified(stage) == {"api": 1, "web": 1, "worker": 1}
+
+
 def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: Stage) -> None:
     moved = db(2, mounts=(replace(DATA, source="other"),))
     deploy(stage, api(1), db(1))

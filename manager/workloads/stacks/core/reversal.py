@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
+from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import is_same_version
 from skep.domain.reverts import by_name, describe_mix
@@ -24,6 +25,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import released
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.partial_rollback import is_handed_over
 from skep.manager.workloads.stacks.core.provenance import is_irreversible, list_unreleased
 
 
@@ -75,7 +77,7 @@ class ServiceReverter:
             return change.before
         # The undone deploys have only interrupted its removal, which must resume.
         removals = (row for row in self._history if row.number < first.number)
-        if any(
+        if self._is_displaced(service.spec, first) and any(
             change.name in row.removed and service.created_at_ns <= row.created_at_ns
             for row in removals
         ):
@@ -91,6 +93,19 @@ class ServiceReverter:
             return change.before
         numbers = (n for n in earlier if released.was_released(self._view, service, earlier[n]))
         return max(numbers, default=change.before)
+
+    def _is_displaced(self, spec: ServiceSpec, deploy: StackRevision) -> bool:
+        """Return whether a restored service gets back traffic or storage that `spec` has taken."""
+        exposure, deployed = get_declared(spec), by_name(deploy.spec.services)
+
+        def competes(other: ServiceSpec) -> bool:
+            has_traffic = subtract(exposure, get_declared(other)) != exposure
+            return has_traffic or is_handed_over(self._view, spec, other)
+
+        return any(
+            competes(other) and not (name in deployed and competes(deployed[name]))
+            for name, other in self._result.items()
+        )
 
     def _revert(self, service: Service) -> None:
         name, spec, change = service.name, service.spec, self.changes.get(service.name)
