@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -615,6 +616,22 @@ def test_failed_deploy_does_not_prune_for_an_undecided_one(stage: Stage, version
     assert serving(stage, "worker") == ["1"]
     abort(stage)
     assert specified(stage) == {"api": 1, "web": 1, "worker": 1}
+
+
+@pytest.mark.parametrize("undo", [roll_back, abort])
+@pytest.mark.parametrize(("names", "count"), [("ba", 3), ("bcd", 5), ("bc", 20)])
+def test_unfinished_renames_are_neither_released_nor_retained(
+    stage: Stage, names: str, count: int, undo: Callable[[Stage], None]
+) -> None:
+    settings: dict[str, Any] = {**CONTAINER, "ports": (Port(target=80, published=80),)}
+    deploy(stage, service("a", 1, **settings), api(1))
+    for index in range(count):
+        renamed = service(names[index % len(names)], 100 + index, **settings)
+        stage.deploy(shop(renamed, api(100 + index)), prune=True)
+        run(stage, 2, stalled=list(names))
+    assert len(history(stage)) < 20
+    undo(stage)
+    assert specified(stage) == {"a": 1, "api": 1}
 
 
 def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: Stage) -> None:

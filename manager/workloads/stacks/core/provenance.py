@@ -59,7 +59,11 @@ def read_pending(tx: Transaction, stack: Stack | None) -> Pending:
     if update is None:
         return Pending(specs=specs)
     changes = {c.name: c for c in update.services if c.is_waiting or tx.named(Service, c.name)}
-    return Pending(update, changes, frozenset(list_unreleased(tx, stack, update)), specs)
+    # An update in progress no longer waits for the services that it prunes, but that does not
+    # release them.
+    is_updating = update.state is UpdateState.UPDATING
+    halted = replace(update, state=UpdateState.PAUSED) if is_updating else update
+    return Pending(update, changes, frozenset(list_unreleased(tx, stack, halted)), specs)
 
 
 def list_unreleased(tx: Transaction, stack: Stack, update: StackUpdate) -> Iterator[str]:
