@@ -634,6 +634,20 @@ def test_unfinished_renames_are_neither_released_nor_retained(
     assert specified(stage) == {"a": 1, "api": 1}
 
 
+def test_deploy_without_prune_cannot_keep_a_withdrawn_successor_on_the_port(stage: Stage) -> None:
+    settings: dict[str, Any] = {**CONTAINER, "ports": (Port(target=80, published=80),)}
+    old, new = service("old", 1, **settings), service("new", 2, **settings)
+    deploy(stage, old, web(1))
+    for specs in ((new, web(1)), (old, web(CRASHING))):
+        stage.deploy(shop(*specs), prune=True, keep_on_failure=True)
+        run(stage, 10, stalled=["new"])
+    assert update(stage).state is UpdateState.PAUSED
+    with pytest.raises(CallError, match="already published by service 'new'"):
+        deploy(stage, old, web(2))
+    deploy(stage, old, web(2), prune=True)
+    assert not exists(stage, "new")
+
+
 def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: Stage) -> None:
     moved = db(2, mounts=(replace(DATA, source="other"),))
     deploy(stage, api(1), db(1))

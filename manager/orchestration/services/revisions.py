@@ -360,11 +360,16 @@ Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
 
 
 def find_publishers(
-    tx: Transaction, specs: Collection[ServiceSpec], exclude: Iterable[str] = ()
+    tx: Transaction,
+    specs: Collection[ServiceSpec],
+    exclude: Iterable[str] = (),
+    *,
+    is_deploy: bool = False,
 ) -> Publishers:
     """Find the other services that publish any of the port numbers in `specs`.
 
-    Services named in `specs` or `exclude` are ignored.
+    Services named in `specs` or `exclude` are ignored. A deploy decides anew which services are
+    pruned, so with `is_deploy`, the other services count with the ports that they never took over.
     """
     requested = {port.published for spec in specs for port in spec.ports} - {None}
     if not requested:
@@ -380,7 +385,8 @@ def find_publishers(
         numbers = ports_of(service.spec) if is_router(service.spec) else ()
         router_ports = (Port(target=number, published=number) for number in numbers)
         retained = () if service.handover is None else service.handover.retained.ports
-        withdrawn = set(map(address_of, _list_withdrawn_ports(tx, service, specs)))
+        unused = () if is_deploy else _list_withdrawn_ports(tx, service, specs)
+        withdrawn = set(map(address_of, unused))
         for port in (*(service.ports or ()), *service.spec.ports, *router_ports, *retained):
             if port.published in requested and address_of(port) not in withdrawn:
                 taken.setdefault((port.published, port.protocol), {})[port] = service.name

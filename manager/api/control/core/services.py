@@ -430,6 +430,7 @@ def check_published(
     ignored: Iterable[str] = (),
     *,
     has_files: bool = False,
+    is_deploy: bool = False,
 ) -> None:
     """Reject specs that publish a port that another service already uses.
 
@@ -440,11 +441,12 @@ def check_published(
         specs: The specs, keyed by their field path in the request.
         ignored: Names of services whose ports count as free.
         has_files: Whether the specs come from files that an override file can change.
+        is_deploy: Whether the specs are a stack's, and `ignored` names all services that it prunes.
 
     Raises:
         CallError: A port is already in use.
     """
-    publishers = revisions.find_publishers(tx, specs.values(), ignored)
+    publishers = revisions.find_publishers(tx, specs.values(), ignored, is_deploy=is_deploy)
     for field, spec in specs.items():
         conflicts = dict(revisions.list_port_conflicts(spec, publishers))
         # Port 80 comes first, because clients offer an alternative to it.

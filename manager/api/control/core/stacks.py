@@ -147,7 +147,7 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
     pending = provenance.read_pending(tx, old)
     pruned = scope.list_pruned(names, pending, prune=request.prune)
     # Pruned services release their ports, for example to a renamed service.
-    check_published(tx, specs, ignored=pruned, has_files=not request.rollback)
+    check_published(tx, specs, ignored=pruned, has_files=not request.rollback, is_deploy=True)
     removal.check_finished(old)
     removed = pruned if request.prune else tuple(sorted({*pruned, *_list_steps(old, names)}))
     written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}
