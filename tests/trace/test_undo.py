@@ -19,6 +19,7 @@ from skep.domain.messages.files import CreateConfigRequest
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Config, Network, Service
 from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
@@ -54,7 +55,7 @@ from tests.trace.test_partial_rollback import (
     specified,
 )
 from tests.trace.test_release_watch import crash
-from tests.trace.test_stack_order import after, commands, exists, service, update
+from tests.trace.test_stack_order import after, commands, exists, job, service, update
 
 __all__ = ["stage"]
 
@@ -646,6 +647,16 @@ def test_deploy_without_prune_cannot_keep_a_withdrawn_successor_on_the_port(stag
         deploy(stage, old, web(2))
     deploy(stage, old, web(2), prune=True)
     assert not exists(stage, "new")
+
+
+def test_rollback_ignores_the_failed_run_of_a_job_that_was_about_to_be_pruned(stage: Stage) -> None:
+    deploy(stage, api(1), job())
+    stage.run_job("migrate")
+    stage.run()
+    stage.report(stage.tasks("migrate")[-1], TaskState.FAILED, "exit 1")
+    deploy(stage, api(2), prune=True)
+    roll_back(stage)
+    assert update(stage).state is UpdateState.COMPLETED
 
 
 def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: Stage) -> None:

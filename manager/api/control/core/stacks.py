@@ -360,6 +360,8 @@ class _ServiceWriter:
 
         Its release has begun outside of the stack, or it was about to be pruned.
         """
+        if self._is_rollback and service.spec.mode.is_job:
+            return False  # A rollback does not run jobs, so their earlier runs do not concern it.
         update = self._stack.unfinished_update
         is_undecided = service.canary is not None and service.canary.phase.is_undecided
         if not is_undecided and (update is None or service.name not in update.removed):
