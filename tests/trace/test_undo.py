@@ -659,6 +659,16 @@ def test_rollback_ignores_the_failed_run_of_a_job_that_was_about_to_be_pruned(st
     assert update(stage).state is UpdateState.COMPLETED
 
 
+def test_partial_rollback_keeps_a_removed_peer_of_a_retained_service(stage: Stage) -> None:
+    backup, edges = db(1, "backup", image="backup"), (after("backup", "web", Condition.HEALTHY),)
+    deploy(stage, db(1), web(1), backup, dependencies=edges)
+    stage.remove("backup")
+    run(stage)
+    deploy(stage, db(2), web(CRASHING), backup, dependencies=edges)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert {spec.name for spec in stage.stack().spec.services} == {"db", "web", "backup"}
+
+
 def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: Stage) -> None:
     moved = db(2, mounts=(replace(DATA, source="other"),))
     deploy(stage, api(1), db(1))

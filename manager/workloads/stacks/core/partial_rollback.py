@@ -75,11 +75,12 @@ def plan_rollback(
     dropped = sorted(previous.keys() - by_name(stack.spec.services))
     gone = [name for name in dropped if _current_revision(view, name) is None]
     gone += (change.name for change in update.services if change.before is None)
+    pruned = (*update.removed, *update.restorable)
     superseded = [
         name
-        for name in dict.fromkeys((*update.removed, *update.restorable, *gone))
+        for name in dict.fromkeys((*pruned, *gone))
         if name in previous and name not in retained
-        if _is_superseded(view, previous[name], previous, retained)
+        if _is_superseded(view, previous[name], previous, retained, is_pruned=name in pruned)
     ]
     for name in superseded:
         _retain_successors(view, update, previous[name], retained, reasons)
@@ -306,12 +307,18 @@ def _is_superseded(
     old: ServiceSpec,
     previous: Mapping[str, ServiceSpec],
     retained: Mapping[str, Revision],
+    *,
+    is_pruned: bool,
 ) -> bool:
-    """Return whether a retained service has replaced a pruned service, as in a rename."""
+    """Return whether a retained service has replaced a service, as in a rename.
+
+    A service that is only down has not been replaced by a peer with which it shared its storage.
+    """
     is_gone = _current_revision(view, old.name) is None
     return any(
-        _taken_over(old, row.spec, previous) or (is_gone and is_handed_over(view, old, row.spec))
-        for row in retained.values()
+        _taken_over(old, row.spec, previous)
+        or (is_gone and (is_pruned or name not in previous) and is_handed_over(view, old, row.spec))
+        for name, row in retained.items()
     )
 
 
