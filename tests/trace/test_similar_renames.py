@@ -26,9 +26,9 @@ def anonymous(name: str, role: str = "") -> ServiceSpec:
     return replace(spec, task=replace(spec.task, run=run))
 
 
-def report_volume(stage: Stage, name: str) -> tuple[tuple[str, str], ...]:
+def report_volume(stage: Stage, name: str, salt: str = "") -> tuple[tuple[str, str], ...]:
     task = stage.task(f"{name}.1")
-    volumes = (("/data", hashlib.sha256(name.encode()).hexdigest()),)
+    volumes = (("/data", hashlib.sha256((name + salt).encode()).hexdigest()),)
     status = replace(task.status, volumes=volumes)
     stage.store.commit(lambda tx: tx.update(replace(task, status=status)))
     stage.settle()
@@ -54,6 +54,19 @@ def test_rollback_of_a_rename_finds_the_volume_of_a_removed_service(
         stage.run()
     roll_back(stage)
     assert (stage.task("a.1").volumes, stage.task("a.1").node_id) == (volumes, node_id)
+
+
+def test_rollback_prefers_an_inherited_volume_to_that_of_a_removed_service(stage: Stage) -> None:
+    deploy(stage, anonymous("a"))
+    volumes = report_volume(stage, "a")
+    deploy(stage, anonymous("y"), prune=True)
+    deploy(stage, anonymous("y"), anonymous("a", "other"))
+    report_volume(stage, "a", "other")
+    deploy(stage, anonymous("y"), anonymous("x", "other"), prune=True)
+    stage.remove("x")
+    stage.run()
+    roll_back(stage, to=1)
+    assert stage.task("a.1").volumes == volumes
 
 
 def test_services_with_same_image_are_matched_by_environment(stage: Stage) -> None:

@@ -236,10 +236,10 @@ def _plan_handovers(
     with rejections.attempt(tx):
         if not request.rollback:
             reject_circular_handovers(tx, request.spec)
-        else:
-            reclaim_volumes(tx, request.spec)
         handovers = plan_deploy(tx, old, request.spec, removed)
-        if not request.rollback:
+        if request.rollback:
+            reclaim_volumes(tx, request.spec)
+        else:
             reject_unprovable(tx, old, request.spec)
     return handovers
 

@@ -134,7 +134,8 @@ def reclaim_volumes(tx: Transaction, stack: StackSpec) -> None:
     """Return anonymous volumes to the former names that a rollback recreates.
 
     This is for volumes whose service a user has removed, which leaves no predecessor to inherit
-    from. A service that has a volume of its own at the same target keeps that one.
+    from. Call it after `apply_renames`: a service that has or inherits a volume at the same target
+    keeps that one.
     """
     declared = {spec.name for spec in stack.services}
     rows = (row for row in tx.all(Volume) if row.stack == stack.name)
