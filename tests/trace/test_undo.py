@@ -600,6 +600,14 @@ def test_failure_during_the_rollback_of_a_rename_leaves_one_writer(
     assert specified(stage) == {"db": 1}
 
 
+def test_failed_deploy_keeps_a_service_that_it_has_adopted_unchanged(stage: Stage) -> None:
+    deploy(stage, web(1), service("worker", 1))
+    deploy(stage, web(2))
+    deploy(stage, web(CRASHING), service("worker", 1))
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert serving(stage, "web", "worker") == ["2", "1"]
+
+
 def test_failed_deploy_keeps_an_adopted_service_whose_removal_was_rolled_back(stage: Stage) -> None:
     deploy(stage, web(1), service("worker", 1))
     deploy(stage, web(CRASHING), prune=True)

@@ -64,6 +64,10 @@ class ServiceReverter:
         is_deployed = any(is_same_version(service.spec, spec) for spec in deployed)
         return is_deployed or service.name == self._failed
 
+    def is_new(self, service: Service) -> bool:
+        """Return whether the undone deploys have added a service, rather than adopted it."""
+        return self._find_before(ServiceChange(name=service.name, before=service.revision)) is None
+
     def _find_before(self, change: ServiceChange) -> int | None:
         """Return a service's revision before a change, or None if the change has created it.
 
@@ -266,7 +270,7 @@ def _plan_changes(
         service, change = view.named(Service, name), reverter.changes.get(name)
         spec = reverter.specs.get(name)
         if service is None or spec is None or (change is not None and change.before is None):
-            if change is not None or (service is not None and name not in names):
+            if change is not None or (service and name not in names and reverter.is_new(service)):
                 changes.append(change or ServiceChange(name=name, is_waiting=False))
             continue
         target = _find_target(view, service, spec, change, reverter.is_own_trial(service))
