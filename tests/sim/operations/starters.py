@@ -83,8 +83,10 @@ async def _move(scene: Scene, target: Target) -> Started:
 
 
 async def _evacuate(scene: Scene, target: Target) -> Started:
-    def is_evacuated() -> bool:
+    def is_evacuated(operation: Operation | None = None) -> bool:
         node = scene.tables.named(Node, target.node)
+        if node and operation and node.updated_at_ns > operation.updated_at_ns:
+            return True  # Another user may have activated it since.
         is_empty = all(target.node not in _list_users(scene, row.volume) for row in TARGETS)
         return is_empty and node is not None and node.availability is Availability.DRAIN
 
@@ -92,7 +94,7 @@ async def _evacuate(scene: Scene, target: Target) -> Started:
     if not started:
         await scene.client.nodes.update(target.node, availability=Availability.ACTIVE)
         raise FailedPrecondition("the node has no volumes, so no operation was needed")
-    return Started(started[0], lambda _: is_evacuated(), is_lasting=is_evacuated)
+    return Started(started[0], is_evacuated, is_lasting=is_evacuated)
 
 
 async def _back_up(scene: Scene, target: Target) -> Started:
