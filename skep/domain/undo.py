@@ -263,9 +263,22 @@ def _with_base(undo: Undo, revisions: Sequence[StackRevision]) -> Undo:
     for row in (undo.base, *(row for row in revisions[1:] if not _has_failed(row))):
         if not undo.conflicts and is_same_stack(row.spec, undo.spec):
             return Undo(row.spec, row, undo.deploys, {}, row.is_checked, undo.steps)
-    if conflicts := dict(_find_second_writers(undo.spec, revisions)) | find_invalidity(undo.spec):
-        return dataclasses.replace(undo, conflicts={**conflicts, **undo.conflicts})
-    return undo
+    conflicts = dict((*_find_second_writers(undo.spec, revisions), *_find_dropped(undo, revisions)))
+    conflicts |= find_invalidity(undo.spec) | dict(undo.conflicts)
+    return dataclasses.replace(undo, conflicts=conflicts)
+
+
+def _find_dropped(undo: Undo, revisions: Sequence[StackRevision]) -> Iterator[tuple[str, str]]:
+    """Yield the services that the result lacks, although no completed deploy has dropped them."""
+    kept = (
+        row
+        for row in revisions
+        if row.number > undo.base.number and not (row.number in undo.deploys or row.is_unfinished)
+    )
+    names = by_name(undo.base.spec.services).keys() & by_name(revisions[0].spec.services)
+    names = names.intersection(*(by_name(row.spec.services) for row in kept))
+    for name in sorted(names - by_name(undo.spec.services).keys()):
+        yield name, f"{name} would be removed"
 
 
 def _find_second_writers(

@@ -47,7 +47,7 @@ _WEIGHTS = {
     "wait": 2,
 }
 # Seeds that have found bugs. They depend on the weights.
-_REGRESSIONS = (561, 890, 1176, 1357, 2024, 2759)
+_REGRESSIONS = (561, 890, 1176, 1357, 2024, 2759, 5359)
 _FINISHED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
 
 Role = tuple[str, ...]
