@@ -146,8 +146,8 @@ PARTS: Mapping[str, Part] = {
     **{name: Part(needs_root=name in _ROOT_GROUPS) for name in _GROUPS},
     "benches": Part(needs_root=False),
     "faults": Part(("deploy/test-cluster", "run"), ("cluster",)),
-    "seeds": _simulate("--minutes", MINUTES),
-    "mixed": _simulate("--scenario", "mixed", "--minutes", MINUTES),
+    "seeds": _simulate("--seed0", SEED, "--minutes", MINUTES),
+    "mixed": _simulate("--scenario", "mixed", "--seed0", SEED, "--minutes", MINUTES),
     **{name: _simulate("--ablations", shard) for name, shard in _ABLATIONS.items()},
     "tables": _simulate("--tables"),
     "docker": Part(
