@@ -319,6 +319,8 @@ class ClusterChecker:
             if sibling.run_slot == task.run_slot and sibling.is_wanted
             if track_of(tables, sibling) == track_of(tables, task)
             if sibling.owner_task_ids == task.owner_task_ids
+            # A job's task that has ended on a lost node is history, whatever its desired state.
+            if not (sibling.run and sibling.is_terminal and sibling.lost_at_ns is not None)
         ]
         if len(desired) < 2:
             return
