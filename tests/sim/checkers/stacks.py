@@ -39,6 +39,7 @@ class StackChecker:
                 continue
             # A waiting service may be rolling back an update from the previous deploy.
             is_rollback = row.update is not None and row.update.state.is_rollback
+            is_rollback |= _is_manual_rollback(stack, tables)
             if stack.update.state is UpdateState.UPDATING and not is_rollback:
                 owners = _list_owners(row, tables)
                 for dependency in stack.spec.dependencies:
@@ -98,6 +99,13 @@ class StackChecker:
             self.fail(f"{gate.service} is released before {gate.on} is complete")
         if gate.condition is Condition.HEALTHY and not view.running:
             self.fail(f"{gate.service} is released before {gate.on} is healthy")
+
+
+def _is_manual_rollback(stack: Stack, tables: Tables) -> bool:
+    """Return whether a user is rolling a running stack back, which waits for no dependency."""
+    row = tables.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    is_manual = row is not None and bool(row.restores) and not row.is_automatic
+    return is_manual and row is not None and row.predecessor != stack.down_revision
 
 
 def _list_owners(service: Service, tables: Tables) -> tuple[str, ...]:

@@ -29,6 +29,7 @@ from skep.domain.storage import (
     storage_of,
     writable_storage_of,
 )
+from skep.domain.tasktext import reveal
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
@@ -362,8 +363,8 @@ class UpdateChecker:
         """Return whether a slot's latest task cannot be placed.
 
         That is the case if its previous node is unschedulable, full or unable to start it, if
-        another slot holds the ports there, if no node has its devices, or if its constraints
-        exclude the node that has its data.
+        another slot holds the ports there, if no node has its devices or meets its affinity rules,
+        or if its constraints exclude the node that has its data.
         """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
         if tasks[-1].owner_task_ids and not tasks[-1].status.is_up:
@@ -380,6 +381,8 @@ class UpdateChecker:
             return not placed
         cause = tasks[-1].status.cause
         if cause and (cause.is_data_lost or "free devices" in dict(cause.details)):
+            return True
+        if "x-affinity rule" in reveal(tasks[-1].status.error):
             return True
         node = self._nodes.get(placed[-1])
         is_excluded = node and not are_met(service.spec.task.placement.constraints, node)
