@@ -29,10 +29,10 @@ from skep.domain.storage import (
     storage_of,
     writable_storage_of,
 )
-from skep.domain.tasktext import reveal
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
+from skep.manager.orchestration.scheduler.core.filters import AFFINITY
 from skep.manager.orchestration.services.groups import group_of
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.rollback_specs import find_mismatch
@@ -382,7 +382,7 @@ class UpdateChecker:
         cause = tasks[-1].status.cause
         if cause and (cause.is_data_lost or "free devices" in dict(cause.details)):
             return True
-        if "x-affinity rule" in reveal(tasks[-1].status.error):
+        if cause and AFFINITY in dict(cause.details):
             return True
         node = self._nodes.get(placed[-1])
         is_excluded = node and not are_met(service.spec.task.placement.constraints, node)
