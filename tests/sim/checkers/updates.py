@@ -425,7 +425,8 @@ class UpdateChecker:
             return True
         if node.find_outage(service.spec.task.engine) is not None:
             return True
-        return task.node_id is None and node.availability is not Availability.ACTIVE
+        needs_node = task.node_id is None or task.is_terminal
+        return needs_node and node.availability is not Availability.ACTIVE
 
     def _check_rollback(
         self, new: Service, status: UpdateStatus, tables: Tables, context: str

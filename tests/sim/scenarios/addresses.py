@@ -107,7 +107,7 @@ class _Members:
         name = self._pick().name
         # A service's last available task keeps serving until its successor does.
         nodes = {p.task.node_id for p in self.cluster.list_running() if "movable" in p.task.name}
-        self._may_move = len(nodes) == 1
+        self._may_move = len(nodes) == 1 or not all_converged(self.cluster)
         await self.client.nodes.update(name, availability=Availability.DRAIN)
         await asyncio.sleep(4.0)
         await self.client.nodes.update(name, availability=Availability.ACTIVE)
