@@ -44,6 +44,7 @@ from tests.trace.test_partial_rollback import (
     run,
     shop,
     version_of,
+    workers,
 )
 from tests.trace.test_stack_order import after, exists, service, update
 
@@ -485,3 +486,20 @@ def test_a_scale_down_keeps_the_slot_that_a_scale_up_would_restart(stage: Stage)
     stage.settle()
     deploy(stage, db(1, replicas=1))
     assert [(task.slot, task.node_id) for task in running(stage, "db")] == [(1, node)]
+
+
+def test_rollback_of_two_renames_removes_the_service_in_between(stage: Stage) -> None:
+    policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
+    deploy(stage, db(1, update=policy))
+    stage.deploy(shop(db(2, "second", update=policy)), prune=True)
+    while not running(stage, "second"):
+        stage.settle()
+        stage.work()
+    stage.deploy(shop(db(UNPULLABLE, "third", update=policy)), prune=True)
+    for _ in range(200):
+        stage.advance(2.0)
+        stage.work(workers(stage))
+        assert len(running(stage, "db", "second", "third")) <= 1
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert running(stage, "db")
+    assert not exists(stage, "second")

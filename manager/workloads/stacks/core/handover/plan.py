@@ -71,11 +71,13 @@ def plan_rollback(
     storage.return_locations(tx, spec, [service for service in services if service.name in pruned])
     planned = _Planner(tx, services, spec, pruned, {}).plan()
     services = [service for service in services if not is_handover_of(service, others)]
-    handovers = {}
+    handovers, declared = {}, {item.name for item in spec.services}
     for service in services:
         handover = planned.get(service.name, ServiceHandover())
         if service.name in pruned:
-            if not handover.successors or any(new.is_stop_first for new in handover.successors):
+            # An heir that the rollback removes too will never take over.
+            successors = [new for new in handover.successors if new.name in declared]
+            if not successors or any(new.is_stop_first for new in successors):
                 continue
         else:
             # An abandoned heir must not start alongside the service that is restored.
