@@ -85,10 +85,11 @@ async def _move(scene: Scene, target: Target) -> Started:
 async def _evacuate(scene: Scene, target: Target) -> Started:
     def is_evacuated(operation: Operation | None = None) -> bool:
         node = scene.tables.named(Node, target.node)
-        if node and operation and node.updated_at_ns > operation.updated_at_ns:
-            return True  # Another user may have activated it since.
-        is_empty = all(target.node not in _list_users(scene, row.volume) for row in TARGETS)
-        return is_empty and node is not None and node.availability is Availability.DRAIN
+        if node is None or any(target.node in _list_users(scene, row.volume) for row in TARGETS):
+            return False
+        # Another user may have activated it since.
+        is_changed = operation is not None and node.updated_at_ns > operation.updated_at_ns
+        return is_changed or node.availability is Availability.DRAIN
 
     started = await scene.client.moves.drain([target.node], overwrite=True)
     if not started:
