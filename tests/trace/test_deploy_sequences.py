@@ -207,3 +207,7 @@ def draw_steps(seed: int) -> list[Step]:
 @pytest.mark.parametrize("seed", [*range(20), *_REGRESSIONS])
 def test_services_survive_a_sequence_of_deploys(seed: int) -> None:
     Sequencer(seed).perform(draw_steps(seed))
+
+
+def test_failed_rename_during_the_rollback_of_the_same_rename() -> None:
+    Sequencer(0).perform([("rename", 31), ("step", 2), ("undo", 0), ("rename", 13)])
