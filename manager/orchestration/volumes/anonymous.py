@@ -72,7 +72,8 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
     """Retain the anonymous volumes that a task has reported, if its service retains them.
 
     If the slot has since stored data in another volume, the waiting task is stopped instead. Its
-    replacement is then placed with that volume.
+    replacement is then placed with that volume. The same goes for a waiting task that was placed
+    before a scale-down made the slot retain its volumes.
     """
     service, spec = tx.get(Service, task.service_id), spec_of(tx, task.service_id, task.revision)
     if service is None or spec is None or task.node_id is None:
@@ -104,6 +105,15 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
             tx.create(replace(row, stack=stack_name(tx, service), owner=service.owner))
     volumes = pairs((*task.volumes, *new.items()))
     tx.update(replace(task, retains_volumes=True, volumes=volumes))
+    for other in tuple(tx.tasks_of_service(service.id)):
+        if other.slot == task.slot and _would_start_empty(other):
+            tx.update(replace(other, desired_state=DesiredState.SHUTDOWN))
+
+
+def _would_start_empty(task: Task) -> bool:
+    """Return whether a waiting task was placed while its anonymous volumes were scratch space."""
+    is_waiting = task.is_wanted and task.node_id is not None and task.healthy_at_ns is None
+    return is_waiting and not task.retains_volumes
 
 
 def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume | None) -> bool:
