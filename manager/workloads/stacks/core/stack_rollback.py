@@ -352,7 +352,8 @@ def continue_rollback(
                 continue
         elif change.is_waiting and service is None:
             problem = apply_change(tx, stack, checker.specs, change, new_id)
-            change = replace(change, is_waiting=False, since_ns=tx.now_ns, message=problem)
+            is_missing = tx.named(Service, change.name) is None
+            change = replace(change, is_waiting=is_missing, since_ns=tx.now_ns, message=problem)
             checker.invalidate(change.name)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
