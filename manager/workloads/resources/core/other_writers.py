@@ -104,11 +104,26 @@ def check_other_writers(
 def find_second_instance(view: View, service: Service, old: ServiceSpec | None) -> str:
     """Return why a deferred change to `service` has become unsafe, or "" if it has not.
 
-    Deployers can read the text, so it does not name the other service.
+    Deployers can read the text, so it does not name a service outside the stack.
     """
-    overlaps = _Finder(view, ()).find_new(service, old, is_rollback=True)
-    overlap = next((overlap for overlap in overlaps if overlap.is_rejected), None)
-    return "" if overlap is None else _describe_rejection(service, overlap, is_named=False)
+    for overlap in _Finder(view, ()).find_new(service, old, is_rollback=True):
+        if overlap.is_rejected:
+            return _describe_rejection(service, overlap, is_named=False)
+        if old is None and _is_leftover(view, service, overlap):
+            return _describe_rejection(service, overlap, is_named=True)
+    return ""
+
+
+def _is_leftover(view: View, service: Service, overlap: _Overlap) -> bool:
+    """Return whether a twin in the service's stack is neither declared nor handing over to it.
+
+    Only services that are declared together may share single-writer storage. This holds whatever
+    plan of renames and rollbacks has led to the service's creation.
+    """
+    stack, other = view.get(Stack, service.stack_id or ""), overlap.other
+    if stack is None or other.stack_id != stack.id or allows_concurrent_writers(service.spec):
+        return False
+    return other.name not in (*(spec.name for spec in stack.spec.services), *stack.spec.omitted)
 
 
 class _Finder:
