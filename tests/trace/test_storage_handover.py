@@ -31,6 +31,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
@@ -371,6 +372,23 @@ def test_retained_volume_has_one_holder_at_any_scale(
         assert holders(stage, "db") == [("db.1", "n2")]
 
 
+def test_a_replacement_that_was_placed_before_a_scale_down_does_not_start_empty() -> None:
+    stage = Stage()
+    stage.register("n1")
+    deploy(stage, db(1, mounts=(), replicas=2))
+    for task in stage.tasks("db"):
+        status = replace(task.status, volumes=(("/data", str(task.slot) * 64),))
+        stage.store.commit(partial(Transaction.update, row=replace(task, status=status)))
+    stage.register("n2")
+    stage.set_availability("n1", Availability.DRAIN)
+    stage.settle()
+    deploy(stage, db(1, mounts=()))
+    assert "n2" not in nodes_of(stage, "db")
+    stage.set_availability("n1", Availability.ACTIVE)
+    run(stage)
+    assert [node for _, node in holders(stage, "db")] == ["n1"]
+
+
 def test_the_old_name_loses_an_inherited_volume(stage: Stage) -> None:
     with_retained_volume(stage, 1)
     deploy(stage, db(1, "postgres", mounts=()), prune=True)
@@ -503,3 +521,32 @@ def test_rollback_of_two_renames_removes_the_service_in_between(stage: Stage) ->
     assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert running(stage, "db")
     assert not exists(stage, "second")
+
+
+def start_rollback_of_rename(stage: Stage) -> None:
+    """Fail a rename of db after db has been removed, and stop before the rollback recreates it."""
+    policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
+    deploy(stage, db(1, update=policy, ports=PORT))
+    stage.deploy(shop(db(CRASHING, "second", update=policy)), prune=True)
+    while not update(stage).state.is_rollback:
+        is_busy = any(stage.step(name) for name in stage.actors)
+        if not (is_busy or stage.work(workers(stage))):
+            stage.clock.advance(2.0)
+    assert not exists(stage, "db")
+
+
+def test_a_rollback_pauses_if_it_cannot_recreate_a_service(stage: Stage) -> None:
+    start_rollback_of_rename(stage)
+    stage.create(service("other", ports=PORT))
+    run(stage)
+    assert update(stage).state is UpdateState.ROLLBACK_PAUSED
+    assert "failed to roll back db: " in update(stage).message
+    assert "5432" in update(stage).message
+
+
+def test_a_rollback_does_not_recreate_a_service_next_to_a_leftover_copy(stage: Stage) -> None:
+    start_rollback_of_rename(stage)
+    stage.create(db(1, "leftover"), stack="shop")
+    run(stage)
+    assert not exists(stage, "db")
+    assert "would be a second instance of service 'leftover'" in update(stage).message
