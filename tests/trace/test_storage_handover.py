@@ -38,6 +38,7 @@ from tests.trace.support.stage import Stage
 from tests.trace.test_partial_rollback import (
     CRASHING,
     DATA,
+    OPT_IN,
     START_FIRST,
     UNPULLABLE,
     db,
@@ -550,3 +551,38 @@ def test_a_rollback_does_not_recreate_a_service_next_to_a_leftover_copy(stage: S
     run(stage)
     assert not exists(stage, "db")
     assert "would be a second instance of service 'leftover'" in update(stage).message
+
+
+@pytest.mark.parametrize("mounts", [(DATA,), ()], ids=["named", "anonymous"])
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_rollback_of_a_rename_stops_a_writer_that_publishes_a_port(
+    stage: Stage, mounts: tuple[Mount, ...], is_ordered: bool
+) -> None:
+    if not mounts:
+        with_retained_volume(stage, 1)
+    old = db(1, mounts=mounts, ports=PORT, update=OPT_IN)
+    deploy(stage, old, service("web"))
+    [before] = running(stage, "db")
+    edges = (after("web", "second", Condition.HEALTHY),) if is_ordered else ()
+    services = (replace(old, name="second"), service("web", CRASHING))
+    stage.deploy(shop(*services, dependencies=edges), prune=True)
+    for _ in range(60):
+        stage.advance(2.0)
+        stage.work(workers(stage))
+        assert len(running(stage, "db", "second")) <= 1
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    [task] = running(stage, "db")
+    assert (task.node_id, task.volumes) == (before.node_id, before.volumes)
+
+
+def test_rollback_stops_a_new_service_before_it_returns_its_storage(stage: Stage) -> None:
+    deploy(stage, db(1, ports=PORT, update=OPT_IN), service("web"))
+    services = (db(1, mounts=()), db(1, "second", ports=PORT, update=OPT_IN))
+    edge = after("web", "second", Condition.HEALTHY)
+    stage.deploy(shop(*services, service("web", CRASHING), dependencies=(edge,)))
+    for _ in range(60):
+        stage.advance(2.0)
+        stage.work(workers(stage))
+        writers = [task for task in running(stage, "db") if task.revision != 2]
+        assert len(writers + running(stage, "second")) <= 1
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED

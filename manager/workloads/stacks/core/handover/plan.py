@@ -79,6 +79,8 @@ def plan_rollback(
             successors = [new for new in handover.successors if new.name in declared]
             if not successors or any(new.is_stop_first for new in successors):
                 continue
+            if storage.must_return_storage(tx, spec, service):
+                continue
         else:
             # An abandoned heir must not start alongside the service that is restored.
             heirs = (new for new in handover.successors if new.is_heir)

@@ -16,7 +16,7 @@ from skep.domain.rows.objects import AnonymousMount, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.order import DependencyGraph
-from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec
+from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.storage import (
     is_anonymous,
     is_single_replica,
@@ -128,6 +128,20 @@ def return_locations(tx: Transaction, stack: StackSpec, dropped: Sequence[Servic
             if _may_succeed(tx, new, old) and write_same_storage(old.spec, new):
                 for volume in [row for row in tx.all(Volume) if writes_to_any(new, (row.name,))]:
                     _copy_missing_locations(tx, volume, old.name, new.name)
+
+
+def must_return_storage(view: View, stack: StackSpec, old: Service) -> bool:
+    """Return whether a service that a rollback restores needs a dropped service to stop writing."""
+    volumes = _anonymous_volumes(view, old)
+    for new in stack.services:
+        current = view.named(Service, new.name)
+        is_recreated = current is not None and current.is_removing and not new.mode.is_job
+        if not (is_recreated or _may_succeed(view, new, old)):
+            continue
+        may_share = new.update.order is UpdateOrder.START_FIRST
+        if _previously_owned(new, volumes) or (write_same_storage(old.spec, new) and not may_share):
+            return True
+    return False
 
 
 def reclaim_volumes(tx: Transaction, stack: StackSpec) -> None:
