@@ -185,15 +185,18 @@ def _extend(
 ) -> Undo | None:
     """Also undo a deploy, and the deploys that it replaced unless that causes a conflict.
 
-    An unfinished rename is undone in spite of a conflict. Otherwise, neither name would remain.
+    An unfinished rename is undone in spite of a conflict, and even if it has been undone while this
+    deploy hid it. Otherwise, neither name would remain.
     """
     result = _add_step(undo, rows, number, introduced)
     for replaced in () if result is None else rows[number].replaces:
         assert result is not None, number
-        extended = None if replaced in undone else _add_step(result, rows, replaced, introduced)
-        if extended is None:
+        has_removed = replaced in rows and rows[replaced].removed
+        is_rename = has_removed and any(not e.spec for e in rows[number].released)
+        if replaced in undone and not is_rename:
             continue
-        is_rename = rows[replaced].removed and any(not e.spec for e in rows[number].released)
+        if (extended := _add_step(result, rows, replaced, introduced)) is None:
+            continue
         if is_rename or extended.conflicts.keys() <= result.conflicts.keys():
             result = extended
     return result

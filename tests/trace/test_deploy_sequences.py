@@ -47,7 +47,7 @@ _WEIGHTS = {
     "wait": 2,
 }
 # Seeds that have found bugs. They depend on the weights.
-_REGRESSIONS = (561, 890, 1176, 1357, 2024, 2759, 5359)
+_REGRESSIONS = (561, 890, 1176, 1357, 2024, 2759, 5359, 7673)
 _FINISHED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
 
 Role = tuple[str, ...]
@@ -211,3 +211,9 @@ def test_services_survive_a_sequence_of_deploys(seed: int) -> None:
 
 def test_failed_rename_during_the_rollback_of_the_same_rename() -> None:
     Sequencer(0).perform([("rename", 31), ("step", 2), ("undo", 0), ("rename", 13)])
+
+
+def test_second_rollback_after_a_return_to_the_former_name_keeps_the_service() -> None:
+    renames = [("rename", 89), ("step", 88), ("rename", 65)]
+    releases = [("release_both", 78), ("release", 24)]
+    Sequencer(7673).perform([*renames, *releases, ("undo", 0), ("undo", 0)])
