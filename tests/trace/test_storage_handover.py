@@ -586,3 +586,13 @@ def test_rollback_stops_a_new_service_before_it_returns_its_storage(stage: Stage
         writers = [task for task in running(stage, "db") if task.revision != 2]
         assert len(writers + running(stage, "second")) <= 1
     assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+
+
+def test_a_retained_service_does_not_supersede_one_that_publishes_another_port(
+    stage: Stage,
+) -> None:
+    web = service("web", ports=(Port(target=80, published=80),))
+    deploy(stage, db(1, ports=PORT), web)
+    deploy(stage, db(CRASHING, ports=PORT), prune=True)
+    assert running(stage, "web")
+    assert {spec.name for spec in stage.stack().spec.services} == {"db", "web"}

@@ -324,7 +324,13 @@ def _is_superseded(
 
 def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, ServiceSpec]) -> str:
     """Return the kind of resource that `owner` has taken over from `old`, or "" if none."""
-    if any(ports_collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
+    if any(
+        ports_collide(ours, theirs)
+        for ours in old.ports
+        for theirs in owner.ports
+        if ours.published is not None
+        and (ours.published, ours.protocol) == (theirs.published, theirs.protocol)
+    ):
         return "published port"
     was_shared = owner.name in previous and write_same_storage(old, previous[owner.name])
     return "storage" if write_same_storage(old, owner) and not was_shared else ""
