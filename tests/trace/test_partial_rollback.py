@@ -588,3 +588,13 @@ def test_plan_reports_rollback_behavior_of_each_service(mixed: Stage) -> None:
     first = replace(shop(db(1, "other", mounts=(replace(DATA, source="other"),))), name="other")
     assert not flagged(first, "is_retained_on_failure")
     assert flagged(shop(db(1), service("web")), "was_retained") == ["db"]
+
+
+def test_deploying_the_version_that_a_service_rolled_back_to_completes(stage: Stage) -> None:
+    deploy(stage, service("web", update=OPT_IN))
+    stage.deploy(shop(service("web", CRASHING, update=OPT_IN)), keep_on_failure=True)
+    run(stage)
+    assert update(stage).state is UpdateState.PAUSED
+    assert stage.service("web").is_rolled_back
+    deploy(stage, service("web", update=OPT_IN))
+    assert update(stage).state is UpdateState.COMPLETED

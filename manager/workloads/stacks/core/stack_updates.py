@@ -84,7 +84,12 @@ def start_update(  # noqa: PLR0913 - independent inputs
         if name in before or (row is not None and is_new and change.revision in row.undoes):
             continue
         is_waiting = change.is_waiting and name in specs and not (is_new and name in written)
-        if is_waiting or tx.named(Service, name) is not None:
+        service = tx.named(Service, name)
+        is_withdrawn = name in written and pending.is_replaced(name, specs.get(name))
+        if is_withdrawn and service is not None and service.is_rolled_back:
+            # The deploy asks for the restored version, so the earlier failure does not concern it.
+            change = replace(change, since_ns=tx.now_ns)
+        if is_waiting or service is not None:
             changes[name] = replace(change, is_waiting=is_waiting, ignores_budget=False)
     _add_restarts(changes, _restarts(tx, stack, before, own), pending.unreleased)
     writers = partial_rollback.started_writers(tx, stack, removed)
