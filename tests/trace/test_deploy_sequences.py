@@ -18,7 +18,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import DOCKER, Port, ServiceSpec
+from skep.domain.spec.service import DOCKER, FailureAction, Port, ServiceSpec, UpdatePolicy
 from skep.errors import CallError
 from skep.manager.api.control.core.canary import abort_service, promote_service
 from tests.trace.support.stage import Stage
@@ -31,6 +31,7 @@ from tests.trace.test_undo import history
 NODES = ("n1", "n2")
 DB, WEB = ("db", "db2", "db3"), ("web", "web2")
 PORT = Port(target=80, published=80)
+DB_PORTS = (Port(target=5432, published=5432),)
 STEPS = 14
 _WEIGHTS = {
     "release": 4,
@@ -59,8 +60,9 @@ Step = tuple[str, int]
 class Sequencer:
     """Changes a stack that has a database and a web service. The seed selects their settings."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, **db_settings: Any) -> None:
         rng = Random(f"settings {seed}")
+        self._db = db_settings
         self.stage = Stage()
         self._mount, self._is_ordered = rng.choice((DATA, BIND)), rng.random() < 0.4
         self._web: dict[str, Any] = {"engine": DOCKER, "image": "web", "ports": (PORT,)}
@@ -160,7 +162,7 @@ class Sequencer:
     def _make(self, role: Role, version: int, name: str = "") -> ServiceSpec:
         name = name or self._get_spec(role).name
         if role is DB:
-            return db(version, name, mounts=(self._mount,))
+            return db(version, name, mounts=(self._mount,), **self._db)
         return service(name, version, **self._web)
 
     def _get_spec(self, role: Role) -> ServiceSpec:
@@ -207,6 +209,13 @@ def draw_steps(seed: int) -> list[Step]:
 @pytest.mark.parametrize("seed", [*range(20), *_REGRESSIONS])
 def test_services_survive_a_sequence_of_deploys(seed: int) -> None:
     Sequencer(seed).perform(draw_steps(seed))
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("action", [None, FailureAction.ROLLBACK])
+def test_a_database_with_a_published_port_survives(action: FailureAction | None, seed: int) -> None:
+    policy = UpdatePolicy(failure_action=action)
+    Sequencer(seed, ports=DB_PORTS, update=policy).perform(draw_steps(seed))
 
 
 def test_failed_rename_during_the_rollback_of_the_same_rename() -> None:
