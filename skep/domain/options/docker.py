@@ -221,7 +221,9 @@ def _extract_network_mode(spec: ServiceSpec) -> ServiceSpec:
     networks = tuple(use for use in spec.task.networks if use.network not in NETWORK_MODES)
     if len(networks) == len(spec.task.networks):
         return spec
-    mode = next(use.network for use in spec.task.networks if use.network in NETWORK_MODES)
+    mode, *others = (use.network for use in spec.task.networks if use.network in NETWORK_MODES)
+    if others:
+        raise BadField("TaskTemplate.Networks", f"{mode} cannot be combined with {others[0]}")
     return with_value(
         with_value(spec, "task.networks", networks), "task.run.container.network_mode", mode
     )

@@ -8,12 +8,15 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from skep.domain.options.containertypes import NETWORK_MODES
 from skep.domain.options.dockervalues import is_empty
 from skep.domain.options.option import find
 
 SECOND = 10**9
 NS = st.sampled_from([0, 1, SECOND, 90 * SECOND])
 WORD = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=5)
+# The other names select a network mode, which cannot be combined with networks.
+NETWORK = WORD.filter(lambda name: name not in NETWORK_MODES)
 WORDS = st.lists(WORD, max_size=3)
 LABELS = st.dictionaries(st.sampled_from(["a", "A", "com.example.b"]), WORD | st.just(""))
 COUNT = st.integers(0, 9)
@@ -170,7 +173,7 @@ TASK = record(
         MaxReplicas=COUNT,
         Platforms=short_list(record(Architecture=choice("", "amd64"), OS=choice("", "linux"))),
     ),
-    Networks=short_list(item({"Target": WORD}, Aliases=WORDS, DriverOpts=LABELS)),
+    Networks=short_list(item({"Target": NETWORK}, Aliases=WORDS, DriverOpts=LABELS)),
     LogDriver=record(Name=choice("", "json-file", "syslog"), Options=LABELS),
     ForceUpdate=COUNT,
     Runtime=choice("", "container"),

@@ -206,6 +206,11 @@ def test_docker_keys_map_to_spec_fields(path: str, value: Any, field: str, expec
             "always",
             "invalid value 'always': must be none, on-",
         ),
+        (
+            "TaskTemplate.Networks",
+            [{"Target": "host"}, {"Target": "none"}],
+            "Networks: host cannot be combined with none",
+        ),
         ("TaskTemplate", 5, "TaskTemplate: must be an object"),
         (
             "Mode",
