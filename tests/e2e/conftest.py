@@ -92,6 +92,7 @@ def net_of_plane(
 @pytest.fixture
 def net(net_of_plane: Net) -> Iterator[Net]:
     """The data plane's cluster. The test's services are removed afterward."""
+    net_of_plane.wait_for_recovery()
     yield net_of_plane
     net_of_plane.clean_up()
 

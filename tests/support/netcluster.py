@@ -254,6 +254,14 @@ class Net:
 
         eventually(is_applied, within_s, "every node has applied the managers' state")
 
+    def wait_for_recovery(self) -> None:
+        """Wait until no node has an outage, because the scheduler avoids even a brief one."""
+        eventually(
+            lambda: not any(node.outages for node in self.sdk.nodes.list() if node.is_responsive),
+            SETTLED_S,
+            "the nodes have recovered from the previous test",
+        )
+
     def problems(self) -> list[str]:
         """Return the problems that `skep network doctor` reports."""
         response = self.sdk.networks.diagnose()
