@@ -197,7 +197,8 @@ def network_attachments(
     draw: st.DrawFn, short_name: str, names: list[str]
 ) -> tuple[spec.NetworkUse, ...]:
     chosen = draw(st.lists(st.sampled_from(names), min_size=1, max_size=3, unique=True))
-    aliases = st.lists(st.sampled_from(["x", "y.z", "W-1"]), max_size=2, unique=True)
+    others = [alias for alias in ("x", "y.z", "W-1") if alias != short_name]
+    aliases = st.lists(st.sampled_from(others), max_size=2, unique=True)
     return tuple(
         spec.NetworkUse(network=name, aliases=(short_name, *draw(aliases)))
         for name in sorted(chosen)
