@@ -38,9 +38,15 @@ class HostResources:
 
     def list(self) -> Counter[str]:
         """Return the count of each resource, keyed by its kind and name."""
-        resources = Counter(f"container {item['Names'][0]}" for item in self._docker.containers())
+        containers = self._docker.containers()
+        resources = Counter(f"container {item['Names'][0]}" for item in containers)
+        # If dockerd is killed while it starts a container, an idle shim may outlive the container.
+        # Docker 20.10.24 with containerd 1.6.20 does this without Skep too.
+        listed = {item["Id"] for item in containers}
         resources.update(
-            f"shim of {container_id}" for container_id in self._docker.shims().values()
+            f"shim of {container_id}"
+            for pid, container_id in self._docker.shims().items()
+            if container_id in listed or _has_children(pid)
         )
         volumes = self._docker.get("/volumes")["Volumes"] or ()
         resources.update(f"volume {item['Name']}" for item in volumes)
@@ -130,6 +136,14 @@ class HostResources:
         for tree in (CGROUPS, *CGROUPS.iterdir()):
             top = tree / "skep" / self._ids[node]
             yield from (Path(directory) for directory, _, _ in os.walk(top))
+
+
+def _has_children(pid: int) -> bool:
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            if int(path.read_text().rpartition(")")[2].split()[1]) == pid:
+                return True
+    return False
 
 
 def _is_shared(resource: str) -> bool:
