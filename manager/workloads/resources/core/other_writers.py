@@ -115,10 +115,10 @@ def find_second_instance(view: View, service: Service, old: ServiceSpec | None) 
 
 
 def _is_leftover(view: View, service: Service, overlap: _Overlap) -> bool:
-    """Return whether a twin in the service's stack is neither declared nor handing over to it.
+    """Return whether the other writer is in the service's stack, but no longer declared there.
 
-    Only services that are declared together may share single-writer storage. This holds whatever
-    plan of renames and rollbacks has led to the service's creation.
+    This catches a rollback plan that has left an earlier name running. It does not see anonymous
+    volumes, and `_Finder` reports only one twin per stack, which may be a declared one.
     """
     stack, other = view.get(Stack, service.stack_id or ""), overlap.other
     if stack is None or other.stack_id != stack.id or allows_concurrent_writers(service.spec):
