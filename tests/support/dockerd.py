@@ -103,6 +103,7 @@ class Dockerd:
         self._namespace = namespace
         self._containerd: subprocess.Popen[bytes] | None = None
         self._dockerd: subprocess.Popen[bytes] | None = None
+        self.has_crashed = False
         self.data = self.directory / "data"
         if disk_bytes is not None:
             self.data.mkdir()
@@ -164,6 +165,7 @@ class Dockerd:
     def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
         """Terminate dockerd with a signal. containerd keeps running."""
         if self._dockerd is not None:
+            self.has_crashed |= number == signal.SIGKILL
             self._dockerd.send_signal(number)
             self._dockerd.wait(START_DEADLINE_S)
             self._dockerd = None

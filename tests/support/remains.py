@@ -46,7 +46,7 @@ class HostResources:
         resources.update(
             f"shim of {container_id}"
             for pid, container_id in self._docker.shims().items()
-            if container_id in listed or _has_children(pid)
+            if not self._docker.has_crashed or container_id in listed or _has_children(pid)
         )
         volumes = self._docker.get("/volumes")["Volumes"] or ()
         resources.update(f"volume {item['Name']}" for item in volumes)
