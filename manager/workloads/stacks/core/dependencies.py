@@ -267,7 +267,7 @@ class DependencyChecker:
         """Return why a service's rollback is stuck, or "" if it can still succeed."""
         status = self.service(change.name)
         if status is None or self.is_done(change):
-            return change.message if change.is_waiting else ""
+            return ""
         if status.service.spec.schedule is not None:
             return ""  # The job's latest run may have failed, but the rollback does not need it.
         if status.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):

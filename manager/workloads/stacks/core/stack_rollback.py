@@ -338,6 +338,7 @@ def continue_rollback(
     checker = DependencyChecker(tx, stack, whole, tx.now_ns)
     advance_handovers(tx, stack, checker)
     changes: list[ServiceChange] = []
+    stuck: dict[str, Text] = {}
     for change in update.services:
         # A rollback does not wait for dependencies.
         early.set_awaiting(tx, change.name, is_awaiting=False)
@@ -351,16 +352,17 @@ def continue_rollback(
                 mark_removed(tx, service)
                 continue
         elif change.is_waiting and service is None:
-            problem = apply_change(tx, stack, checker.specs, change, new_id)
+            if problem := apply_change(tx, stack, checker.specs, change, new_id):
+                stuck[change.name] = problem
             is_missing = tx.named(Service, change.name) is None
             change = replace(change, is_waiting=is_missing, since_ns=tx.now_ns, message=problem)
             checker.invalidate(change.name)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
-    if all(map(checker.is_done, changes)):
+    if not stuck and all(map(checker.is_done, changes)):
         _complete(tx, stack, changed)
         return None
-    stuck = {change.name: why for change in changes if (why := checker.stuck_reason(change))}
+    stuck |= {change.name: why for change in changes if (why := checker.stuck_reason(change))}
     for name, why in stuck.items():
         message = update.message + f"; failed to roll back {name}: " + why
         state = UpdateState.ROLLBACK_PAUSED
