@@ -80,7 +80,10 @@ def run_session(namespace: dict[str, Any], after: Callable[[int], None]) -> None
 
 
 @pytest.mark.usefixtures("managers")
-def test_documented_session_runs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_documented_session_runs(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)  # The examples write a stack file.
     outputs: list[str] = []
     run_session({}, lambda place: outputs.append(capsys.readouterr().out))
     output = "".join(outputs)
