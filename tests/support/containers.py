@@ -39,6 +39,9 @@ TARGET = 8080
 # Generous, because the nodes share this machine's CPUs with other processes.
 CONVERGED_S = 60.0
 READY_S = 60.0
+# Fifteen daemons load their modules at once, and the kernel gives the cgroup of all containers only
+# the CPU share of one session. Next to other tests and two busy processes, loading took 50 s.
+START_S = 180.0
 # Twice the time of three 2 s heartbeats.
 LOST_S = 12.0
 
@@ -223,7 +226,7 @@ class ContainerCluster:
         """Return all nodes by name."""
         return {node.name: node for node in self.sdk.nodes.list()}
 
-    def wait_ready(self, *names: str) -> None:
+    def wait_ready(self, *names: str, within_s: float = READY_S) -> None:
         """Wait until the given nodes (by default, all nodes) are ready."""
         expected = set(names or ADDRESSES)
 
@@ -233,7 +236,7 @@ class ContainerCluster:
                 return expected <= {n for n, node in nodes.items() if node.state is NodeState.READY}
             return False
 
-        eventually(ready, READY_S, f"{sorted(expected)} are ready")
+        eventually(ready, within_s, f"{sorted(expected)} are ready")
 
     def leader(self) -> str:
         """Return the name of the leader."""
@@ -334,7 +337,7 @@ def container_cluster() -> Iterator[ContainerCluster]:
     with tempfile.TemporaryDirectory() as directory:
         cluster = ContainerCluster(os.environ["SKEP_TEST_CLUSTER"], Path(directory))
         try:
-            cluster.wait_ready()
+            cluster.wait_ready(within_s=START_S)
             yield cluster
         finally:
             cluster.sdk.close()
