@@ -63,6 +63,7 @@ class DockerApi:
         self._docker: aiodocker.Docker | None = None
         self._version: dict[str, Any] | None = None
         self._capabilities = EngineCapabilities()
+        self._info: tuple[EngineCapabilities, bytes] | None = None
 
     @property
     def _client(self) -> aiodocker.Docker:
@@ -241,9 +242,20 @@ class DockerApi:
             raise Retryable(f"failed to ping the Docker engine: {error}") from error
 
     async def info(self) -> dict[str, Any]:
-        """Return the engine's system information (GET /info)."""
-        deadline_s = VERSION_DEADLINE_S if (await self.get_capabilities()).has_slow_info else None
-        info: dict[str, Any] = json.loads(await self.read(ApiPath("info"), deadline_s=deadline_s))
+        """Return the engine's system information (GET /info).
+
+        If the engine `has_slow_info`, the result is cached for as long as its version.
+        """
+        capabilities = await self.get_capabilities()
+        cached = self._info
+        if not capabilities.has_slow_info:
+            data = await self.read(ApiPath("info"))
+        elif cached is not None and cached[0] is capabilities:
+            data = cached[1]
+        else:
+            data = await self.read(ApiPath("info"), deadline_s=VERSION_DEADLINE_S)
+            self._info = capabilities, data
+        info: dict[str, Any] = json.loads(data)
         return info
 
     # ------------------------------------------------------------------------- containers

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import dataclasses
+import itertools
 import json
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -21,6 +22,7 @@ from skep.worker.engine.docker.adapters import api as api_module
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.start_check import check_start
+from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy, ImageRecord, PulledImage
 from skep.worker.engine.docker.core.errors import ApiError
 from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
@@ -53,6 +55,31 @@ def with_engine(
             await runner.cleanup()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(("is_slow", "expected"), [(False, [1, 2, 3]), (True, [1, 1, 2])])
+def test_slow_info_is_cached_until_the_engine_may_have_been_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_slow: bool, expected: list[int]
+) -> None:
+    monkeypatch.setattr(
+        api_module, "detect_capabilities", lambda _: EngineCapabilities(has_slow_info=is_slow)
+    )
+    counter = itertools.count(1)
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        return web.json_response({"n": next(counter)} if request.path.endswith("/info") else {})
+
+    async def body(url: str) -> None:
+        api = DockerApi(new_env(), url)
+        try:
+            responses = [await api.info(), await api.info()]
+            async with api.events(type=["container"]):
+                responses.append(await api.info())
+        finally:
+            await api.close()
+        assert [response["n"] for response in responses] == expected
+
+    with_engine(tmp_path, handle, body)
 
 
 def test_event_stream_times_out_if_engine_does_not_respond(
