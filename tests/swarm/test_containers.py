@@ -46,7 +46,7 @@ FILTERS = {
     "is-task": ("true", "false", "x"),
     "isolation": ("default", "hyperv"),
     "label": ("tier", "tier=front", "tier=back"),
-    "name": ("web", "^web", "^/web", "^eb", r"web\.1", "web|slow", "w.*1", "web$"),
+    "name": ("web", "^web", "^/web", "^eb", r"web\.1", "web|slow", r"w.*\.1\.", "web$"),
     "network": ("back", "nosuch"),
     "publish": ("8086", "80", "8000-9000", "8086/udp", "x:1"),
     "status": ("running", "exited", "created", "paused", "x"),
