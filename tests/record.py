@@ -15,7 +15,8 @@ import os
 import re
 import stat
 import subprocess
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +28,9 @@ RECORD = "tests/record.json"
 _OUTPUTS = (RECORD, f"{RECORD}.new", "docs/images/ui.webp")
 # Only the hash of the documentation suite includes these files.
 _DOCUMENTATION = re.compile(r"docs/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json")
+_TEST_FILE = re.compile(r"tests/(.+/)?test_\w+\.py")
+# These files name test files only to assign them to parts.
+_TEST_LISTS = ("tests/groups.py", "tests/suites.py")
 # Environment variables that change which tests run, or what they do. SKEP_TEST_STACKS only
 # locates third-party files, and the record shows the tests that were skipped without them.
 _SELECTORS = re.compile(
@@ -46,10 +50,24 @@ def _git(root: Path, *arguments: str) -> str:
     return subprocess.check_output(("git", "-C", root, *arguments), text=True)
 
 
-def _is_input(path: str, part: str) -> bool:
-    """Return whether a change to a file invalidates the result of a part."""
-    is_relevant = part in SUITES[DOCS].parts or not _DOCUMENTATION.fullmatch(path)
-    return is_relevant and path not in _OUTPUTS
+def _find_standalone_tests(code: Mapping[str, bytes]) -> set[str]:
+    """Return the test files that no other file imports or runs, given the contents by path.
+
+    A file may do so if it contains the test's name, and either is in the test's directory or
+    contains that directory's name.
+    """
+    mentions: dict[str, set[str]] = defaultdict(set)
+    for path, content in code.items():
+        for name in re.findall(rb"(?<!def )test_\w+", content):
+            mentions[name.decode()].add(path)
+    return {
+        str(test)
+        for test in map(Path, filter(_TEST_FILE.fullmatch, code))
+        if not any(
+            Path(other).parent == test.parent or test.parent.name.encode() in code[other]
+            for other in mentions[test.stem] - {str(test)}
+        )
+    }
 
 
 class Sources:
@@ -62,30 +80,45 @@ class Sources:
         self._uncommitted = {*modified, *untracked} - {""}
         self._commit = _git(root, "rev-parse", "HEAD")[:10]
         self._files: dict[str, tuple[str, int]] = {}
+        code: dict[str, bytes] = {}
         for path in sorted(paths):
             try:
-                self._files[path] = self._read(root / path)
+                content, modified_at_ns = self._read(root / path)
             except (FileNotFoundError, IsADirectoryError):
                 continue  # A deleted file, or a nested repository.
+            self._files[path] = hashlib.sha256(content).hexdigest(), modified_at_ns
+            if path not in (*_TEST_LISTS, *_OUTPUTS) and not _DOCUMENTATION.fullmatch(path):
+                code[path] = content
+        self._standalone_tests = _find_standalone_tests(code)
 
     @staticmethod
-    def _read(path: Path) -> tuple[str, int]:
-        """Return a digest of what Git would store for a file, and its modification time."""
+    def _read(path: Path) -> tuple[bytes, int]:
+        """Return what Git would store for a file, and its modification time."""
         status = path.lstat()
         if stat.S_ISLNK(status.st_mode):
             content = b"l" + os.fsencode(path.readlink())
         else:
             content = (b"x" if status.st_mode & stat.S_IXUSR else b"-") + path.read_bytes()
-        return hashlib.sha256(content).hexdigest(), status.st_mtime_ns
+        return content, status.st_mtime_ns
+
+    def _select_inputs(self, paths: Iterable[str], part: str) -> list[str]:
+        """Return the paths of the files that a part's result depends on, in sorted order."""
+        inputs = {*paths} - {*_OUTPUTS}
+        if part not in SUITES[DOCS].parts:
+            inputs = {path for path in inputs if not _DOCUMENTATION.fullmatch(path)}
+            # A group has no list of files, and some of its tests check the other tests' sources.
+            if PARTS[part].command:
+                inputs -= self._standalone_tests - {*PARTS[part].list_files()}
+        return sorted(inputs)
 
     def compute_hash(self, part: str) -> str:
         """Return the hash of the names and contents of the files that a part depends on."""
-        files = [(path, file[0]) for path, file in self._files.items() if _is_input(path, part)]
+        files = [(path, self._files[path][0]) for path in self._select_inputs(self._files, part)]
         return hashlib.sha256(json.dumps(files).encode()).hexdigest()[:20]
 
     def is_dirty(self, part: str) -> bool:
         """Return whether a part's files differ from the last commit."""
-        return any(_is_input(path, part) for path in self._uncommitted)
+        return bool(self._select_inputs(self._uncommitted, part))
 
     def describe_commit(self, part: str) -> str:
         """Return the commit, with the suffix `-dirty` if the part's files differ from it."""
@@ -94,7 +127,7 @@ class Sources:
     def list_changes(self, later: Sources, part: str) -> list[str]:
         """Return the part's files that were written since, even if the change was reverted."""
         changed = {path for path, _ in self._files.items() ^ later._files.items()}
-        return sorted(path for path in changed if _is_input(path, part))
+        return self._select_inputs(changed, part)
 
 
 @dataclass(frozen=True, kw_only=True)

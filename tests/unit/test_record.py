@@ -75,8 +75,8 @@ def list_states() -> list[str]:
     ("change", "invalidated"),
     [
         ("echo x >skep/code.py", ["one", "pages"]),
-        ("touch tests/test_untracked.py", ["one", "pages"]),
-        ("rm tests/test_code.py", ["one", "pages"]),
+        ("touch tests/untracked.py", ["one", "pages"]),
+        ("rm skep/code.py", ["one", "pages"]),
         ("mv skep/code.py skep/core.py", ["one", "pages"]),
         ("chmod +x skep/code.py", ["one", "pages"]),
         ("ln -sfn ../docs skep/link", ["one", "pages"]),
@@ -103,6 +103,31 @@ def test_changes_invalidate_the_parts_that_depend_on_them(
     git("add", "--all")
     git("commit", "--allow-empty", "--message", "Change")
     assert compute_hashes() == after
+
+
+@pytest.mark.parametrize(
+    ("mentioned_in", "invalidated"),
+    [
+        ("tests/test_code.py", ["two", "group"]),
+        ("tests/suites.py", ["two", "group"]),
+        ("docs/page.md", ["two", "group"]),
+        ("tests/helper.py", ["one", "two", "group"]),
+        ("bench/helper.py", ["one", "two", "group"]),
+    ],
+)
+def test_a_test_file_invalidates_only_the_parts_that_may_load_it(
+    mentioned_in: str, invalidated: list[str], root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(suites, "ROOT", root)
+    monkeypatch.setitem(suites.PARTS, "two", Part(("true",), ("test_code.py",)))
+    monkeypatch.setitem(suites.PARTS, "group", Part())
+    write(mentioned_in, "from tests.test_code import helper")
+    before = Sources(root)
+    write("tests/test_code.py")
+    after, names = Sources(root), ("one", "two", "group")
+    assert [name for name in names if before.list_changes(after, name)] == invalidated
+    changed = [name for name in names if before.compute_hash(name) != after.compute_hash(name)]
+    assert changed == invalidated
 
 
 def test_only_a_standard_run_is_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
