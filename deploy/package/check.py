@@ -18,6 +18,7 @@ import os
 import platform
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -387,6 +388,8 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    # Handle SIGTERM like Ctrl-C, so that the machine is stopped.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         main()
     except Unavailable as error:
