@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import os
 import signal
@@ -67,3 +68,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if group in cpu_bound:
             # These tests are CPU-bound and run at low priority, so they can take a long time.
             item.add_marker(pytest.mark.timeout(CPU_BOUND_TIMEOUT_S))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Keep pytest from exiting after `faulthandler_timeout` if the test's own timeout is longer."""
+    marker = item.get_closest_marker("timeout")
+    if marker and marker.args[0] >= float(item.config.getini("faulthandler_timeout")):
+        faulthandler.cancel_dump_traceback_later()

@@ -103,6 +103,8 @@ def cluster(upgrade: Upgrade) -> Iterator[None]:
         clean(*NODES)
 
 
+# The first run also builds the machines, which takes ten minutes on a busy host.
+@pytest.mark.timeout(2 * UPGRADED_S)
 @pytest.mark.usefixtures("cluster")
 def test_upgrade_loses_no_request(upgrade: Upgrade) -> None:
     version = upgrade.new_version

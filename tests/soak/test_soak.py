@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import os
 import secrets
 import shutil
@@ -38,8 +37,6 @@ pytestmark = pytest.mark.skipif(not MINUTES, reason="set SKEP_TEST_SOAK to a num
 @pytest.fixture
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """A cluster that runs the stack, with a client writing to the database."""
-    # pytest would exit after `faulthandler_timeout`. The test's own timeout still applies.
-    faulthandler.cancel_dump_traceback_later()
     if reason := netns.unavailable_reason() or dockerd.unavailable_reason():
         pytest.fail(reason)
     installation = find_installation()
