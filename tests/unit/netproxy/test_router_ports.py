@@ -14,8 +14,8 @@ from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from skep.runtime.env import Env
 from tests.unit.netproxy.support import MemoryDisk, MemoryTransport, fresh_host, make_env
 
-# No other test listens on these ports on the wildcard address.
-HTTP, HTTPS, PING_PORT = 18080, 18443, 17419
+# These tests bind the wildcard address, so no other test may use these ports on any address.
+HTTP, HTTPS, PING_PORT = 18181, 18443, 17419
 
 
 @pytest.fixture(autouse=True)

@@ -19,8 +19,10 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import RESERVED_LIMIT, HeldPort, ReservedPorts
-from tests.unit.netproxy.support import PORT, MemoryDisk, Netproxy, fresh_host, service
+from tests.unit.netproxy.support import MemoryDisk, Netproxy, fresh_host, service
 
+# These tests bind the wildcard address, so no other test may use this port on any address.
+PORT = 18180
 IN_USE, KEPT = (
     port_error("web", PORT, reason, is_held=True) for reason in (PORT_IN_USE, PORT_KEPT)
 )
@@ -37,7 +39,7 @@ def state(
 
 
 def published(**changes: object) -> ServiceEndpoints:
-    web = service()
+    web = service(published=PORT)
     return replace(web, ports=tuple(replace(port, **changes) for port in web.ports))
 
 
@@ -116,7 +118,7 @@ def test_client_source_port_is_not_reserved() -> None:
         async with Netproxy("a") as node:
             with socket.create_server((fresh_host(), 0)) as server:
                 client = socket.create_connection(
-                    server.getsockname(), source_address=node.ingress()
+                    server.getsockname(), source_address=(node.host, PORT)
                 )
                 assert await node.apply(state(node, published())) == (IN_USE,)
                 client.close()
