@@ -7,7 +7,7 @@ import http.client
 import signal
 import subprocess
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -141,10 +141,17 @@ def count_failures(
         result = site.deploy(stack, web=web)
         assert result.returncode == 0, result.stderr
         eventually(lambda: not send(1), WAIT_S, "the route works")
-        held = pool.submit(send, 1, "/held")
-        assert gate.reached.acquire(timeout=WAIT_S)
+        held: list[Future[int]] = []
+
+        def hold_request() -> bool:
+            # This request can also fail on a closed connection, and then counts like any other.
+            if all(request.done() for request in held):
+                held.append(pool.submit(send, 1, "/held"))
+            return gate.reached.acquire(blocking=False)
+
+        eventually(hold_request, WAIT_S, "a request is in flight")
         failed = sum(pool.map(send, [260] * 8))
         gate.released.set()
-        failed += held.result()
+        failed += sum(request.result() for request in held)
     site.net.remove(f"{stack}_web")
     return failed
