@@ -62,6 +62,12 @@ def with_registry(engine: Dockerd, registry: Registry, body: Body) -> None:
 
 
 @pytest.fixture(autouse=True)
+def extend_resolve_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Do not time the engine: without an agent, Podman pulls an image to resolve its tag."""
+    monkeypatch.setattr(images_module, "RESOLVE_DEADLINE_S", DEADLINE_S)
+
+
+@pytest.fixture(autouse=True)
 def clean_up_images(engine: Dockerd) -> Iterator[None]:
     """Remove pulled images, because registry ports, and therefore image names, are reused."""
     yield
