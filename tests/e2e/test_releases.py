@@ -96,8 +96,8 @@ class Release:
         policy = UpdatePolicy(
             order=self.order,
             failure_action=self.action,
-            # Longer than the late crash takes, so that the first slot already reveals it.
-            delay_ns=SECOND_NS if "late" in self.name else 0,
+            # A late failure in the first slot must be noticed before the second one is updated.
+            delay_ns=int(MONITOR_S * SECOND_NS) if "late" in self.name else 0,
             monitor_ns=int(MONITOR_S * SECOND_NS),
             healthy_deadline_ns=self.deadline_s * SECOND_NS,
         )
