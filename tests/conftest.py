@@ -9,7 +9,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests.groups import GROUPS, get_group, is_outside_group
@@ -19,10 +19,12 @@ CPU_BOUND_TIMEOUT_S = 1100
 # With many more, the slowest property-based tests exceed their timeout.
 LONG_EXAMPLES = int(os.environ.get("EXAMPLES") or 2_000)
 
-# Deadlines are off because they fail correct code on a busy machine. Examples are deterministic so
-# that results depend only on the change; the soak suite tries many new examples.
-settings.register_profile("quick", deadline=None, derandomize=True, database=None, max_examples=40)
-settings.register_profile("long", deadline=None, max_examples=LONG_EXAMPLES, print_blob=True)
+# Limits on wall-clock time fail correct code on a busy machine.
+UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Examples are deterministic so that results depend only on the change; the soak suite tries many
+# new examples.
+settings.register_profile("quick", UNTIMED, derandomize=True, database=None, max_examples=40)
+settings.register_profile("long", UNTIMED, max_examples=LONG_EXAMPLES, print_blob=True)
 settings.load_profile(os.environ.get("SKEP_FUZZ", "quick"))
 if "SKEP_FUZZ" not in os.environ:
     # Hypothesis otherwise parses every loaded module for constants to draw, which takes seconds per

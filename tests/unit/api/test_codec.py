@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from skep.api import codec
@@ -20,9 +20,7 @@ from skep.errors import Rejected
 from tests.support.domain import all_structs, any_of, minimal_instance
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.
-deep = settings(
-    max_examples=settings().max_examples // 10, suppress_health_check=[HealthCheck.too_slow]
-)
+deep = settings(max_examples=settings().max_examples // 10)
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("web",))))
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from skep.api import descriptors, protobuf_convert
@@ -50,9 +50,7 @@ UNSENT |= {GitStatus, PendingDeploy, StackKeys}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.
-deep = settings(
-    max_examples=settings().max_examples // 10, suppress_health_check=[HealthCheck.too_slow]
-)
+deep = settings(max_examples=settings().max_examples // 10)
 
 
 def _normalize(value: Any) -> Any:

@@ -61,6 +61,9 @@ from tests.support.inprocess.transport import ClientStream
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
 TIMEOUT_S = 20.0
+# A script imports a whole manager at this group's low priority, which got as little as 1.3% of a
+# core on a busy machine.
+SCRIPT_TIMEOUT_S = 600.0
 
 PAIRS = [
     (async_client.Cluster, sync.Cluster),
@@ -610,7 +613,7 @@ def run_script(text: str) -> tuple[int, str, str]:
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", START + text],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=SCRIPT_TIMEOUT_S,
         stdin=subprocess.DEVNULL,
         check=False,
     )
