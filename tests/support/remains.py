@@ -93,7 +93,9 @@ class HostResources:
         shutil.rmtree(RUN_DIR / self._ids[node], ignore_errors=True)
         self._net.namespace(node).unlink()
         for directory in reversed(list(self._cgroups(node))):
-            directory.rmdir()
+            # The host's containerd may be cleaning up after the killed shims.
+            with contextlib.suppress(FileNotFoundError):
+                directory.rmdir()
         self._docker.start()
         self._net.cluster.start(node)
 
