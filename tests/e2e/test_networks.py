@@ -11,6 +11,7 @@ import pytest
 from skep.client import ClientError
 from skep.discovery.local import core
 from skep.domain.base import replace
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, REASON_SUFFIX
 from skep.domain.spec.service import EndpointMode, ExposedPort, NetworkSpec, NetworkUse, StackSpec
 from tests.support.local_cluster import ROOT, eventually, kill_pid
 from tests.support.netcluster import PEER, TARGET, Agent, CommandFailed, Net, ingress
@@ -265,7 +266,7 @@ def test_dns_records_follow_replaced_tasks(net: Net) -> None:
 def test_encrypted_network_traffic_is_not_visible_between_nodes(net: Net) -> None:
     notes = [dict(net.sdk.nodes.get(name).description.attributes) for name in net.workers]
     reasons = [
-        attributes["network.encryption"]
+        attributes[ENCRYPTION_ATTRIBUTE + REASON_SUFFIX]
         for attributes in notes
         if "network.wireguard-key" not in attributes
     ]
