@@ -150,3 +150,9 @@ def test_example_stack_files_are_valid(document: Path) -> None:
         )
         parsed = stackfile.read([stackfile.StackText(f"{document.name}:{line}", text)], options)
         check_stack(parsed.spec)
+
+
+def test_home_page_has_the_benchmark_results_of_the_readme() -> None:
+    table = re.compile(r"^\| Benchmark .*?\n\n", re.MULTILINE | re.DOTALL)
+    [results] = table.findall((ROOT / "README.md").read_text())
+    assert table.findall(SITE_START.read_text()) == [results]
