@@ -38,6 +38,10 @@ def list_violations() -> list[str]:
 
 
 def test_samples_and_stable_names_of_published_releases_are_unchanged() -> None:
+    is_shallow = build.git("rev-parse", "--is-shallow-repository").strip() == "true"
+    is_snapshot = not build.git("log", "-1", "--format=%P").strip()
+    if is_shallow or is_snapshot:
+        pytest.skip("requires the full Git history")
     assert list_violations() == []
 
 
