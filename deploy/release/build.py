@@ -180,6 +180,13 @@ def main() -> None:
         "--folder", dest="directory", type=Path, help="output directory (default: dist/VERSION)"
     )
     args = parser.parse_args()
+    published = release_commits().get(args.version)
+    # Without --folder, even a trial build would replace the published directory.
+    if published and not (args.trial and args.directory):
+        sys.exit(
+            f"release: {args.version} has been released; to rebuild it, run `git checkout "
+            f"{published}` first, or else raise the version in skep/__init__.py"
+        )
     errors = list(problems(args.version))
     if git("status", "--porcelain", "--untracked-files=normal"):
         errors.append(

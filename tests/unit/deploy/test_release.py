@@ -28,6 +28,12 @@ def release() -> ModuleType:
 
 
 @pytest.fixture
+def unpublished(release: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat the current version as not yet released."""
+    monkeypatch.setattr(release, "release_commits", lambda: {__version__: ""})
+
+
+@pytest.fixture
 def release_dir(tmp_path: Path) -> Path:
     """A release directory that contains one package."""
     control = tmp_path / "tree/DEBIAN/control"
@@ -50,6 +56,18 @@ def test_only_the_current_version_can_be_released(release: ModuleType) -> None:
     ]
 
 
+@pytest.mark.parametrize("option", ["--key=ID", "--trial"])
+def test_published_version_is_not_replaced(
+    option: str, release: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(release, "release_commits", lambda: {__version__: "abc"})
+    monkeypatch.setattr(release, "problems", lambda version: pytest.fail("the release started"))
+    monkeypatch.setattr("sys.argv", ["build.py", __version__, option])
+    with pytest.raises(SystemExit, match="git checkout abc"):
+        release.main()
+
+
+@pytest.mark.usefixtures("unpublished")
 def test_sources_without_a_test_record_are_rejected_before_anything_is_built(
     release: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -63,6 +81,7 @@ def test_sources_without_a_test_record_are_rejected_before_anything_is_built(
     assert "| engines/podman | missing |" in notes
 
 
+@pytest.mark.usefixtures("unpublished")
 @pytest.mark.parametrize(("status", "error"), [("", "check"), ("?? new.py", "uncommitted")])
 def test_uncommitted_files_and_failing_checks_stop_a_release_with_a_complete_record(
     status: str, error: str, release: ModuleType, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
