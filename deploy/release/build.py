@@ -109,8 +109,14 @@ def build(directory: Path, archs: list[str]) -> None:
 def format_notes(record: Record, *, trial: bool) -> str:
     """Return the release notes: this version's section of CHANGELOG.md, and the test results."""
     changes = changelog_sections()[__version__].strip()
+    changes = re.sub(r"\]\(docs/([\w/-]+)\.md", r"](site/\1.html", changes)
+    explanation = (
+        f"Built from commit `{git('rev-parse', 'HEAD').strip()}`. Results from other commits count "
+        "only if the files that they depend on have the same hash. A suite's duration is the sum "
+        "of its parts, which can run concurrently.\n\n"
+    )
     warning = "This is a trial build, which does not require passing tests.\n\n" if trial else ""
-    return f"# Skep {changes}\n\n## Test results\n\n{warning}{record.format_tables()}"
+    return f"# Skep {changes}\n\n## Test results\n\n{warning}{explanation}{record.format_tables()}"
 
 
 def digest(path: Path) -> str:
