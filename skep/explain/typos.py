@@ -78,7 +78,7 @@ def _suggest_option(name: str, options: Sequence[str]) -> str:
 
 # ---------------------------------------------------------------------------------- commands
 
-# Docker commands that have different names in Skep.
+# Commands of Docker and of earlier releases that have different names in Skep.
 _COMMAND_HINTS = {
     "swarm": "'skep init' creates a cluster, and 'skep join' adds a node to it",
     "info": "'skep cluster status' and 'skep node ls' describe the cluster",
@@ -98,6 +98,11 @@ _COMMAND_HINTS = {
     "service kill": "'skep restart TASK' replaces a task",
     "service stop": "'skep stop' stops a project's services; scale any other service to 0",
     "service start": "'skep start' starts a project's services; scale any other service to 1",
+    "volume backup": "'skep volume export' saves a volume to a file",
+    "volume restore": (
+        "'skep volume import' restores a volume from a file, and 'skep backup restore' from a "
+        "scheduled backup"
+    ),
 }
 
 Commands = Mapping[str, Sequence[str]]
@@ -111,10 +116,12 @@ def unknown_command_message(group: str, word: str, commands: Commands) -> str:
     if full_name in _COMMAND_HINTS:
         return f"{message}; {_COMMAND_HINTS[full_name]}"
     if close := difflib.get_close_matches(word, commands[group], 1, SIMILARITY_CUTOFF):
-        return f"{message}; did you mean 'skep {f'{group} {close[0]}'.strip()}'"
-    elsewhere = [
-        f"'skep {other_group} {word}'" for other_group in commands if word in commands[other_group]
-    ]
+        return f"{message}; did you mean {_quote_command(group, close[0])}"
+    elsewhere = [_quote_command(other, word) for other in commands if word in commands[other]]
     if elsewhere:
         return f"{message}; did you mean {' or '.join(elsewhere[:LISTED_LIMIT])}"
     return f"{message}; available commands: {', '.join(commands[group])}"
+
+
+def _quote_command(group: str, name: str) -> str:
+    return f"'skep {group} {name}'" if group else f"'skep {name}'"
