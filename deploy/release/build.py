@@ -110,6 +110,8 @@ def format_notes(record: Record, *, trial: bool) -> str:
     """Return the release notes: this version's section of CHANGELOG.md, and the test results."""
     changes = changelog_sections()[__version__].strip()
     changes = re.sub(r"\]\(docs/([\w/-]+)\.md", r"](site/\1.html", changes)
+    # The site has no pages for directories, but its home page lists their contents.
+    changes = re.sub(r"\]\(docs/[\w/-]*\)", "](site/index.html)", changes)
     explanation = (
         f"Built from commit `{git('rev-parse', 'HEAD').strip()}`. Results from other commits count "
         "only if the files that they depend on have the same hash. A suite's duration is the sum "

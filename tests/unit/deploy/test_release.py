@@ -100,10 +100,10 @@ def test_uncommitted_files_and_failing_checks_stop_a_release_with_a_complete_rec
 def test_notes_link_to_the_site_and_name_the_commit(
     release: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    section = "- [Backups](docs/guides/backups.md#restore)"
+    section = "- [A](docs/reference/stability.md#upgrades), [B](docs/guides/)"
     monkeypatch.setattr(release, "changelog_sections", lambda: {__version__: section})
     notes = release.format_notes(record.Record(), trial=False)
-    assert "[Backups](site/guides/backups.html#restore)" in notes
+    assert "[A](site/reference/stability.html#upgrades), [B](site/index.html)" in notes
     assert release.git("rev-parse", "HEAD").strip() in notes
 
 
