@@ -78,7 +78,7 @@ def _suggest_option(name: str, options: Sequence[str]) -> str:
 
 # ---------------------------------------------------------------------------------- commands
 
-# Commands of Docker and of earlier releases that have different names in Skep.
+# Commands of Docker that have different names in Skep.
 _COMMAND_HINTS = {
     "swarm": "'skep init' creates a cluster, and 'skep join' adds a node to it",
     "info": "'skep cluster status' and 'skep node ls' describe the cluster",
@@ -98,11 +98,6 @@ _COMMAND_HINTS = {
     "service kill": "'skep restart TASK' replaces a task",
     "service stop": "'skep stop' stops a project's services; scale any other service to 0",
     "service start": "'skep start' starts a project's services; scale any other service to 1",
-    "volume backup": "'skep volume export' saves a volume to a file",
-    "volume restore": (
-        "'skep volume import' restores a volume from a file, and 'skep backup restore' from a "
-        "scheduled backup"
-    ),
 }
 
 Commands = Mapping[str, Sequence[str]]

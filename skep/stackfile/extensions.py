@@ -1,4 +1,4 @@
-"""Tells the `x-` keys of other tools from Skep's keys that are misspelled, misplaced or removed.
+"""Tells the `x-` keys of other tools from Skep's keys that are misspelled or misplaced.
 
 Compose ignores unknown `x-` keys, but ignoring one of Skep's would silently drop a setting, such as
 a backup schedule. The top level is more lenient, because files keep their YAML anchors there, under
@@ -10,15 +10,6 @@ from __future__ import annotations
 from skep.domain.spec.service import ENGINES
 from skep.stackfile import keys, nodes
 
-_REMOVED = {
-    "x-blue-green": "use 'x-strategy: blue-green' in deploy.update_config",
-    "x-readiness": "use 'x-ready'",
-    "x-schedule": (
-        "move the service to the top-level 'jobs' section, and use "
-        "'triggers: {schedule: [{cron: CRON, timezone: ZONE}]}'"
-    ),
-    "x-tcp": "use 'x-probe: {tcp: PORT}' in healthcheck",
-}
 _HOMES = {
     **dict.fromkeys(keys.TOP.extensions, "the top level of the file"),
     **dict.fromkeys(keys.SERVICE.extensions, "the service or job itself"),
@@ -37,14 +28,12 @@ def find_problem(key: str, value: nodes.Node, section: keys.Section) -> str:
     is_top = section is keys.TOP
     if key in _HOMES and not is_top:
         return f"'{key}' has no effect in {section.name}; move it to {_HOMES[key]}"
-    candidates = section.extensions if is_top else section.extensions | _REMOVED.keys()
     # The shared prefix would make short names, such as x-caddy and x-ready, look similar.
-    name = keys.closest(key.removeprefix("x-"), [name.removeprefix("x-") for name in candidates])
+    candidates = [name.removeprefix("x-") for name in section.extensions]
+    name = keys.closest(key.removeprefix("x-"), candidates)
     meant = f"x-{name}"
     if not name or (is_top and not _could_be_setting(meant, value)):
         return ""
-    if meant in _REMOVED:
-        return f"'{key[:60]}' is not supported; {_REMOVED[meant]}"
     return f"unknown key '{key[:60]}' in {section.name}; did you mean '{meant}'?"
 
 

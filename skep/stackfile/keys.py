@@ -159,32 +159,14 @@ SECTIONS["deploy.resources.reservations"] = Section(
 HEALTHCHECK = _options(
     "healthcheck",
     "disable",
-    unsupported={
-        prefix + kind: f"use 'x-probe: {{{kind}: {address}}}'"
-        for prefix in ("", "x-")
-        for kind, address in (("http", "PORT/PATH"), ("tcp", "PORT"))
-    },
+    unsupported={"http": "use 'x-probe: {http: PORT/PATH}'", "tcp": "use 'x-probe: {tcp: PORT}'"},
 )
 PROBE = _options("healthcheck.x-probe")
-CHECK = replace(
-    _options("x-ready", "disable"),
-    name="a check",
-    unsupported={"x-http": "use 'http'", "x-tcp": "use 'tcp'"},
-)
-SAFE_TO_STOP = replace(_options("x-safe-to-stop", "disable"), unsupported=CHECK.unsupported)
-MEMBERS = _options(
-    "x-members",
-    unsupported={"max_unavailable": "use 'x-disruption-budget: {max_unavailable: N}'"},
-)
+CHECK = replace(_options("x-ready", "disable"), name="a check")
+SAFE_TO_STOP = _options("x-safe-to-stop", "disable")
+MEMBERS = _options("x-members")
 TRIGGERS = _options("triggers")
-SCHEDULE = _options(
-    "triggers.schedule",
-    unsupported={
-        "zone": "use 'timezone'",
-        "overlap": "use 'concurrency'",
-        "deadline": "use 'missed_fires'",
-    },
-)
+SCHEDULE = _options("triggers.schedule")
 # The keys that only jobs have, and the keys that only services have, with advice.
 JOB_ONLY = {
     "triggers": "move the definition to the top-level 'jobs' section",

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 
 from skep.cli.options import Options
 from skep.cli.parser.options import Parser, add_parser, loader
-from skep.cli.parser.removed import find_removed
 from skep.cli.project_directory import is_in_project
 
 # Each entry has the command's name, its handler ("" for a command group), the function in this
@@ -196,14 +195,12 @@ def _reject_compose_command(words: Sequence[str], flags: Sequence[str]) -> None:
 
 
 def _normalize(words: list[str]) -> list[str]:
-    """Move project flags behind the command, and reject spellings that Skep does not have."""
+    """Move project flags behind the command, and reject commands that were meant for Compose."""
     flags: list[str] = []
     if words and words[0].startswith("-"):
         from skep.cli.parser import project
 
         flags, words = project.split_leading_flags(root_parser(), words)
-    if message := find_removed(words):
-        root_parser().error(message)
     _reject_compose_command(words, flags)
     return project.move_leading_flags(root_parser(), flags, words) if flags else words
 

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 
 from skep.cli.errors import Exit
 from skep.cli.options import Options
-from skep.cli.parser.removed import find_removed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -245,8 +244,6 @@ class Parser(argparse.ArgumentParser):
         command = self.prog.partition(" ")[2]
         if name in self._rejected:
             self.error(f"{name} is not supported: {self._rejected[name]}")
-        if message := find_removed([*command.split(), name]):
-            self.error(message)
         runs = self.get_default("needs_command") is not None
         self.error(typos.unknown_option_message(command, name, option_names, takes_command=runs))
 

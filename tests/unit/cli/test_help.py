@@ -10,7 +10,6 @@ from collections.abc import Iterator
 import pytest
 
 from skep.cli.parser import command_line, examples
-from skep.cli.parser.removed import REMOVED
 from skep.cli.parser.service import ServiceRemoveOptions
 from skep.explain import typos
 from tests.support.inprocess.shell import STACK, Shell
@@ -37,13 +36,6 @@ def test_the_number_of_commands_and_flags_is_bounded() -> None:
     }
     assert len(commands) <= 148
     assert len(flags) <= 344
-
-
-def test_removed_spellings_name_their_replacements(capsys: pytest.CaptureFixture[str]) -> None:
-    for spelling, replacement in REMOVED.items():
-        with pytest.raises(SystemExit):
-            command_line.parse(spelling.split())
-        assert replacement in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -177,9 +177,3 @@ def test_advice_for_a_service_with_a_profile_does_not_start_it(shop: Shell) -> N
     assert not shop.cluster.tasks("shop_reset")
     assert shop.skep("run -d reset status") == 0, shop.err
     assert [row["command"] for row in shop.rows("runs")] == [["status"]]
-
-
-@pytest.mark.parametrize("line", ["job run a", "job history a", "runs ls", "runs stop a"])
-def test_removed_command_names_its_replacement(shell: Shell, line: str) -> None:
-    assert shell.skep(line) == 2
-    assert "has been replaced: use 'skep " in shell.err

@@ -13,7 +13,6 @@ from skep.cli.errors import Exit
 from skep.cli.files.project import find_project
 from skep.cli.options import NameQueryOptions, ProjectOptions
 from skep.cli.parser import command_line
-from skep.cli.parser.removed import REMOVED
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
@@ -264,9 +263,3 @@ def test_completion_offers_the_names_in_the_files(project: Shell) -> None:
     assert names("project-scale", NameQueryOptions(name="shop")) == ["db=", "web="]
     assert names("project-revisions", NameQueryOptions()) == ["1"]
     assert names("profiles", NameQueryOptions()) == ["tools"]
-
-
-def test_removed_spellings_name_their_replacement(shell: Shell) -> None:
-    for spelling, replacement in REMOVED.items():
-        assert shell.skep(spelling) == Exit.USAGE
-        assert replacement in shell.err, spelling

@@ -62,7 +62,6 @@ def test_settings_survive_an_export_and_a_docker_update(update: str) -> None:
         (file("x-canary: {test_host: a.org}", "x-http: a.org"), "already serves this host"),
         (file("", "x-canary: {share: 10%}"), "deploy.update_config"),
         (file("", deploy="x-strategy: canary, "), "deploy.update_config"),
-        (file("x-blue-green: true"), "x-strategy: blue-green"),
     ],
     ids=lambda value: "" if "\n" in value else value,
 )

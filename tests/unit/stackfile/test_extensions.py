@@ -1,4 +1,4 @@
-"""Tests for `x-` keys that are misspelled, misplaced or removed, or that belong to other tools."""
+"""Tests for `x-` keys that are misspelled or misplaced, or that belong to other tools."""
 
 from __future__ import annotations
 
@@ -10,9 +10,6 @@ from tests.unit.stackfile.files import container, load, load_errors, service
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("healthcheck: {x-http: 80/up}", "use 'x-probe: {http: PORT/PATH}'"),
-        ("healthcheck: {x-tcp: 80}", "use 'x-probe: {tcp: PORT}'"),
-        ("x-members: {max_unavailable: 2}", "use 'x-disruption-budget: {max_unavailable: N}'"),
         ("deploy: {x-on-disconnect: keep}", "move it to the service or job itself"),
         ("deploy: {x-http: a.org}", "move it to the service or job itself"),
         ("x-healthy-deadline: 1m", "move it to deploy.update_config"),
@@ -21,13 +18,10 @@ from tests.unit.stackfile.files import container, load, load_errors, service
         ("x-probe: {tcp: 80}", "move it to healthcheck"),
         ("x-release-watch: 1m", "move it to the top level of the file"),
         ("x-proxy-protocol: v2", "move it to a port in the long syntax"),
-        ("x-schedule: {cron: '@daily'}", "'triggers: {schedule: [{cron: CRON, timezone: ZONE}]}'"),
-        ("x-shedule: {cron: '@daily'}", "'triggers: {schedule: [{cron: CRON, timezone: ZONE}]}'"),
         ("x-backups: false", "did you mean 'x-backup'?"),
-        ("x-blue_green: true", "use 'x-strategy: blue-green' in deploy.update_config"),
     ],
 )
-def test_key_that_would_be_ignored_names_its_replacement(line: str, advice: str) -> None:
+def test_key_that_would_be_ignored_is_rejected(line: str, advice: str) -> None:
     [error] = load_errors(container(line))
     assert error.startswith("a.yml:5:")
     assert error.endswith(advice)
@@ -38,9 +32,7 @@ def test_service_key_on_a_volume_is_rejected() -> None:
     assert "'x-backup' has no effect in a volume; move it to the service" in error
 
 
-@pytest.mark.parametrize(
-    "name", ["x-schedule", "x-tcp", "x-backup", "x-deploy", "x-preview", "x-engines", "x-release"]
-)
+@pytest.mark.parametrize("name", ["x-backup", "x-deploy", "x-preview", "x-engines", "x-release"])
 def test_top_level_anchor_may_have_a_name_like_a_key(name: str) -> None:
     stack = load(f"{name}: &shared {{user: app}}\n" + service("<<: *shared"))
     assert stack.only.task.run.user == "app"

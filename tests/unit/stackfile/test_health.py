@@ -62,9 +62,7 @@ def test_forms_of_a_readiness_check(text: str, test: tuple[str, ...]) -> None:
         ("x-ready: ' '", "nothing to check"),
         ("x-ready: true", "'true' is not a check"),
         ("x-ready: 5432", "'5432' is not a check"),
-        ("x-ready: {test: a, x-http: 80}", "use 'http'"),
         ("x-ready: {tcp: 1, http: 2}", "'tcp' cannot be combined with 'http'"),
-        ("x-readiness: a", "use 'x-ready'"),
         (
             "healthcheck: {test: a, x-probe: {http: 80}}",
             "'x-probe.http' cannot be combined with 'test'",

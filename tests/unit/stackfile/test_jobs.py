@@ -84,7 +84,6 @@ def test_job_without_any_trigger_causes_a_warning() -> None:
         (["triggers: {webhook: a}"], "unknown key 'webhook' in triggers"),
         (["triggers: {schedule: [0 22-2 * * *]}"], "a.yml:4:27: schedule: range 22-2 is reversed"),
         ([scheduled("timezone: Berlin")], "unknown time zone 'Berlin'"),
-        ([scheduled("zone: UTC")], "use 'timezone'"),
         ([scheduled("concurrency: skip")], "concurrency must be 'forbid' or"),
         ([scheduled("missed_fires: 0s")], "must be 'one', 'skip' or a duration"),
         ([scheduled("x-history: 0")], "x-history"),
