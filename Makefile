@@ -5,8 +5,6 @@
 PYTHON ?= $(shell /usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 BIN := .venv/bin
 STAMP := .venv/.made-from-constraints
-# The package that provides the web UI's terminal assets. Its dependencies are not needed.
-TERMINAL := deploy/terminal.txt
 # With --quiet given twice, pip prints only errors.
 PIP := $(BIN)/python -m pip --quiet --quiet --disable-pip-version-check
 # Use the system's CA certificates if there are any, since they may include a proxy's. Errors from uv are suppressed,
@@ -26,7 +24,7 @@ setup: $(STAMP)  ## create .venv with Skep and the tools pinned in constraints.t
 # PySyncObj has only a source distribution. The pinned tools that build it and Skep are installed first, and build
 # isolation is disabled so that no newer setuptools is fetched. uv installs the rest, in 3 s instead of pip's 40 s. If
 # uv fails, for example because only pip is configured with the package index, pip takes over.
-$(STAMP): constraints.txt pyproject.toml $(TERMINAL)
+$(STAMP): constraints.txt pyproject.toml
 	@$(PYTHON) -m ensurepip --version >/dev/null 2>&1 || { \
 	  if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
 	    echo "installing python3-venv"; \
@@ -39,15 +37,13 @@ $(STAMP): constraints.txt pyproject.toml $(TERMINAL)
 	@awk '/^[a-z]/ { wanted = /^(packaging|setuptools|uv|wheel)==/ } wanted' constraints.txt | $(PIP) install --require-hashes -r /dev/stdin
 	@$(UV) --require-hashes -r constraints.txt 2>/dev/null || \
 	  $(PIP) install --no-compile --require-hashes --no-build-isolation -r constraints.txt
-	@$(UV) --no-deps --require-hashes -r $(TERMINAL) 2>/dev/null || \
-	  $(PIP) install --no-compile --no-deps --require-hashes -r $(TERMINAL)
 	@# Use a path in a .pth file, because the default import hook takes longer to load than Python itself.
 	@$(UV) --no-deps --config-setting editable_mode=compat -e . 2>/dev/null || \
 	  $(PIP) install --no-deps --no-build-isolation --config-settings editable_mode=compat -e .
 	@# Compile once for all future processes, because some environments disable writing bytecode.
 	@# Unlike pip, use all CPUs. Like pip, silently skip files that are meant for other Python versions.
 	@# Skip packages that Skep does not load: pip is done, mypy is native code, and Pygments only colors failures.
-	@$(BIN)/python -m compileall -qq -j 0 -x '/(pip|setuptools|mypyc?|pygments|nicegui)/' .venv/lib skep manager worker netproxy || true
+	@$(BIN)/python -m compileall -qq -j 0 -x '/(pip|setuptools|mypyc?|pygments)/' .venv/lib skep manager worker netproxy || true
 	@touch $@
 
 up: setup  ## start a local cluster and deploy the example; ARGS="..." is passed to `skep local up`

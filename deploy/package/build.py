@@ -50,10 +50,6 @@ DOCUMENTS = "data/share/doc/"
 # The commands of libraries, such as dulwich's servers, which the package omits.
 SCRIPTS_DIRECTORY = "scripts/"
 
-# The package that provides the web UI's terminal assets. Only those files are used.
-TERMINAL = ROOT / "deploy/terminal.txt"
-TERMINAL_PARTS = ("nicegui/elements/xterm/dist/", "nicegui-4.2.0.dist-info/licenses/")
-
 # zstd is small and fast. The control archive uses xz, so that it can be read without zstd.
 PACKING = ("--root-owner-group", "--no-uniform-compression", "-Zzstd", "-z9")
 
@@ -154,23 +150,6 @@ def unpack(directory: Path, site: Path, arch: str) -> None:
                     )
 
 
-def add_terminal(site: Path) -> None:
-    """Install xterm.js where `skep.ui` expects it."""
-    with tempfile.TemporaryDirectory() as directory:
-        wheels.pip(
-            "download",
-            "--no-deps",
-            "--require-hashes",
-            f"--dest={directory}",
-            text=TERMINAL.read_text(),
-        )
-        [path] = Path(directory).iterdir()
-        with zipfile.ZipFile(path) as wheel:
-            for name in wheel.namelist():
-                if name.startswith(TERMINAL_PARTS):
-                    wheel.extract(name, site)
-
-
 def write(path: Path, text: str, mode: int = 0o644) -> None:
     """Write a file, creating its parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -205,7 +184,6 @@ def fill(tree: Path, directory: Path, arch: str) -> None:
     """Populate `tree` with the package's files at their installed paths."""
     skep, share = tree / "opt/skep", tree / "usr/share"
     unpack(directory, skep / "lib/site", arch)
-    add_terminal(skep / "lib/site")
     for python in PYTHONS:
         (skep / f"lib/python{python}").mkdir()
         (skep / f"lib/python{python}/site-packages").symlink_to("../site")

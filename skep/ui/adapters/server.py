@@ -32,10 +32,12 @@ from skep.ui.output import Lines, read_logs
 from skep.ui.users import Authenticator, User, list_hidden_pages
 
 STATIC_DIR = Path(__file__).parents[1] / "static"
+XTERM_DIR = STATIC_DIR.with_name("xterm")
 CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
+    ".mjs": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
     ".yaml": "text/plain; charset=utf-8",
 }
@@ -74,7 +76,7 @@ class Server:
         self._listener: asyncio.Server | None = None
         self._files = {
             path.name: _load_file(path)
-            for path in STATIC_DIR.iterdir()
+            for path in (*STATIC_DIR.iterdir(), *XTERM_DIR.iterdir())
             if path.suffix in CONTENT_TYPES
         }
 
@@ -116,7 +118,6 @@ class Server:
         app.router.add_get("/ask/{what}", self._handle_read)
         app.router.add_post("/do/{what}", self._handle_change)
         app.router.add_get("/page/{name}", self._serve_static)
-        app.router.add_get("/library/{name}", self._serve_library)
         app.router.add_get("/{path:.*}", self._serve_index)
         errors = create_rejection_log(__name__, HttpProcessingError, web.RequestPayloadError)
         self._runner = web.AppRunner(
@@ -161,7 +162,6 @@ class Server:
         return request.match_info.handler in (
             self._login,
             self._serve_static,
-            self._serve_library,
             self._serve_index,
         )
 
@@ -227,14 +227,6 @@ class Server:
 
     async def _serve_static(self, request: web.Request) -> web.StreamResponse:
         return self._static_response(request, request.match_info["name"])
-
-    async def _serve_library(self, request: web.Request) -> web.StreamResponse:
-        """Serve an xterm.js file from its installed package."""
-        path = terminals.find_library_file(request.match_info["name"])
-        if path is None:
-            return _error_response(404, terminals.NOT_INSTALLED_MESSAGE)
-        headers = {**access.SECURITY_HEADERS, "Content-Type": CONTENT_TYPES[path.suffix]}
-        return web.FileResponse(path, headers=headers)
 
     def _static_response(self, request: web.Request, name: str) -> web.StreamResponse:
         if name not in self._files:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import shlex
-from pathlib import Path
 
 import msgspec
 from aiohttp import WSMsgType, web
@@ -17,15 +15,6 @@ from skep.domain.base import Struct, pairs
 from skep.domain.messages.execution import ExecSpec, TerminalSize
 from skep.runtime.env import Spawn
 from skep.ui.calls import BadRequest, Params, optional_int, require_str
-
-# The package that ships xterm.js as an ES module, and its path there. The package is never
-# imported.
-PACKAGE, DIRECTORY = "nicegui", "elements/xterm/dist"
-FILES = {"xterm.js": "index.js", "xterm.css": "xterm.css"}
-NOT_INSTALLED_MESSAGE = (
-    "xterm.js is not installed on the web UI's host: install a Skep package, or run 'make setup' "
-    "in a source checkout"
-)
 
 
 class ResizeMessage(Struct, frozen=True, kw_only=True):
@@ -44,14 +33,6 @@ class ExitMessage(Struct, frozen=True, kw_only=True):
 
 _decode_size = msgspec.json.Decoder(ResizeMessage).decode
 _encode = msgspec.json.Encoder().encode
-
-
-def find_library_file(name: str) -> Path | None:
-    """Return the path of an xterm.js file, or None if it is unknown or not installed."""
-    spec = importlib.util.find_spec(PACKAGE)
-    directories = (spec and spec.submodule_search_locations) or ()
-    paths = [Path(directory, DIRECTORY, FILES[name]) for directory in directories if name in FILES]
-    return next((path for path in paths if path.exists()), None)
 
 
 async def serve(

@@ -33,8 +33,9 @@ let library;
 async function load() {
   if (!library) {
     patchStyleApis();
-    document.head.append(el("link", { rel: "stylesheet", href: "/library/xterm.css" }));
-    library = await import("/library/xterm.js");
+    document.head.append(el("link", { rel: "stylesheet", href: "/page/xterm.css" }));
+    const modules = await Promise.all(["xterm", "addon-fit", "addon-web-links"].map((name) => import(`/page/${name}.mjs`)));
+    library = Object.assign({}, ...modules);
   }
   return library;
 }
@@ -78,8 +79,7 @@ export function terminal(main, live, ref) {
       // The user may have left or started another command while the library was loading.
       if (runId === generation) close = open(xterm, screen, { ref, command: commandLine }, (text) => setText(state, text));
     } catch {
-      const response = await fetch("/library/xterm.js");
-      setText(state, response.ok ? "Failed to load xterm.js" : (await response.json()).problem);
+      setText(state, "Failed to load xterm.js");
     }
   }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import socket
 from collections.abc import Awaitable, Callable
@@ -16,8 +17,7 @@ from skep.client import Cluster
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.ui.accounts import Account
-from skep.ui.adapters import terminals
-from skep.ui.adapters.server import SUBPROTOCOL, Server
+from skep.ui.adapters.server import SUBPROTOCOL, XTERM_DIR, Server
 from skep.ui.follower import Follower
 from skep.ui.users import User
 from tests.support.inprocess import ADDRESSES, InProcessCluster
@@ -202,5 +202,12 @@ def test_invalid_requests_get_error_responses(cluster: InProcessCluster) -> None
     run(cluster, script)
 
 
-def test_xterm_files_are_installed() -> None:
-    assert all(terminals.find_library_file(name) for name in terminals.FILES)
+def test_xterm_is_served_as_released(cluster: InProcessCluster) -> None:
+    checksums = (XTERM_DIR / "SHA256SUMS").read_text().splitlines()
+
+    async def script(page: Page) -> None:
+        for name in ("xterm.mjs", "xterm.css", "addon-fit.mjs", "addon-web-links.mjs"):
+            _, body = await page.get(f"/page/{name}")
+            assert f"{hashlib.sha256(body.encode()).hexdigest()}  {name}" in checksums
+
+    run(cluster, script)
