@@ -41,7 +41,7 @@ _PIN = re.compile(r"([a-z0-9][a-z0-9._-]*)==")
 _NEEDED_BY = re.compile(r" +# +(?:via )?([a-z0-9][a-z0-9._-]*)")
 
 
-def needed_at_run_time(constraints: str, roots: list[str]) -> dict[str, str]:
+def select_pins(constraints: str, roots: list[str]) -> dict[str, str]:
     """Return the hash-pinned requirements of `roots` and their dependencies, by name."""
     pins: dict[str, str] = {}
     needed_by: dict[str, set[str]] = {}
@@ -80,7 +80,7 @@ def pip(*args: str, text: str = "") -> None:
 def _pins() -> dict[str, str]:
     """Return the pinned requirements of Skep's runtime dependencies, by name."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    return needed_at_run_time((ROOT / "constraints.txt").read_text(), project["dependencies"])
+    return select_pins((ROOT / "constraints.txt").read_text(), project["dependencies"])
 
 
 def download(directory: Path, arch: str, python: str) -> None:

@@ -76,7 +76,7 @@ def test_node_runs_the_processes_for_its_role(monkeypatch: pytest.MonkeyPatch) -
 def test_wheels_are_exactly_the_runtime_dependencies() -> None:
     roots = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     wheels = load("wheels")
-    pins = wheels.needed_at_run_time((ROOT / "constraints.txt").read_text(), roots)
+    pins = wheels.select_pins((ROOT / "constraints.txt").read_text(), roots)
     # The last one is needed by grpcio.
     assert {"grpcio", "pysyncobj", "uvloop", "typing-extensions"} <= pins.keys()
     assert not {"pytest", "mypy", "ruff", "setuptools", "grpcio-tools"} & pins.keys()
@@ -87,7 +87,7 @@ def test_wheels_are_exactly_the_runtime_dependencies() -> None:
 
 def test_unpinned_dependency_is_reported() -> None:
     with pytest.raises(SystemExit, match="is missing requests"):
-        load("wheels").needed_at_run_time("grpcio==1 \\\n    --hash=sha256:00\n", ["requests>=2"])
+        load("wheels").select_pins("grpcio==1 \\\n    --hash=sha256:00\n", ["requests>=2"])
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,10 @@
-"""Run ShellCheck on shell scripts embedded in Python. `make check` covers standalone scripts."""
+"""Lints the shell scripts that are embedded in Python. `make check` passes ShellCheck's path."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
-import pytest
 import yaml
 
 from skep.cli.completion.scripts import SCRIPTS
@@ -42,12 +40,16 @@ ALLOWED = {
 }
 
 
-@pytest.mark.parametrize("name", EMBEDDED_SCRIPTS)
-def test_shellcheck_finds_nothing(name: str) -> None:
-    shellcheck = str(Path(sys.executable).with_name("shellcheck"))
-    shell = "bash" if name == "completion" else "sh"
-    command = [shellcheck, "--shell", shell, "--exclude", ALLOWED.get(name, ""), "-"]
-    checked = subprocess.run(
-        command, input=EMBEDDED_SCRIPTS[name], capture_output=True, text=True, check=False
-    )
-    assert checked.returncode == 0, checked.stdout + checked.stderr
+def main(shellcheck: str) -> None:
+    failed = []
+    for name, script in EMBEDDED_SCRIPTS.items():
+        shell = "bash" if name == "completion" else "sh"
+        command = (shellcheck, "--shell", shell, "--exclude", ALLOWED.get(name, ""), "-")
+        if subprocess.run(command, input=script, text=True, check=False).returncode:
+            failed.append(name)
+    if failed:
+        raise SystemExit(f"ShellCheck failed for these embedded scripts: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
