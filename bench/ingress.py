@@ -6,7 +6,7 @@ then runs at full load for `--seconds` and is compared again, because a node slo
 out of local ports, memory or file descriptors. Finally, the service is updated and scaled, and a
 node is drained.
 
-Requires `wrk` and Traefik. The kernel data plane also requires root.
+Requires `wrk` and micromamba. The kernel data plane also requires root.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from skep.domain.spec.service import (
 )
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.netcluster import unavailable_reason
+from tests.support.traefik import install_traefik
 
 PLANES = ("relay", "kernel")
 HOST, TARGET = "shop.example.org", 8080
@@ -155,7 +156,7 @@ def task_addresses(cluster: LocalCluster) -> Iterator[str]:
 def routers(cluster: LocalCluster, directory: Path) -> Iterator[tuple[Router, Router]]:
     """Yield the ingress router of one node, and a standalone Traefik on the same node."""
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-    cluster.skep("ingress", "enable", *ports, within_s=READY_S)
+    cluster.skep("ingress", "enable", "--program", install_traefik(), *ports, within_s=READY_S)
     cluster.sdk.services.create(web())
     cluster.sdk.wait_converged(("web",), timeout_s=READY_S)
     task = next(filter(is_serving, cluster.sdk.tasks.list(service="ingress")))

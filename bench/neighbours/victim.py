@@ -35,7 +35,7 @@ from skep.identity import certificates, credentials_file
 from tests.support.dockerd import dockerd
 from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 
 QUIET_S = 15.0
 # Several attacks wait for their tasks, and then for streams that are rejected only after a delay.
@@ -135,7 +135,7 @@ def _start_site(cluster: LocalCluster, home: Path, runner: asyncio.Runner) -> tu
     """Start a router on one worker and the victim's web server. Return the router's address."""
     node = cluster.sdk.nodes.get(cluster.workers()[0]["name"])
     ports = (f"--http-port={HTTP_PORT}", f"--https-port={HTTP_PORT + 1}")
-    program = ("--engine=process", f"--program={find_traefik()}")
+    program = ("--engine=process", f"--program={install_traefik()}")
     cluster.skep("ingress", "enable", *program, f"--node={node.name}", *ports)
 
     async def deploy() -> None:

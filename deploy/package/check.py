@@ -31,7 +31,7 @@ sys.path.insert(0, str(ROOT))
 
 from tests.support import conda, process_table  # noqa: E402
 from tests.support.suite import UNAVAILABLE, Unavailable, archive  # noqa: E402
-from tests.support.traefik import find_traefik  # noqa: E402
+from tests.support.traefik import install_traefik  # noqa: E402
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep"
 # The Debian release of each system, and its Python version.
@@ -264,7 +264,7 @@ def task_pid() -> str:
 
 def check_processes(machine: Machine) -> None:
     """Start every kind of resident process, and compare them with their documented privileges."""
-    shutil.copy2(find_traefik(), machine.root / "usr/local/bin/traefik")
+    shutil.copy2(install_traefik(), machine.root / "usr/local/bin/traefik")
     server = process_table.SERVER_COMMAND
     (machine.root / server[1][1:]).write_text(process_table.SERVER)
     (machine.root / "root/site.yml").write_text(json.dumps(process_table.STACK))

@@ -16,6 +16,7 @@ from tests.support import pebble
 from tests.support.commands import Commands
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.receivers import http_receiver
+from tests.support.traefik import install_traefik
 
 HOST, HTTP_PORT, HTTPS_PORT = "shop.example.org", 8280, 8643
 STACK = """
@@ -117,7 +118,7 @@ def test_hosts(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
         with authority.outage():
             admin.click("Enable ingress")
             fill(admin, certificates="other", directory=authority.directory)
-            fill(admin, root=authority.own_root.read_text())
+            fill(admin, root=authority.own_root.read_text(), program=install_traefik())
             fill(admin, http_port=str(HTTP_PORT), https_port=str(HTTPS_PORT))
             capture(admin, tmp_path / "router")
             admin.click("Review changes")

@@ -34,7 +34,7 @@ from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, contents, eventually, local_cluster
 from tests.support.receivers import Receiver, http_receiver
 from tests.support.s3 import S3Server, s3_server
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 
 HOST, HTTP_PORT, HTTPS_PORT = "shop.example.org", 8480, 8843
 WITHIN_S = 120.0
@@ -158,7 +158,7 @@ class Day:
         window = self.window
         window.click("Hosts")
         window.click("Enable ingress")
-        fill(window, engine="process", program=find_traefik())
+        fill(window, engine="process", program=install_traefik())
         fill(window, http_port=HTTP_PORT, https_port=HTTPS_PORT)
         submit(window, "Enable ingress", f"ports {HTTP_PORT} and {HTTPS_PORT}")
         eventually(lambda: request_route(*self.router)[0] == 404, WITHIN_S, "the router")

@@ -6,7 +6,7 @@ from skep.domain.messages.history import HistoryScope
 from tests.browser.steps import background_traffic
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 
 HTTP_PORT, HTTPS_PORT = 8380, 8743
 HOST = "slow.example.org"
@@ -29,7 +29,7 @@ http.server.ThreadingHTTPServer((sys.argv[1], 8080), Answer).serve_forever()
 
 def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalCluster) -> None:
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-    shared.skep("ingress", "enable", "--program", find_traefik(), *ports, within_s=WITHIN_S)
+    shared.skep("ingress", "enable", "--program", install_traefik(), *ports, within_s=WITHIN_S)
     route = ("--http", f"host={HOST},port=8080", "--env", "WORK_S=0", "--replicas", "3")
     command = ("python3", "-c", SERVER, "{{.Task.Address}}", "{{.Node.Hostname}}")
     shared.skep("service", "create", "--name", "slow", *route, "--", *command, within_s=WITHIN_S)

@@ -16,7 +16,7 @@ from tests.support.dockerd import dockerd
 from tests.support.git_server import git_server
 from tests.support.images import make_image
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 
 HOST, HTTP_PORT, HTTPS_PORT = "web.example.org", 8380, 8743
 WITHIN_S = 120.0
@@ -59,7 +59,7 @@ def take_screenshots(window: Browser, path: Path) -> None:
 
 
 def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
-    router = ("--engine=process", "--program", find_traefik())
+    router = ("--engine=process", "--program", install_traefik())
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
     cluster.skep("ingress", "enable", *router, *ports, within_s=WITHIN_S)
     flags = ("--http", f"host={HOST},port=8080", "--env=STATUS=200", "--update-monitor=0s")

@@ -11,7 +11,7 @@ import pytest
 from skep.client import sync
 from skep.domain.messages.history import GetHistoryResponse, HistoryScope
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 
 pytestmark = pytest.mark.process
 
@@ -24,7 +24,9 @@ HOST = "shop.example.org"
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with local_cluster(tmp_path_factory.mktemp("history") / "skep") as started:
         router = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-        started.skep("ingress", "enable", "--program", find_traefik(), *router, within_s=WITHIN_S)
+        started.skep(
+            "ingress", "enable", "--program", install_traefik(), *router, within_s=WITHIN_S
+        )
         route = f"host={HOST},port=8080"
         started.skep("service", "update", "demo_web", "--http-add", route, within_s=WITHIN_S)
         yield started

@@ -40,14 +40,11 @@ from tests.e2e.test_no_lost_request import (
 from tests.support import pebble
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.netcluster import unavailable_reason
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 from tests.support.visitors import Visitors, Visits
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(
-        not Path(find_traefik()).exists(), reason="traefik not found; run make setup"
-    ),
     pytest.mark.skipif(not pebble.IS_INSTALLED, reason=pebble.SKIP_REASON),
 ]
 HTTP_PORT, HTTPS_PORT, OWN_PORT = 8180, 8543, 8181
@@ -76,7 +73,7 @@ def authority(cluster: LocalCluster, tmp_path: Path) -> Iterator[pebble.Pebble]:
         words = ("--certificates", acme_server.directory, "--ca-file", str(acme_server.own_root))
         ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
         cluster.skep(
-            "ingress", "enable", "--program", find_traefik(), *words, *ports, within_s=60.0
+            "ingress", "enable", "--program", install_traefik(), *words, *ports, within_s=60.0
         )
         try:
             yield acme_server
@@ -199,7 +196,7 @@ def test_port_of_host_process_is_reserved_for_it(cluster: LocalCluster) -> None:
 
     with socket.create_server(address):
         cluster.skep(
-            "ingress", "enable", "--program", find_traefik(), "--detach", "--node", name, *ports
+            "ingress", "enable", "--program", install_traefik(), "--detach", "--node", name, *ports
         )
         eventually(lambda: diagnose(PORT_IN_USE), NOTICED_S)
     try:
@@ -282,7 +279,7 @@ def test_updates_in_the_kernel_plane(tmp_path: Path) -> None:
             "ingress",
             "enable",
             "--program",
-            find_traefik(),
+            install_traefik(),
             "--http-port",
             str(HTTP_PORT),
             within_s=60.0,

@@ -27,7 +27,7 @@ from skep.domain.spec.service import (
 from tests.support import sleepyweb
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import TARGET, Net, net_cluster
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 
 ENTRIES = ("host", "port", "name")
 HTTP_PORT = 8480
@@ -159,5 +159,5 @@ def sleepers(plane: str, home: Path) -> Iterator[Sleepers]:
     """Run a cluster with one manager and two workers."""
     with net_cluster(plane, home, "--managers=1", "--workers=2") as net:
         flags = ("--node=w1", f"--http-port={HTTP_PORT}", f"--https-port={HTTP_PORT + 1}")
-        net.cluster.skep("ingress", "enable", "--program", find_traefik(), *flags)
+        net.cluster.skep("ingress", "enable", "--program", install_traefik(), *flags)
         yield Sleepers(net)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.network import Host
@@ -326,7 +326,7 @@ def test_routers_reach_tasks_on_both_sides_of_a_nat(topology: Topology) -> None:
         machine.shell(
             f"mount -t tmpfs srv /srv; yes {machine.name} | head -c {TRANSFER_BYTES} >/srv/file"
         )
-    m1.skep("ingress", "enable", "--program", find_traefik())
+    m1.skep("ingress", "enable", "--program", install_traefik())
     service = {
         "command": ["/usr/bin/python3", "-m", "http.server", "--directory", "/srv", "8000"],
         "x-http": {"host": "shop.example.org", "port": 8000},

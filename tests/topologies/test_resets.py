@@ -13,7 +13,7 @@ import pytest
 
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 from tests.topologies.lab.mesh import Task
 from tests.topologies.lab.network import Host
 from tests.topologies.lab.peers import PORT, TARGET, peer_service
@@ -153,7 +153,7 @@ def test_router_ends_a_streaming_response_after_a_short_power_cut(topology: Topo
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
     m1.skep("init", "--node-timeout", "5m")
     w1.join(m1)
-    m1.skep("ingress", "enable", "--program", find_traefik())
+    m1.skep("ingress", "enable", "--program", install_traefik())
     services = {
         node: {
             "command": ["/usr/bin/python3", "-S", "-c", STREAMING_SERVER],

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.netcluster import Net, net_cluster, unavailable_reason
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 
 HTTP_PORT, HTTPS_PORT, TARGET = 8180, 8543, 7000
 WAIT_S = 120.0
@@ -92,6 +92,6 @@ def routed_cluster(
     counts = ("--managers", str(managers), "--workers", str(workers))
     with net_cluster(plane, directory, *counts) as net:
         ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-        program = ("--engine", "process", "--program", find_traefik())
+        program = ("--engine", "process", "--program", install_traefik())
         net.cluster.skep("ingress", "enable", *program, *ports, within_s=WAIT_S)
         yield Site(net, directory)

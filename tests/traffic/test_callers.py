@@ -23,7 +23,7 @@ from skep.worker.core.stopping import DRAIN_DEADLINE_S
 from tests.support import conda
 from tests.support.dockerd import glibc_files, libraries
 from tests.support.local_cluster import eventually
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Browser, Site, routed_cluster
 
 pytestmark = pytest.mark.process
@@ -37,7 +37,7 @@ def find_node() -> str:
 
 
 def closes_idle_h2c_connections() -> bool:
-    output = subprocess.run((find_traefik(), "version"), check=True, capture_output=True).stdout
+    output = subprocess.run((install_traefik(), "version"), check=True, capture_output=True).stdout
     return tuple(map(int, output.split()[1].lstrip(b"v").split(b"."))) >= (3, 7, 15)
 
 

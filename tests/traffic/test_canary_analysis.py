@@ -20,7 +20,7 @@ from skep.domain.messages.history import STEP_S, HistoryScope
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.tasktext import reveal
 from tests.support.local_cluster import eventually, kill_pid
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 from tests.traffic.faulty import STREAM_S
 from tests.traffic.judged import WEBSOCKET, Shop, steady_load
 from tests.traffic.routed import HTTP_PORT, HTTPS_PORT, WAIT_S, Browser, Site, app, routed_cluster
@@ -247,7 +247,7 @@ def test_verdicts_survive_a_new_leader_and_a_router_restart_in_each_step(site: S
 
 def test_a_router_without_service_metrics_pauses_the_release(site: Site) -> None:
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-    enable = ("ingress", "enable", "--program", find_traefik(), *ports)
+    enable = ("ingress", "enable", "--program", install_traefik(), *ports)
     site.cluster.skep(
         *enable, "--set", "metrics.prometheus.addServicesLabels=false", within_s=WAIT_S
     )

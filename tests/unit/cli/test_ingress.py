@@ -133,7 +133,7 @@ def test_host_conflict_is_reported_by_every_command(shell: Shell) -> None:
 
 
 def test_router_cannot_use_reserved_ports(shell: Shell) -> None:
-    assert shell.skep("ingress enable --http-port 7410") == 2
+    assert shell.skep("ingress enable --program /opt/traefik --http-port 7410") == 2
     assert (
         "cannot use port 7410: ports 7410 to 7419 are reserved for Skep on all nodes" in shell.err
     )

@@ -27,13 +27,9 @@ from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.server import RouterServer
 from skep.netproxy.router.core import series
-from tests.support.traefik import find_traefik
+from tests.support.traefik import install_traefik
 from tests.unit.netproxy.support import fresh_host
 
-TRAEFIK = find_traefik()
-pytestmark = pytest.mark.skipif(
-    not Path(TRAEFIK).exists(), reason="traefik not found; run make setup"
-)
 HTTP_PORT, HTTPS_PORT, TARGET = 8180, 8543, 8080
 LIMIT_S = 60.0
 OK = {b"HTTP/1.1 200 OK"}
@@ -147,7 +143,7 @@ async def routing(
     await server.start()
     server.set_files(RouterFiles(ports=(HTTP_PORT, HTTPS_PORT)))
     await server.update(snapshot(1, *tasks))
-    router = Router(PROCESS, TRAEFIK, HTTP_PORT, HTTPS_PORT, settings=settings)
+    router = Router(PROCESS, install_traefik(), HTTP_PORT, HTTPS_PORT, settings=settings)
     run = router_spec(router, shares_machine=True).task.run
     texts = (*run.command, *run.args, run.working_dir)
     *command, working_dir = (

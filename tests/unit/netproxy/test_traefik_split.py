@@ -25,12 +25,9 @@ from tests.unit.netproxy.test_traefik import (
     LIMIT_S,
     NETWORK,
     Web,
-    pytestmark,
     routing,
     service,
 )
-
-__all__ = ["pytestmark"]
 
 
 class Named(Web):
