@@ -56,13 +56,14 @@ bench: $(FOR_TEST)  ## run the benchmarks on an idle machine and update their ta
 	@$(BIN)/python -m bench $(ARGS)
 
 # Shell scripts are found by their shebang, because most have no extension.
-check: $(FOR_CHECK) $(FOR_LINT)  ## check formatting, types and import layers, and lint Python, JavaScript and shell scripts
+check: $(FOR_CHECK) $(FOR_LINT)  ## check formatting, types and import layers, and lint Python, JavaScript, shell and workflows
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(LINTERS)/oxlint --deny-warnings --format=unix
 	@find . \( -path ./.git -o -path ./.venv -o -path ./build -o -path ./dist \) -prune -o -type f -exec \
 	  awk 'FNR == 1 && /^#!.*sh( |$$)/ { print FILENAME } { nextfile }' {} + | xargs $(LINTERS)/shellcheck --format=gcc
 	@$(BIN)/python -m tests.embedded_scripts $(LINTERS)/shellcheck
+	@$(LINTERS)/actionlint -shellcheck $(LINTERS)/shellcheck .github/workflows/*.yml
 	@$(BIN)/mypy --strict -p skep -p tests -p bench
 	@$(BIN)/lint-imports --no-logo
 
