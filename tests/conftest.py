@@ -19,6 +19,11 @@ CPU_BOUND_TIMEOUT_S = 1100
 # With many more, the slowest property-based tests exceed their timeout.
 LONG_EXAMPLES = int(os.environ.get("EXAMPLES") or 2_000)
 
+# Failed assertions in these packages' support modules show their values, as those in tests do.
+pytest.register_assert_rewrite(
+    "tests.backups", "tests.e2e", "tests.topologies", "tests.trace", "tests.traffic", "tests.unit"
+)
+
 # Limits on wall-clock time fail correct code on a busy machine.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # Examples are deterministic so that results depend only on the change; the soak suite tries many

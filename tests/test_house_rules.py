@@ -11,28 +11,14 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
-OURS = ("skep", "manager", "worker", "netproxy")
+from tests.support.sources import OURS, ROOT, sources
+
 LOOP_METHODS = {"call_later", "run_in_executor", "create_task", "call_soon_threadsafe"}
 # Parsing is slow, so only files that match one of these patterns are parsed.
 IMPORT = re.compile(
     r"^\s*(from|import)\s[^\n]*(?<![.\w])(manager|worker|netproxy|proto)\b", re.MULTILINE
 )
 DIRECT_IO = re.compile(rf"\bopen\s*\(|\.\s*(time|call_at|call_soon|{'|'.join(LOOP_METHODS)})\b")
-
-
-def sources(*directories: str) -> list[Path]:
-    """Return the Python files in these directories, relative to the root, without symlinks."""
-    paths = []
-    for directory in directories:
-        for path in (ROOT / directory).rglob("*.py"):
-            if not crosses_symlink(path):
-                paths.append(path.relative_to(ROOT))
-    return sorted(paths)
-
-
-def crosses_symlink(path: Path) -> bool:
-    return path.resolve() != path
 
 
 @functools.cache
@@ -118,6 +104,38 @@ def find_violations(path: Path) -> Iterator[str]:
 def test_only_the_runtime_and_adapters_do_io() -> None:
     paths = sources(*OURS, "tests", "bench")
     assert [violation for path in paths for violation in find_violations(path)] == []
+
+
+# Matches dotted names, which also covers `python -m`, importlib and scripts in strings.
+TEST_MODULE = re.compile(
+    r"tests(\.\w+)*\.test_\w+"
+    r"|from (tests|\.)[\w.]*(\btest_\w+| import (\([^)]*|.*)\btest_\w+)"
+)
+
+
+def test_nothing_imports_a_test_module() -> None:
+    """Code that several files need belongs in a support module."""
+    violations = [
+        f"{path}: {match[0]}"
+        for path in sources("tests", "bench", "deploy")
+        for match in TEST_MODULE.finditer((ROOT / path).read_text())
+    ]
+    assert violations == []
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from tests.unit.{} import run",
+        "from tests.unit import files, {} as base",
+        "from tests.unit import (\n    files,\n    {},\n)",
+        "from .{} import run",
+        "importlib.import_module('tests.sim.{}')",
+    ],
+)
+def test_imports_of_test_modules_are_recognized(code: str) -> None:
+    assert TEST_MODULE.search(code.format("test_moves"))
+    assert not TEST_MODULE.search(code.format("latest_moves"))
 
 
 def test_violations_are_detected() -> None:

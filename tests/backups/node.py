@@ -28,7 +28,7 @@ from tests.support import conda
 from tests.support.local_cluster import eventually
 from tests.support.s3 import S3Server
 from tests.unit.worker.engine.process.adapters.harness import new_env
-from tests.unit.worker.engine.process.adapters.test_launcher import Launcher
+from tests.unit.worker.engine.process.adapters.launching import Launcher
 
 PASSWORD = "repository-password"
 

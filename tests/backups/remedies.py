@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -99,3 +100,10 @@ class Stack:
     def directory(self, volume: str, node: str) -> Path:
         """Return the directory of a local volume on a node."""
         return self.cluster.home / "default/nodes" / node / "volumes" / f"{self.name}_{volume}"
+
+
+def read_archive(path: Path) -> bytes:
+    with tarfile.open(path) as archive:
+        file = archive.extractfile("./file")
+        assert file is not None
+        return file.read().strip()

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.deploy_files import DEPLOY, dashboard
 from tests.support.hubimages import SUITE
 from tests.support.suite import suite_root
-from tests.unit.deploy.test_monitoring import DEPLOY, dashboard
 
 DAY = 86_400
 LEADERS = {'skep_raft_is_leader{instance="m1"}': 1, 'skep_raft_is_leader{instance="m2"}': 0}

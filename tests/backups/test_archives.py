@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import gzip
-import json
 import os
-import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,46 +13,11 @@ from skep.client import OperationFailed
 from skep.domain import dumpfile
 from skep.domain.rows.operations import OperationKind, OperationPhase
 from tests.backups.conftest import MakeCluster
+from tests.backups.stacks import ORDERS, WITHIN_S, Shop
 from tests.support.local_cluster import LocalCluster, eventually
 
-WITHIN_S = 120.0
-ORDERS = "/srv/data/orders"
-# The database writes this file only when it shuts down.
-DATABASE = (
-    "rm -f /srv/data/clean; trap 'touch /srv/data/clean; exit' TERM; while :; do sleep 0.1; done"
-)
 DUMP = {"dump": f"cat {ORDERS}", "restore": f"cat > {ORDERS}"}
 HOOKS = {name: f"echo {name} >> /srv/data/hooks" for name in ("before", "after")}
-
-
-class Shop:
-    """A stack with one service and one volume."""
-
-    def __init__(self, cluster: LocalCluster, directory: Path, **backup: Any) -> None:
-        self.cluster, self.name = cluster, f"shop{len(cluster.sdk.stacks.list())}"
-        self.volume, self.service = f"{self.name}_data", f"{self.name}_db"
-        self.file = directory / "export"
-        command, volumes = ["sh", "-c", DATABASE], ["data:/srv/data"]
-        services = {"db": {"command": command, "volumes": volumes, "x-backup": backup}}
-        stack = directory / "stack.yml"
-        stack.write_text(json.dumps({"services": services, "volumes": {"data": {}}}))
-        cluster.skep("stack", "deploy", "-c", str(stack), self.name, within_s=WITHIN_S)
-
-    def transfer(self, command: str, *flags: str, code: int = 0) -> str:
-        words = "volume", command, self.volume, str(self.file), *flags
-        result = self.cluster.run(*words, within_s=WITHIN_S)
-        assert result.returncode == code, result.stderr
-        return result.stderr
-
-    def task(self) -> dict[str, Any]:
-        return eventually(lambda: self.cluster.running(self.service), WITHIN_S)[0]
-
-    def shell(self, line: str) -> str:
-        return self.cluster.skep("exec", self.task()["id"], "--", "sh", "-ec", line).strip()
-
-    def list_files(self) -> list[str]:
-        with tarfile.open(self.file) as archive:
-            return archive.getnames()
 
 
 def test_dump_is_exported_and_loaded(cluster: LocalCluster, tmp_path: Path) -> None:

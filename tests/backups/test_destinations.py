@@ -10,7 +10,7 @@ from pathlib import Path
 
 from skep.manager.operations.backups.adapters import probes
 from tests.backups.node import sftp_repository
-from tests.backups.test_nodes import PAGE, WAIT_S, back_up, deploy
+from tests.backups.stacks import PAGE, WAIT_S, back_up, deploy
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.s3 import Credentials, S3Server, SeaweedServer
 

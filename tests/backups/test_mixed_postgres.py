@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import tarfile
 
-from tests.backups.test_restore_postgres import DATABASE, load_image
+from tests.backups.postgres import DATABASE, load_image
 from tests.compose.cluster import Cluster
 from tests.support.documented_dumps import read_commands
 

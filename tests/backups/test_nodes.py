@@ -8,35 +8,8 @@ import subprocess
 from pathlib import Path
 
 from tests.backups.conftest import MakeCluster
-from tests.support.local_cluster import ROOT, LocalCluster, eventually
-
-MIB = 1 << 20
-WAIT_S = 300.0
-PAGE = ROOT / "docs/guides/backup-destinations.md"
-STACK = """
-services:
-  db:
-    command: [sleep, infinity]
-    volumes: ["data:/data"]
-    deploy: {placement: {constraints: [node.hostname == w1]}}
-    x-backup: {schedule: "0 0 29 2 *", keep: {last: 2}, destination: %s}
-volumes:
-  data:
-"""
-
-
-def deploy(cluster: LocalCluster, stack: str, destination: str = "nodes") -> Path:
-    """Deploy a stack on w1, and return a file in its volume."""
-    path = cluster.home / f"{stack}.yaml"
-    path.write_text(STACK % destination)
-    cluster.skep("stack", "deploy", "-c", str(path), stack, within_s=WAIT_S)
-    [volume] = cluster.home.glob(f"**/volumes/{stack}_data")
-    (volume / "file").write_bytes(os.urandom(MIB))
-    return volume / "file"
-
-
-def back_up(cluster: LocalCluster, stack: str) -> None:
-    cluster.skep("backup", "run", stack, within_s=WAIT_S)
+from tests.backups.stacks import MIB, PAGE, WAIT_S, back_up, deploy
+from tests.support.local_cluster import LocalCluster, eventually
 
 
 def find_repositories(cluster: LocalCluster, stack: str) -> dict[str, Path]:

@@ -7,12 +7,10 @@ from pathlib import Path
 
 from skep.domain.rows.operations import OperationPhase
 from tests.backups.conftest import MakeCluster
-from tests.backups.remedies import FILE, WITHIN_S, Stack, find_command, writer
-from tests.backups.test_remedies_restores import read_archive
-from tests.backups.test_survivors import deploy, run_in
-from tests.e2e.test_joining import join, nodes
+from tests.backups.recovery import deploy, run_in
+from tests.backups.remedies import FILE, WITHIN_S, Stack, find_command, read_archive, writer
 from tests.support.local_cluster import LocalCluster, eventually, kill_pid
-from tests.support.machines import machines
+from tests.support.machines import join, machines, nodes
 from tests.support.s3 import S3Server
 
 

@@ -6,12 +6,11 @@ import json
 import os
 import re
 import shlex
-import tarfile
 from pathlib import Path
 
 from skep.domain.rows.operations import OperationPhase
 from tests.backups.conftest import MakeCluster
-from tests.backups.remedies import FILE, WITHIN_S, Stack, find_command, writer
+from tests.backups.remedies import FILE, WITHIN_S, Stack, find_command, read_archive, writer
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.s3 import S3Server
 
@@ -25,13 +24,6 @@ def read_files(stack: Stack, volume: str) -> dict[str, str]:
     [root] = stack.cluster.home.glob(f"default/nodes/*/volumes/{volume}")
     paths = (path for path in root.rglob("*") if path.is_file())
     return {str(path.relative_to(root)): path.read_text().strip() for path in paths}
-
-
-def read_archive(path: Path) -> bytes:
-    with tarfile.open(path) as archive:
-        file = archive.extractfile("./file")
-        assert file is not None
-        return file.read().strip()
 
 
 def start_slow_restore(stack: Stack, name: str) -> str:

@@ -11,7 +11,7 @@ import pytest
 from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
 from tests.backups.node import stream
-from tests.unit.worker.test_backup_store import SHOP, StoreNode, run
+from tests.unit.worker.backup_store import SHOP, StoreNode, run
 
 
 def test_worker_with_the_password_cannot_delete_backups(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from skep.cli.context import userfile
 from skep.domain.rows.users import UserRole
 from skep.identity import certificates, credentials_file
-from tests.e2e.test_container_data import Site, site
+from tests.e2e.container_site import Site, site
 from tests.support.commands import Commands
 
 __all__ = ["site"]

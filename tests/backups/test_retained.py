@@ -18,8 +18,8 @@ import pytest
 
 from skep.client import OperationFailed
 from tests.backups.node import mounted
-from tests.backups.test_archives import ORDERS, WITHIN_S, Shop
-from tests.backups.test_restore_postgres import DATABASE, load_image
+from tests.backups.postgres import DATABASE, load_image
+from tests.backups.stacks import ORDERS, WITHIN_S, Shop
 from tests.compose.cluster import Cluster
 from tests.support.local_cluster import LocalCluster, eventually
 

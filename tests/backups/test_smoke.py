@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.backups.test_moves import ACL, NET_RAW, describe_tree
+from tests.support.file_trees import ACL, NET_RAW, describe_tree
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.moves import StatefulService
 

@@ -2,37 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.test_joining import join, nodes
+from tests.backups.recovery import WITHIN_S, deploy, run_in
 from tests.support.local_cluster import eventually, is_alive
-from tests.support.machines import Machine, machines
+from tests.support.machines import Machine, join, machines, nodes
 from tests.support.s3 import s3_server
 
-WITHIN_S = 90.0
 DATA = "/srv/data/file"
 NAMES = ("db", "notes", "app")
-
-
-def deploy(manager: Machine, directory: Path, stack: str, **services: dict[str, Any]) -> None:
-    volumes = dict.fromkeys(services)
-    (directory / "stack.yml").write_text(json.dumps({"services": services, "volumes": volumes}))
-    manager.skep("stack", "deploy", "--detach", "-c", str(directory / "stack.yml"), stack)
 
 
 def writer(source: str, release: str = "v1", **keys: Any) -> dict[str, Any]:
     command = ["sh", "-c", f"echo {release} >> /srv/data/starts; exec sleep infinity"]
     return {"command": command, "volumes": [f"{source}:/srv/data"], **keys}
-
-
-def run_in(manager: Machine, name: str, script: str) -> str:
-    words = ("exec", f"{name}_{name}", "--", "sh", "-c", script)
-    eventually(lambda: manager.run(*words[:3], "true").returncode == 0, WITHIN_S, name)
-    return manager.skep(*words).strip()
 
 
 def rejoin(manager: Machine, worker: Machine) -> None:

@@ -18,6 +18,7 @@ from tests.support.local_cluster import eventually
 from tests.support.servers import DEADLINE_S, Machine, create_machines
 
 SKEP = (sys.executable, "-P", "-m", "skep.cli.main")
+SERVICE = f"image: {BUSYBOX}, command: sleep 1000, stop_signal: SIGKILL"
 
 
 @dataclass(frozen=True)
@@ -129,3 +130,7 @@ def create_cluster(directory: Path, nodes: int = 3, role: str = "worker") -> Ite
         cluster = Cluster(machines)
         cluster.create(role)
         yield cluster
+
+
+def shell(project: Project, service: str, script: str, *flags: str) -> str:
+    return project.skep("exec", *flags, service, "sh", "-ec", script)

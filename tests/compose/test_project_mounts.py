@@ -5,14 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 
-from tests.compose.cluster import Cluster, Project
-from tests.support.dockerd import BUSYBOX
-
-SERVICE = f"image: {BUSYBOX}, command: sleep 1000, stop_signal: SIGKILL"
-
-
-def shell(project: Project, service: str, script: str, *flags: str) -> str:
-    return project.skep("exec", *flags, service, "sh", "-ec", script)
+from tests.compose.cluster import SERVICE, Cluster, shell
 
 
 def test_read_only_content_is_shipped_updated_and_rolled_back(cluster: Cluster) -> None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 
-from tests.compose.cluster import Cluster, Project
-from tests.compose.test_project_mounts import SERVICE, shell
+from tests.compose.cluster import SERVICE, Cluster, Project, shell
 from tests.support.dockerd import BUSYBOX
 
 

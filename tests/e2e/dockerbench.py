@@ -8,9 +8,11 @@ import secrets
 import shutil
 import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from skep.domain.base import SECOND_NS, NetworkId, ServiceId, TaskId
 from skep.domain.messages.attach import AttachResponse
@@ -33,7 +35,7 @@ from skep.worker.engine.network import KERNEL, ImageNeeds, TaskNetwork
 from skep.worker.engine.protocol import ExistingTask, Exit, NodeFacts
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
-from tests.support.dockerd import BUSYBOX, Dockerd
+from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
 
 NODE = NodeFacts(node_id="n1", hostname="host-1", address="127.9.0.1", arch="x86_64")
 DEADLINE_S = 30.0
@@ -262,3 +264,12 @@ async def eventually(holds: Callable[[], bool], within_s: float = DEADLINE_S) ->
     while not holds():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.01)
+
+
+@pytest.fixture(scope="session")
+def docker() -> Iterator[Dockerd]:
+    """A dockerd with live-restore."""
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with dockerd() as engine:
+        yield engine

@@ -21,8 +21,8 @@ from skep.runtime.disk import RealDisk
 from skep.worker.agent.outages import OutageMonitor
 from skep.worker.engine.docker.adapters.files import RUN_DIR, unmount_tmpfs
 from tests.e2e.dockerbench import Bench, assignment, eventually, on_bench
+from tests.support.agent_process import agent_process, fake_leader, until
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
-from tests.unit.worker.test_main import agent_process, fake_leader, until
 
 pytestmark = pytest.mark.process
 

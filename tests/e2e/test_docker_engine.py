@@ -48,6 +48,7 @@ from tests.e2e.dockerbench import (
     NODE,
     Bench,
     assignment,
+    docker,
     eventually,
     on_bench,
 )
@@ -63,6 +64,8 @@ from tests.support.dockerd import (
 from tests.support.local_cluster import is_alive
 from tests.support.netns import run_in
 from tests.support.privileges import Privileges, read_privileges
+
+__all__ = ["docker"]
 
 pytestmark = pytest.mark.process
 
@@ -82,15 +85,6 @@ ip rule
 nft list ruleset
 sysctl net.ipv4.conf
 """
-
-
-@pytest.fixture(scope="session")
-def docker() -> Iterator[Dockerd]:
-    """A dockerd with live-restore."""
-    if reason := unavailable_reason():
-        pytest.skip(reason)
-    with dockerd() as engine:
-        yield engine
 
 
 @pytest.fixture

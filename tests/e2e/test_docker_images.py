@@ -33,11 +33,11 @@ from skep.explain.conditions import describe_status
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Stream
 from tests.e2e.dockerbench import assignment
+from tests.support.agent_process import AgentProcess, agent_process, fake_leader, until
 from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.worker.fakes import FakeLeader
-from tests.unit.worker.test_main import AgentProcess, agent_process, fake_leader, until
 
 pytestmark = pytest.mark.process
 

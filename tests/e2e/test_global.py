@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_returning_nodes import status_of, suspended_agent
-from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.local_cluster import LocalCluster, eventually, node_status, suspended_agent
 
 WORKERS = {"w1", "w2", "w3"}
 
@@ -61,7 +60,7 @@ def test_global_service_tracks_eligible_nodes(cluster: LocalCluster, tmp_path: P
         )
 
         cluster.kill("w3")
-        eventually(lambda: status_of(cluster, "w3") == "down", 60.0, "w3 is down")
+        eventually(lambda: node_status(cluster, "w3") == "down", 60.0, "w3 is down")
         cluster.skep("node", "rm", "w3")
         eventually(lambda: nodes_with_task(cluster) == {"w1", "w2"}, 30.0, "w3 is removed")
         cluster.start("w3")

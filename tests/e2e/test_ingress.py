@@ -24,7 +24,7 @@ from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HttpRoute, RouteTls, ServiceSpec, UpdateOrder
 from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
-from tests.e2e.test_no_lost_request import (
+from tests.e2e.steady_service import (
     IS_LONG,
     TARGET,
     UPDATED_S,

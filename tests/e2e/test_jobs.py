@@ -11,8 +11,7 @@ import pytest
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import RunState
-from tests.e2e.test_run import start
-from tests.support.local_cluster import LocalCluster, eventually, is_alive
+from tests.support.local_cluster import LocalCluster, eventually, is_alive, start_command
 
 pytestmark = pytest.mark.process
 
@@ -103,7 +102,7 @@ def test_a_drain_waits_for_a_running_job(jobs: LocalCluster, tmp_path: Path) -> 
 def test_signal_cancels_the_run(jobs: LocalCluster, stop_signal: signal.Signals) -> None:
     create = ("service", "create", "--name", "slow", "--schedule", "0 3 29 2 *")
     jobs.skep(*create, "--", "sh", "-c", "echo $$; exec sleep 600")
-    with start(jobs, "run", "slow") as process:
+    with start_command(jobs, "run", "slow") as process:
         assert process.stdout is not None
         pid = int(process.stdout.readline())
         process.send_signal(stop_signal)

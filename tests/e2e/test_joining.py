@@ -17,32 +17,14 @@ from skep.discovery.local import procs
 from skep.domain.messages.joining import JoinToken, parse_token
 from tests.support.load import Load, Report
 from tests.support.local_cluster import EXAMPLE, eventually
-from tests.support.machines import Machine, machines
+from tests.support.machines import SOON_S, Machine, join, machines, nodes
 
 pytestmark = pytest.mark.process
 
 LIFE_S = 45.0
-SOON_S = 60.0
 PER_S = 20.0
 # No other process on this machine has this argument.
 LAST_S = "98765"
-
-
-def nodes(manager: Machine) -> dict[str, str]:
-    """Return the node states by name, or {} while no manager responds."""
-    result = manager.run("node", "ls", "--format", "json")
-    return {row["name"]: row["status"] for row in json.loads(result.stdout or "[]")}
-
-
-def join(manager: Machine, machine: Machine, role: str) -> None:
-    """Join a machine to the cluster, and wait until it is ready."""
-    token = manager.skep("join-token", role, "-q").strip()
-    flags = ("--name", machine.name, "--advertise-addr", machine.address)
-    machine.skep("join", *flags, token, manager.address)
-    # The command is idempotent.
-    machine.skep("join", *flags, token, manager.address)
-    machine.start()
-    eventually(lambda: nodes(manager).get(machine.name) == "ready", SOON_S, f"{machine.name} joins")
 
 
 def check_invalid_tokens_are_rejected(manager: Machine, machine: Machine) -> None:

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_returning_nodes import suspended_agent
-from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.local_cluster import LocalCluster, eventually, suspended_agent
 
 pytestmark = pytest.mark.process
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.support.local_cluster import LocalCluster, eventually
-from tests.support.suspended import suspend
+from tests.support.local_cluster import LocalCluster, eventually, node_status, suspended_agent
 
 
 @contextmanager
@@ -29,24 +26,6 @@ def database(cluster: LocalCluster, folder: Path, *flags: str) -> Iterator[Path]
         cluster.skep("service", "rm", "db")
 
 
-@contextmanager
-def suspended_agent(cluster: LocalCluster, node: str) -> Iterator[None]:
-    """Suspend a node's agent, and enter the context once the managers have marked the node as
-    down.
-    """
-    agent = cluster.pid_of(f"{node}.agent")
-    suspend(agent)
-    try:
-        eventually(lambda: status_of(cluster, node) == "down", 60.0, f"{node} is down")
-        yield
-    finally:
-        os.kill(agent, signal.SIGCONT)
-
-
-def status_of(cluster: LocalCluster, node: str) -> str:
-    return str(next(row["status"] for row in cluster.nodes() if row["name"] == node))
-
-
 @pytest.mark.process
 def test_running_task_is_retained_when_its_node_returns(
     cluster: LocalCluster, tmp_path: Path
@@ -57,7 +36,7 @@ def test_running_task_is_retained_when_its_node_returns(
         with suspended_agent(cluster, "w1"):
             diagnosis = cluster.run("why", "db").stdout
             assert "is kept if its node reconnects" in diagnosis
-        eventually(lambda: status_of(cluster, "w1") == "ready", 60.0, "w1 is back")
+        eventually(lambda: node_status(cluster, "w1") == "ready", 60.0, "w1 is back")
         eventually(lambda: len(cluster.tasks("db")) == 1, 60.0, "the replacement is removed")
         assert cluster.running("db")[0]["id"] == before["id"]
         assert journal.read_text().split() == ["begin"]

@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_joining import SOON_S, join, nodes
 from tests.support.local_cluster import eventually, is_alive
-from tests.support.machines import Machine, machines
+from tests.support.machines import SOON_S, Machine, join, machines, nodes
 
 pytestmark = pytest.mark.process
 

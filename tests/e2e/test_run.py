@@ -7,31 +7,23 @@ import pty
 import signal
 import socket
 import subprocess
-import sys
 import termios
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from skep.client import FailedPrecondition
 from skep.domain.messages.oneoffs import OneOffSpec
-from tests.support.local_cluster import ROOT, LocalCluster, eventually, get, is_alive
+from tests.support.local_cluster import LocalCluster, eventually, get, is_alive, start_command
 
 pytestmark = pytest.mark.process
-
-
-def start(cluster: LocalCluster, *words: str, **streams: Any) -> subprocess.Popen[bytes]:
-    pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    command = [sys.executable, "-m", "skep.cli.main", *words]
-    return subprocess.Popen(command, env=cluster.environ, cwd=ROOT, **pipes | streams)
 
 
 def test_run_relays_its_streams_and_exit_code(cluster: LocalCluster) -> None:
     data = os.urandom(6 << 20)
     script = 'echo "$WORD" "$1" >&2; cat; exit 7'
     words = ("--rm", "-e", "WORD={{.Task.ID}}", "--entrypoint", "sh", "demo_web")
-    with start(cluster, "run", *words, "-c", script, "sh", "-d") as process:
+    with start_command(cluster, "run", *words, "-c", script, "sh", "-d") as process:
         out, err = process.communicate(data, timeout=60.0)
     assert (process.returncode, err.splitlines()[-1]) == (7, b"{{.Task.ID}} -d")
     assert out == data
@@ -48,7 +40,7 @@ def test_run_has_a_terminal_and_is_stopped_by_a_signal(cluster: LocalCluster) ->
         "-c",
         "echo size $(stty size </dev/tty); exec sleep 600",
     )
-    with start(cluster, "run", *words, stdin=child, stdout=child) as process:
+    with start_command(cluster, "run", *words, stdin=child, stdout=child) as process:
         os.close(child)
         with open(parent, "rb") as terminal:
             assert terminal.readline().strip() == b"size 31 97"
@@ -88,7 +80,7 @@ def test_files_are_copied_in_both_directions(cluster: LocalCluster, tmp_path: Pa
 
 def test_port_forward_follows_the_replacement_of_its_task(cluster: LocalCluster) -> None:
     port = cluster.sdk.services.get("web").service.spec.ports[0].target
-    with start(cluster, "port-forward", "demo_web.1", f":{port}") as process:
+    with start_command(cluster, "port-forward", "demo_web.1", f":{port}") as process:
         try:
             assert process.stdout is not None
             host, _, local = process.stdout.readline().split()[2].decode().partition(":")
@@ -115,7 +107,7 @@ def test_port_forward_announces_all_ports_in_one_write(
     port = cluster.sdk.services.get("web").service.spec.ports[0].target
     words = ("port-forward", "demo_web.1", f":{port}", f":{port}")
     reader, writer = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with reader, start(cluster, *words, stdout=writer) as process:
+    with reader, start_command(cluster, *words, stdout=writer) as process:
         writer.close()
         try:
             assert reader.recv(4096).count(b"\n") == 2
@@ -128,7 +120,7 @@ def test_attached_run_survives_the_loss_of_the_leader(cluster: LocalCluster) -> 
     data = os.urandom(2 << 20)
     leader = cluster.leader()
     words = ("--rm", "--entrypoint", "sh", "demo_web", "-c", "echo started; cat")
-    with start(cluster, "run", *words, bufsize=0) as process:
+    with start_command(cluster, "run", *words, bufsize=0) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"started\n"
         cluster.kill(leader)

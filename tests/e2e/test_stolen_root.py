@@ -27,9 +27,8 @@ from skep.identity.adapters.credentials import Credentials, FixedCredentials, Tl
 from skep.identity.certificates import KeyPair, Lifetime
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Channel, Stream
-from tests.e2e.test_joining import SOON_S, join, nodes
 from tests.support.local_cluster import eventually
-from tests.support.machines import Machine, machines
+from tests.support.machines import SOON_S, Machine, join, machines, nodes
 
 pytestmark = pytest.mark.process
 

@@ -6,10 +6,9 @@ import json
 import re
 from pathlib import Path
 
-from tests.e2e.test_run import start
 from tests.support.dockerd import BUSYBOX, dockerd
 from tests.support.imageshop import WITHIN_S, cluster_on
-from tests.support.local_cluster import eventually, get
+from tests.support.local_cluster import eventually, get, start_command
 
 ENDED = ("shutdown", "failed", "rejected")
 OWNER = {
@@ -54,7 +53,7 @@ def test_commands_reach_a_dependent_that_is_added_later(tmp_path: Path) -> None:
         assert cluster.skep("run", "service/shop_app", "cat", "/dev/shm/name") == "tunnel\n"
         cluster.skep("cp", "shop_app.1:/tmp/index.html", str(tmp_path / "copy"))
         assert (tmp_path / "copy").read_text() == "tunnel\n"
-        with start(cluster, "port-forward", "shop_app.1", ":8080") as forwarder:
+        with start_command(cluster, "port-forward", "shop_app.1", ":8080") as forwarder:
             assert forwarder.stdout is not None
             port = re.search(rb"127\.0\.0\.1:([0-9]+)", forwarder.stdout.readline())
             assert port is not None

@@ -30,10 +30,10 @@ from skep.worker.engine.docker.adapters import groups
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
 from skep.worker.engine.protocol import HookRun
 from tests.e2e.dockerbench import ADDRESS, NODE, Bench, assignment, eventually, on_bench
+from tests.support.agent_process import agent_process, fake_leader, until
 from tests.support.dockerd import ApiError, Dockerd, dockerd
 from tests.support.engines import KINDS
 from tests.support.local_cluster import is_alive
-from tests.unit.worker.test_main import agent_process, fake_leader, until
 
 pytestmark = pytest.mark.process
 

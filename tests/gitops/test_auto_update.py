@@ -11,7 +11,7 @@ from skep.client import sync
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.auto_update import AutoUpdateSpec
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
-from tests.gitops.test_image_checks import check, cluster, messages, push_version, registry
+from tests.gitops.registries import check, cluster, messages, push_version, registry
 from tests.support.distribution import Distribution
 from tests.support.local_cluster import LocalCluster, eventually
 

@@ -19,6 +19,7 @@ from tests.pages import text
 from tests.pages.player import Scene
 from tests.pages.reader import Reader, take_through
 from tests.pages.shell import KeyInput
+from tests.pages.tutorial_site import Site
 from tests.support.gitea import gitea
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.pebble import IS_INSTALLED, SKIP_REASON, pebble
@@ -34,12 +35,9 @@ from tests.support.testmachines import (
 )
 
 SERVERS = ("m1", "m2", "m3")
-NAME = "git.example.org"
 REPOSITORY = "https://github.com/example/infra.git"
 INSTALL = "apt-get install -y --no-install-recommends"
 USER = ("anna", "correct-horse-battery")
-# A machine may be slowed down by the other machines' containers.
-RESPONSE_TIMEOUT_S = 120.0
 LOST_S = 180.0
 BACKUP_S = 600.0
 # What a real cluster has in addition to the tutorial: a user, a node label and a built-in image.
@@ -81,31 +79,6 @@ def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
         ),
         elsewhere={"apt-get install *": SERVERS, "skep join *": SERVERS[1:]},
     )
-
-
-class Site:
-    """An HTTPS client for the deployed application."""
-
-    def __init__(self, root: Path) -> None:
-        self._root = root
-
-    def request(self, server: str, path: str, *options: str) -> str:
-        """Return the response body, or "" if the request or certificate validation fails."""
-        at = f"{NAME}:443:{ADDRESSES[server]}"
-        curl = ("curl", "-sSf", "--max-time", "10", "--cacert", str(self._root), "--resolve", at)
-        command = (*curl, *options, f"https://{NAME}{path}")
-        # Errors go to the test's report.
-        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
-
-    def wait_until_serving(self, *servers: str) -> None:
-        """Wait until all of these servers respond."""
-        for server in servers:
-            eventually(lambda: self.request(server, "/api/healthz"), RESPONSE_TIMEOUT_S, server)  # noqa: B023
-
-    def repositories(self, server: str) -> list[str]:
-        """Return the names of the public repositories."""
-        response = json.loads(self.request(server, "/api/v1/repos/search") or "{}")
-        return [repository["full_name"] for repository in response.get("data", ())]
 
 
 @pytest.fixture

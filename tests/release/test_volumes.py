@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.backups.test_moves import create_all_kinds, describe_tree
+from tests.support.file_trees import create_all_kinds, describe_tree
 from tests.support.testmachines import ADDRESSES, READY, clean, inside, machines
 
 

@@ -25,7 +25,7 @@ from tests.sim.environment.world import Scenario, SeedFailed, simulate
 # Module and function of each scenario. Modules are imported lazily, so a single seed starts
 # quickly.
 SCENARIOS = {
-    "echo": "tests.sim.test_world:echo_scenario",
+    "echo": "tests.sim.scenarios.echo:echo_scenario",
     "raft": "tests.sim.database.raft:storm",
     "raft-five": "tests.sim.database.raft_scenarios:storm_of_five",
     "raft-hard": "tests.sim.database.raft_scenarios:hard",
@@ -317,7 +317,9 @@ def main() -> int:
         return min(run_ablations(args.ablations), 1)
     if args.tables:
         failures = importlib.import_module("tests.sim.operations.table").run_table()
-        failures += importlib.import_module("tests.sim.test_replacements").run_group_table()
+        failures += importlib.import_module(
+            "tests.sim.scenarios.replacement_table"
+        ).run_group_table()
         return int(failures > 0)
     names = [args.scenario] if args.scenario else sorted(SCENARIOS)
     if args.seed is None:

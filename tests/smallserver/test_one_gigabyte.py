@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.pages import text
-from tests.pages.test_tutorial import Site
+from tests.pages.tutorial_site import Site
 from tests.support.hubimages import images
 from tests.support.local_cluster import ROOT
 from tests.support.pebble import pebble

@@ -10,6 +10,7 @@ import contextlib
 import http.client
 import os
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -25,6 +26,7 @@ from skep.listing import fields, nodes, tasks
 from skep.localcluster import cluster as local
 from tests.support import forked
 from tests.support.commands import Commands
+from tests.support.suspended import suspend
 
 T = TypeVar("T")
 
@@ -260,3 +262,27 @@ def is_alive(pid: int) -> bool:
 def kill_pid(pid: int) -> None:
     """Send SIGKILL to a process."""
     os.kill(pid, signal.SIGKILL)
+
+
+@contextmanager
+def suspended_agent(cluster: LocalCluster, node: str) -> Iterator[None]:
+    """Suspend a node's agent, and enter the context once the managers have marked the node as
+    down.
+    """
+    agent = cluster.pid_of(f"{node}.agent")
+    suspend(agent)
+    try:
+        eventually(lambda: node_status(cluster, node) == "down", 60.0, f"{node} is down")
+        yield
+    finally:
+        os.kill(agent, signal.SIGCONT)
+
+
+def node_status(cluster: LocalCluster, node: str) -> str:
+    return str(next(row["status"] for row in cluster.nodes() if row["name"] == node))
+
+
+def start_command(cluster: LocalCluster, *words: str, **streams: Any) -> subprocess.Popen[bytes]:
+    pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    command = [sys.executable, "-m", "skep.cli.main", *words]
+    return subprocess.Popen(command, env=cluster.environ, cwd=ROOT, **pipes | streams)

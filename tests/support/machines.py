@@ -6,6 +6,7 @@ There is no systemd, so this module starts and stops their daemons.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -17,6 +18,7 @@ from pathlib import Path
 from skep.discovery.local import core, home, procs
 from tests.support.commands import Commands
 from tests.support.forked import Program
+from tests.support.local_cluster import eventually
 
 MODULES = {
     "manager": "skep.manager.main",
@@ -24,6 +26,7 @@ MODULES = {
     "agent": "skep.worker.main",
 }
 STOP_S = 20.0
+SOON_S = 60.0
 
 
 class Machine(Commands):
@@ -99,3 +102,20 @@ def machines(directory: Path, count: int) -> Iterator[tuple[Machine, ...]]:
                 _kill_leftovers(directory)
             return
     raise AssertionError("no free block of loopback addresses")
+
+
+def nodes(manager: Machine) -> dict[str, str]:
+    """Return the node states by name, or {} while no manager responds."""
+    result = manager.run("node", "ls", "--format", "json")
+    return {row["name"]: row["status"] for row in json.loads(result.stdout or "[]")}
+
+
+def join(manager: Machine, machine: Machine, role: str) -> None:
+    """Join a machine to the cluster, and wait until it is ready."""
+    token = manager.skep("join-token", role, "-q").strip()
+    flags = ("--name", machine.name, "--advertise-addr", machine.address)
+    machine.skep("join", *flags, token, manager.address)
+    # The command is idempotent.
+    machine.skep("join", *flags, token, manager.address)
+    machine.start()
+    eventually(lambda: nodes(manager).get(machine.name) == "ready", SOON_S, f"{machine.name} joins")

@@ -13,12 +13,12 @@ import pytest
 
 from tests.support.images import archive_of, make_image
 from tests.support.local_cluster import eventually
+from tests.topologies.joining import check_rejected, check_succeeds, dropping, join_words
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.peers import TARGET, download, peer_service
 from tests.topologies.lab.topology import INTERNET, Topology
 from tests.topologies.lab.vxlan import interface_of
-from tests.topologies.test_preflight import check_rejected, check_succeeds, dropping, join_words
 
 PATIENT = ("--node-timeout", "2m")
 SECOND = f"{INTERNET}.99"

@@ -6,19 +6,9 @@ from tests.pages import text
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.traefik import install_traefik
 from tests.topologies.lab.topology import INTERNET, Topology
+from tests.topologies.website import HTTP_ERROR, NAME, PORT, REFUSED, SERVICE, TIMEOUT, WITHIN_S
 
-NAME = "shop.example.org"
 FLOATING_IP = f"{INTERNET}.200"
-PORT = 8100
-SERVICE = {
-    "command": ["/usr/bin/python3", "-m", "http.server", "--directory", "/usr/share", "8000"],
-    "ports": [f"{PORT}:8000"],
-    "x-http": {"host": NAME, "port": 8000},
-    "deploy": {"placement": {"constraints": ["node.role == manager"]}},
-}
-WITHIN_S = 120.0
-# Exit codes of curl.
-REFUSED, HTTP_ERROR, TIMEOUT = 7, 22, 28
 
 
 def test_dns_page(topology: Topology) -> None:

@@ -8,47 +8,16 @@ import socket
 from collections.abc import Iterator
 
 from tests.support.local_cluster import eventually
+from tests.topologies.joining import STATE, check_rejected, check_succeeds, dropping, join_words
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
 
-REFUSED = 5
 SOON_S = 90.0
-STATE = (
-    "ls -dR /etc/skep /var/lib/skep* /run/skep* /var/lib/units/* 2>/dev/null || true; "
-    "cat /etc/passwd /proc/sys/net/ipv4/ip_forward; nft list tables; ip -br link"
-)
-
-
-def check_rejected(machine: Machine, *words: str, saying: str) -> str:
-    """Check that a command is rejected without changing the machine, and return its message."""
-    before = machine.shell(STATE)
-    result = machine.run(*words)
-    assert (result.returncode, saying in result.stderr) == (REFUSED, True), result.stderr
-    assert machine.shell(STATE) == before
-    return result.stderr
-
-
-def check_succeeds(machine: Machine, *words: str) -> str:
-    """Run a command that must succeed, and return its warnings."""
-    result = machine.run(*words)
-    assert result.returncode == 0, result.stderr
-    return result.stderr
-
-
-def join_words(manager: Machine, role: str = "worker", address: str = "") -> tuple[str, ...]:
-    return ("join", manager.skep("join-token", role, "-q").strip(), address or manager.address)
 
 
 def node_names(manager: Machine) -> list[str]:
     return sorted(row["name"] for row in manager.rows("node", "ls"))
-
-
-@contextlib.contextmanager
-def dropping(machine: Machine, match: str, hook: str = "input") -> Iterator[None]:
-    machine.drop(match, hook)
-    yield
-    machine.heal()
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from tests.support.local_cluster import eventually
 from tests.support.traefik import install_traefik
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.topology import Topology
-from tests.topologies.test_dns_page import NAME, SERVICE, TIMEOUT, WITHIN_S
+from tests.topologies.website import NAME, SERVICE, TIMEOUT, WITHIN_S
 
 # The router's user must be able to write to this directory.
 HOME = "/var/lib/router"

@@ -44,10 +44,10 @@ from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.support.affinity import different, list_one_sided, list_rules, list_violations, same
-from tests.trace import test_moves
+from tests.trace.support import moves
+from tests.trace.support.moves import run_until
+from tests.trace.support.stacks import ONCE, after, request, service
 from tests.trace.support.stage import Stage
-from tests.trace.test_stack_lifecycle import request
-from tests.trace.test_stack_order import ONCE, after, service
 
 START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST, monitor_ns=0)
 STOP_FIRST = UpdatePolicy(order=UpdateOrder.STOP_FIRST, monitor_ns=0)
@@ -319,8 +319,8 @@ def test_a_drain_names_the_rule_that_keeps_a_task_from_moving(shop: Shop) -> Non
 @pytest.mark.parametrize("owners", [("db",), ("web",), ("db", "web")], ids=str)
 def test_a_volume_move_takes_the_partners_along(shop: Shop, owners: Sequence[str]) -> None:
     shop.release(app("web", same("db"), data="web" in owners), app("db", data="db" in owners))
-    test_moves.start(shop, f"{owners[0]}-data", "n3")
-    test_moves.run_until(shop)
+    moves.start(shop, f"{owners[0]}-data", "n3")
+    run_until(shop)
     shop.wait()
     assert shop.on("web") == shop.on("db") == ["n3"]
 
@@ -328,7 +328,7 @@ def test_a_volume_move_takes_the_partners_along(shop: Shop, owners: Sequence[str
 def test_a_volume_cannot_move_to_a_rival(shop: Shop) -> None:
     shop.release(app("web", different("db"), at="==n2"), app("db", data=True))
     with pytest.raises(CallError, match="'web must run on a different node than db'"):
-        test_moves.start(shop, "db-data", "n2")
+        moves.start(shop, "db-data", "n2")
 
 
 def test_rebalancing_and_autoscaling_observe_the_rules(shop: Shop) -> None:

@@ -32,9 +32,8 @@ from skep.manager.database.store.core.authors import LOCAL, delegate
 from skep.manager.operations.core.claims import on_service
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from tests.trace.support.auto_updates import BAD, MINUTE_NS, OFTEN, UpdateStage, app, digest, shop
-from tests.trace.test_deferred_writes import ANNA, ROOT
-from tests.trace.test_partial_rollback import DATA
-from tests.trace.test_stack_order import ONCE, after, exists
+from tests.trace.support.stacks import DATA, ONCE, after, exists
+from tests.trace.support.users import ANNA, ROOT
 
 RISKY = replace(OFTEN, accept_risk=True)
 MIGRATE = (Hook(command=("migrate",)),)

@@ -30,10 +30,9 @@ from skep.manager.orchestration.scheduler.core import budget, volumes
 from skep.manager.workloads.stacks.core.stack_updates import RELEASES_LIMIT
 from tests.support.effort import measured
 from tests.trace.support.events import stage
+from tests.trace.support.stacks import shop
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_deferred_writes import ANNA, app, deploy
-from tests.trace.test_partial_rollback import shop
-from tests.trace.test_spec_limits import constrain, mount, route
+from tests.trace.support.users import ANNA, app, constrain, deploy, mount, route
 
 __all__ = ["stage"]
 

@@ -14,10 +14,24 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DisruptionBudget, StackSpec
 from skep.explain.interruptions import may_interrupt
-from tests.trace import test_budget_groups as groups
-from tests.trace.support.members import members, node_of, override, run_for, serving, set_status
+from tests.trace.support.members import (
+    ALL_AT_ONCE,
+    GROUP_NAMES,
+    group_stack,
+    group_state,
+    lose,
+    members,
+    node_of,
+    override,
+    revisions,
+    run_for,
+    serving,
+    set_status,
+    start,
+    start_group,
+    state,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_budgets import ALL_AT_ONCE, lose, revisions, start, state
 
 
 def run_without(stage: Stage, *slots: int) -> None:
@@ -94,24 +108,24 @@ def test_members_that_were_cut_off_from_the_managers_do_not_stop_together() -> N
 
 
 def test_blocked_drain_does_not_complete_a_deploy_whose_new_member_is_starting() -> None:
-    stage = groups.start(StackSpec(name="shop", services=(members("1", "shop_db"),)))
+    stage = start_group(StackSpec(name="shop", services=(members("1", "shop_db"),)))
     stage.register("n4")
     stage.deploy(StackSpec(name="shop", services=(members("1", "shop_db", replicas=4),)))
     stage.set_availability("n1", Availability.DRAIN)
     run_without(stage, 4)
     assert stage.service("shop_db").budget_wait
-    assert groups.state(stage) is UpdateState.UPDATING
+    assert group_state(stage) is UpdateState.UPDATING
 
 
 def test_forced_update_of_the_leader_does_not_wait_for_a_blocked_service() -> None:
-    stage = groups.start(groups.stack("1"))
+    stage = start_group(group_stack("1"))
     set_status(stage, serving(stage, "shop_a")["shop_a.1"], is_leader=True)
     lose(stage, "shop_c.1")
-    stage.deploy(groups.stack("2"))
+    stage.deploy(group_stack("2"))
     run_for(stage, 3)
     assert override(stage, OverrideScope.SERVICE, "shop_a")
     run_for(stage, 3)
-    tasks = serving(stage, *groups.NAMES)
+    tasks = serving(stage, *GROUP_NAMES)
     assert {name: task.revision for name, task in tasks.items()} == {"shop_a.1": 2, "shop_b.1": 1}
 
 
@@ -129,7 +143,7 @@ def test_new_slot_of_a_numbered_service_leaves_a_restarting_member_its_node() ->
 def test_update_within_a_budget_is_not_reported_as_downtime(
     limit: int, is_interrupted: bool
 ) -> None:
-    stage = groups.start(StackSpec(name="shop", services=(members("1", "shop_db"),)))
+    stage = start_group(StackSpec(name="shop", services=(members("1", "shop_db"),)))
     budget = DisruptionBudget(max_unavailable=limit)
     new = members("2", "shop_db", update=ALL_AT_ONCE, disruption_budget=budget)
     (planned,) = stage.plan(StackSpec(name="shop", services=(new,))).services

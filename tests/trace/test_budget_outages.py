@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 from skep.domain.base import NodeId
@@ -15,16 +13,22 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import FailureAction, StackSpec, UpdatePolicy
 from skep.manager.orchestration.dispatcher.core.datapaths import record_faults
-from tests.trace import test_budget_groups as groups
-from tests.trace.support.members import members, node_of, override, run_for, serving, set_status
+from tests.trace.support.members import (
+    DISRUPTIONS,
+    lose,
+    members,
+    node_of,
+    override,
+    revisions,
+    run_for,
+    serving,
+    set_status,
+    start,
+    start_group,
+    state,
+    stop_order,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_budgets import lose, revisions, start, state, stop_order
-
-DISRUPTIONS: dict[str, Callable[[Stage, Task], object]] = {
-    "update": lambda stage, _: stage.update(members("2")),
-    "restart": lambda stage, task: stage.restart_task(task.id),
-    "drain": lambda stage, task: stage.set_availability(str(task.node_id), Availability.DRAIN),
-}
 
 
 def set_faults(stage: Stage, slot: str, *faults: PathFault) -> None:
@@ -116,7 +120,7 @@ def test_unready_members_are_replaced_one_at_a_time() -> None:
 
 
 def test_fix_that_needs_a_quorum_names_force() -> None:
-    stage = groups.start(StackSpec(name="shop", services=(members("1", "shop_db"),)))
+    stage = start_group(StackSpec(name="shop", services=(members("1", "shop_db"),)))
     old = make_unready(stage, "shop_db")
     stage.deploy(StackSpec(name="shop", services=(members("2", "shop_db"),)))
     run_unready(stage, 20)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 import pytest
@@ -26,40 +25,21 @@ from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.manager.workloads.nodes.core.nodes import remove_node
 from skep.manager.workloads.resources.core.status import service_view
-from tests.trace.support.members import members, node_of, override, run_for, serving, set_status
+from tests.trace.support.members import (
+    ALL_AT_ONCE,
+    lose,
+    members,
+    node_of,
+    override,
+    revisions,
+    run_for,
+    serving,
+    set_status,
+    start,
+    state,
+    stop_order,
+)
 from tests.trace.support.stage import Stage, spec
-
-ALL_AT_ONCE = UpdatePolicy(parallelism=0, monitor_ns=0)
-
-
-def start(service: ServiceSpec, nodes: int = 3) -> Stage:
-    stage = Stage()
-    for number in range(1, nodes + 1):
-        stage.register(f"n{number}")
-    stage.create(service)
-    run_for(stage, 1)
-    stage.events()
-    return stage
-
-
-def state(stage: Stage) -> UpdateState | None:
-    update = stage.service("db").update
-    return None if update is None else update.state
-
-
-def revisions(stage: Stage) -> list[int]:
-    return [task.revision for task in serving(stage).values()]
-
-
-def lose(stage: Stage, slot: str) -> str:
-    node = node_of(stage, slot)
-    stage.kill_node(node)
-    stage.run()
-    return node
-
-
-def stop_order(stage: Stage) -> list[str]:
-    return re.findall(r"(db\.\d)a to stop", stage.events())
 
 
 def test_budget_limits_the_parallelism() -> None:

@@ -4,99 +4,41 @@ from __future__ import annotations
 
 import contextlib
 from random import Random
-from typing import Any
 
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest
-from skep.domain.messages.endpoints import ServiceEndpoints, is_serving
+from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.canary import CanaryPhase
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
-from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, NoEvidenceAction, UpdateStrategy
-from skep.domain.spec.order import Condition
-from skep.domain.spec.service import HttpRoute, Placement, Port, Resources, ServiceSpec, StackSpec
+from skep.domain.spec.service import HttpRoute, Placement, Port, Resources, StackSpec
 from skep.errors import CallError, Rejected
-from skep.manager.api.control.core.canary import abort_service, promote_service
-from skep.manager.orchestration.endpoints.core.projection import project_service
 from skep.manager.orchestration.services import canary
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.workloads.resources.core.quotas import count_of
+from tests.trace.support.canaries import (
+    BLUE_GREEN,
+    MANUAL,
+    abort,
+    both_strategies,
+    cluster,
+    exposed,
+    healthy,
+    project,
+    promote,
+    releasing,
+    running,
+    shop,
+    wait,
+    web,
+)
+from tests.trace.support.events import status_of
+from tests.trace.support.stacks import db
 from tests.trace.support.stage import Stage
-from tests.trace.test_holds import ORDER, finish, hold
-from tests.trace.test_partial_rollback import db
-from tests.trace.test_stack_order import after, service
-
-MANUAL = CanaryPolicy(strategy=UpdateStrategy.CANARY, share=25)
-BLUE_GREEN = CanaryPolicy(strategy=UpdateStrategy.BLUE_GREEN)
-both_strategies = pytest.mark.parametrize("policy", [MANUAL, BLUE_GREEN], ids=["canary", "blue"])
-
-
-def web(release: int, policy: CanaryPolicy = MANUAL, **changes: Any) -> ServiceSpec:
-    defaults = {"replicas": 4, "routes": (HttpRoute(host="shop.example.org"),)}
-    return service("web", release, canary=policy, **defaults | changes)
-
-
-def cluster() -> Stage:
-    stage = Stage()
-    for name in ("w1", "w2", "w3"):
-        stage.register(name)
-    return stage
-
-
-def releasing(policy: CanaryPolicy = MANUAL, **changes: Any) -> Stage:
-    """Return a cluster in which revision 2 runs alongside revision 1."""
-    stage = cluster()
-    stage.create(web(1, policy, **changes))
-    stage.run()
-    stage.update(web(2, policy, **changes))
-    stage.run()
-    return stage
-
-
-def wait(stage: Stage, seconds: float = 60) -> None:
-    for _ in range(6):
-        stage.run()
-        stage.advance(seconds / 6)
-    stage.run()
-
-
-def promote(stage: Stage, revision: int | None = None) -> None:
-    request = PromoteServiceRequest(request_id="r", ref="web", revision=revision)
-    stage.store.commit(lambda tx: promote_service(tx, request))
-
-
-def abort(stage: Stage) -> None:
-    stage.store.commit(lambda tx: abort_service(tx, AbortServiceRequest(request_id="r", ref="web")))
-
-
-def status(stage: Stage) -> UpdateStatus:
-    update = stage.service().update
-    assert update is not None
-    return update
-
-
-def healthy(stage: Stage, revision: int) -> list[Task]:
-    return [task for task in stage.tasks() if task.revision == revision and is_serving(task)]
-
-
-def running(stage: Stage) -> list[int]:
-    return sorted(task.revision for task in stage.tasks() if is_serving(task))
-
-
-def project(stage: Stage) -> ServiceEndpoints:
-    projected = project_service(stage.service(), stage.tasks(), ())
-    assert projected is not None
-    return projected
-
-
-def exposed(stage: Stage) -> list[int]:
-    """Return the revisions of the tasks that the service's name and ports lead to."""
-    ids = {endpoint.task_id for endpoint in project(stage).reachable}
-    return sorted(task.revision for task in stage.tasks() if task.id in ids)
+from tests.trace.support.storage import ORDER, finish, hold
 
 
 def buckets(stage: Stage) -> set[int]:
@@ -118,7 +60,7 @@ def test_canary_waits_for_promotion_and_then_only_gains_clients() -> None:
         assert len(exposed(stage)) >= 4
         before = buckets(stage)
     wait(stage)
-    assert (status(stage).state, running(stage)) == (UpdateState.COMPLETED, [2, 2, 2, 2])
+    assert (status_of(stage).state, running(stage)) == (UpdateState.COMPLETED, [2, 2, 2, 2])
     assert first in healthy(stage, 2)
 
 
@@ -131,7 +73,7 @@ def test_blue_green_switches_at_once_and_keeps_the_old_tasks_for_a_while() -> No
     wait(stage, 25)
     assert len(healthy(stage, 1)) == 4
     wait(stage, 10)
-    assert (status(stage).state, running(stage)) == (UpdateState.COMPLETED, [2, 2, 2, 2])
+    assert (status_of(stage).state, running(stage)) == (UpdateState.COMPLETED, [2, 2, 2, 2])
 
 
 def test_blue_green_gets_no_traffic_even_if_no_stable_task_is_left() -> None:
@@ -167,7 +109,7 @@ def test_crash_rolls_back_and_the_same_revision_can_be_tried_again() -> None:
     assert buckets(stage) == set()
     stage.run()
     assert stage.service().is_rolled_back
-    assert "of the new revision failed: exit 3" in status(stage).reason
+    assert "of the new revision failed: exit 3" in status_of(stage).reason
     wait(stage)
     stage.update(web(2))
     stage.run()
@@ -203,7 +145,7 @@ def test_tasks_are_replaced_by_their_own_revision(
         abort(stage)
     wait(stage)
     assert running(stage) == [2 if is_promoted else 1] * 4
-    assert not status(stage).state.is_active
+    assert not status_of(stage).state.is_active
 
 
 def test_scaling_applies_to_both_revisions_and_survives_an_abort() -> None:
@@ -269,14 +211,14 @@ def test_restart_of_the_stable_spec_needs_no_promotion() -> None:
     stage = releasing()
     stage.update(web(1, force_update=1))
     wait(stage)
-    assert (status(stage).state, running(stage)) == (UpdateState.COMPLETED, [3, 3, 3, 3])
+    assert (status_of(stage).state, running(stage)) == (UpdateState.COMPLETED, [3, 3, 3, 3])
 
 
 def test_canary_without_capacity_is_rolled_back_and_evicts_nothing() -> None:
     stage = releasing(replicas=3, reservations=Resources(cpu_nano=6 * SECOND_NS))
     stable = healthy(stage, 1)
     wait(stage, 400)
-    assert "did not become healthy within 300 s (no suitable node" in status(stage).reason
+    assert "did not become healthy within 300 s (no suitable node" in status_of(stage).reason
     assert (healthy(stage, 1), len(stable)) == (stable, 3)
 
 
@@ -286,7 +228,7 @@ def test_automatic_blue_green_with_one_replica_per_node() -> None:
     )
     stage = releasing(policy, replicas=3, placement=Placement(max_replicas_per_node=1))
     wait(stage)
-    result = status(stage).canary
+    result = status_of(stage).canary
     assert result is not None
     assert (result.phase, running(stage)) == (CanaryPhase.PROMOTED, [2, 2, 2])
     assert "only health was judged" in result.verdict
@@ -296,12 +238,6 @@ def test_port_change_that_would_cut_off_the_stable_tasks_is_rejected() -> None:
     stage = releasing()
     with pytest.raises(Rejected, match="changes the target port from 80 to 81"):
         stage.update(web(3, routes=(HttpRoute(host="shop.example.org", port=81),)))
-
-
-def shop(release: int) -> StackSpec:
-    services = (service("api", release), web(release), service("front", release))
-    order = (after("front", "web", Condition.STARTED), after("web", "api", Condition.HEALTHY))
-    return StackSpec(name="shop", services=services, dependencies=order)
 
 
 @pytest.mark.parametrize("is_promoted", [True, False])
@@ -401,7 +337,7 @@ def test_random_operations_never_expose_an_unpromoted_revision(seed: int) -> Non
         assert set(map(command_of, exposed(stage))) <= promoted, stage.events()
     stage.register("w2")
     wait(stage)
-    if status(stage).state.is_paused:
+    if status_of(stage).state.is_paused:
         stage.update(stage.service().spec)
         wait(stage)
     stage.update(web(10, policy))

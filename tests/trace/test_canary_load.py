@@ -9,8 +9,8 @@ from skep.domain.canary_tasks import count_canary_tasks, count_stable_tasks
 from skep.domain.spec.canary import CanaryPolicy, CanaryStep, UpdateStrategy
 from skep.manager.orchestration.services import canary
 from skep.manager.workloads.resources.core.quotas import count_of
+from tests.trace.support.canaries import abort, exposed, healthy, releasing, web
 from tests.trace.support.stage import Stage
-from tests.trace.test_canary import abort, exposed, healthy, releasing, web
 
 
 def automatic(*shares: int) -> CanaryPolicy:

@@ -18,8 +18,7 @@ from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary as transitions
 from skep.manager.server.adapters.metrics import canary_metrics, service_task_metrics
-from tests.trace.support.stage import Stage, spec
-from tests.trace.test_canary import (
+from tests.trace.support.canaries import (
     BLUE_GREEN,
     abort,
     both_strategies,
@@ -30,10 +29,11 @@ from tests.trace.test_canary import (
     releasing,
     running,
     shop,
-    status,
     wait,
     web,
 )
+from tests.trace.support.events import status_of
+from tests.trace.support.stage import Stage, spec
 
 
 def container(release: int, replicas: int = 1, **changes: object) -> ServiceSpec:
@@ -83,7 +83,7 @@ def test_volume_that_only_the_new_image_declares_aborts_the_release() -> None:
     stage.settle()
     report_volume(stage, stage.task("web.1"), 2)
     wait(stage)
-    assert "/data of a single replica is single-writer storage" in status(stage).reason
+    assert "/data of a single replica is single-writer storage" in status_of(stage).reason
     assert (healthy(stage, 1), stage.store.tables.count(Volume)) == (stable, 0)
 
 

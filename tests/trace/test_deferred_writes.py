@@ -10,15 +10,14 @@ from typing import Any
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.control import DeployStackRequest, StackServicesRequest
+from skep.domain.messages.control import StackServicesRequest
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
-from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
+from skep.domain.rows.users import Quota, User
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
-    DOCKER,
     Port,
     ServiceMode,
     ServiceSpec,
@@ -28,63 +27,25 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.api.control.core import stacks
 from skep.manager.api.control.core.lifecycle import take_down_stack
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
-from skep.manager.workloads.authorization.core import permissions, writes
-from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
-from skep.manager.workloads.stacks.core import stack_updates
 from tests.trace.support.events import stage
+from tests.trace.support.stacks import CRASHING, after, exists, run, shop, stack_update
 from tests.trace.support.stage import Stage, run_sync
-from tests.trace.test_partial_rollback import CRASHING, run, shop
-from tests.trace.test_stack_order import after, exists, service, update
+from tests.trace.support.users import ANNA, FAILED_S, ROOT, app, audited, deploy
 
 __all__ = ["stage"]
 
-ANNA = User(id="anna", role=UserRole.DEPLOYER, stacks=("shop*",))
-ROOT = User(id="root", role=UserRole.ADMIN)
-# A new service may keep crashing until its deadline for becoming healthy.
-FAILED_S = 400
 PORTS = (Port(target=80, published=8080),)
 HOST = Mount(kind=MountKind.BIND, source="/srv/canary", target="/host", is_read_only=True)
-
-
-def app(name: str, version: int = 1, **changes: Any) -> ServiceSpec:
-    return service(name, version, **{"engine": DOCKER, "image": "app", **changes})
-
-
-def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
-    """Deploy a stack the same way as `Control`."""
-
-    def write(tx: Transaction) -> None:
-        if tx.get(User, user.id) is None:
-            tx.create(user)
-        step = Transaction(tx, tx.now_ns)
-        limited = permissions.limited_user(tx, act_for(step, f"{user.role.value} {user.id}"))
-        message = DeployStackRequest(request_id="r", spec=spec, **options)
-        stack = stacks.deploy_stack(step, message, stage.env.ids.new_id).stack
-        writes.check_writes(step, limited, quotas.count_usage(tx, user))
-        quotas.set_owner(step, "" if limited is None else user.id)
-        if stack_updates.is_ordered(step, message):
-            stack_updates.hold_back(step, step.get(type(stack), stack.id) or stack)
-        tx.merge(step)
-
-    stage.store.commit(write)
 
 
 def take_down(stage: Stage) -> None:
     request = StackServicesRequest(request_id="r", ref="shop")
     stage.store.commit(lambda tx: take_down_stack(tx, request))
-
-
-def audited(stage: Stage) -> list[tuple[str, str, bool]]:
-    entries = stage.store.tables.all(AuditEntry)
-    return [
-        (row.caller, row.call.removeprefix("deferred/"), bool(row.denial_reason)) for row in entries
-    ]
 
 
 def gated(**changes: Any) -> StackSpec:
@@ -120,7 +81,7 @@ def test_dependent_is_released_as_author_and_audited(stage: Stage, user: User) -
     deploy(stage, user, gated(mounts=(HOST,) if user is ROOT else ()))
     assert not exists(stage, "web")
     run(stage)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
     assert audited(stage) == [(f"{user.role.value} {user.id}", "ContinueDeploy", False)]
 
 
@@ -139,8 +100,8 @@ def test_rejected_step_pauses_release(
     deploy(stage, user, gated())
     stage.store.commit(lambda tx: tx.update(change) if change else tx.remove(User, user.id))
     run(stage)
-    assert (update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
-    assert reason in update(stage).message
+    assert (stack_update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
+    assert reason in stack_update(stage).message
     assert audited(stage) == [(f"{user.role.value} {user.id}", "ContinueDeploy", True)]
 
 
@@ -148,10 +109,10 @@ def test_update_without_author_gets_deployer_permissions(stage: Stage) -> None:
     deploy(stage, ROOT, gated(mounts=(HOST,)))
     stack = stage.stack()
     stage.store.commit(
-        lambda tx: tx.update(replace(stack, update=replace(update(stage), author="")))
+        lambda tx: tx.update(replace(stack, update=replace(stack_update(stage), author="")))
     )
     run(stage)
-    assert (update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
+    assert (stack_update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
 
 
 def _replace_with_bad_release(stage: Stage, user: User) -> None:
@@ -168,7 +129,7 @@ def test_rollback_restores_previous_spec_after_author_is_removed(stage: Stage) -
     assert not exists(stage, "old")
     stage.store.commit(lambda tx: tx.remove(User, ANNA.id))
     run(stage, FAILED_S)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert stage.store.tables.named(Service, "old").spec.task.run.mounts == (HOST,)
     assert set(audited(stage)) == {
         ("deployer anna", action, False) for action in ("ContinueDeploy", "AutomaticRollback")
@@ -184,8 +145,8 @@ def test_rollback_denies_privileges_to_spec_that_never_ran(stage: Stage, user: U
     plant(stage, app("old", mounts=(HOST,), ports=PORTS))
     _replace_with_bad_release(stage, user)
     run(stage, FAILED_S)
-    assert (update(stage).state, exists(stage, "old")) == (UpdateState.ROLLBACK_PAUSED, False)
-    assert "only admins" in update(stage).message
+    assert (stack_update(stage).state, exists(stage, "old")) == (UpdateState.ROLLBACK_PAUSED, False)
+    assert "only admins" in stack_update(stage).message
 
 
 def test_admin_rollback_denies_privileges_to_unchecked_job(stage: Stage) -> None:
@@ -261,7 +222,10 @@ def test_rollback_restores_service_whose_stack_revision_was_pruned(
         run(stage)
     _replace_with_bad_release(stage, ROOT)
     run(stage, FAILED_S)
-    assert (update(stage).state, exists(stage, "old")) == (UpdateState.ROLLBACK_COMPLETED, True)
+    assert (stack_update(stage).state, exists(stage, "old")) == (
+        UpdateState.ROLLBACK_COMPLETED,
+        True,
+    )
 
 
 def _create_in_bank(stage: Stage, name: str) -> ServiceSpec:

@@ -21,12 +21,22 @@ from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DOCKER, FailureAction, Port, ServiceSpec, UpdatePolicy
 from skep.errors import CallError
 from skep.manager.api.control.core.canary import abort_service, promote_service
+from tests.trace.support.canaries import MANUAL
+from tests.trace.support.stacks import (
+    CRASHING,
+    DATA,
+    UNPULLABLE,
+    after,
+    db,
+    history,
+    run,
+    service,
+    shop,
+    stack_update,
+    workers,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_canary import MANUAL
-from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, db, run, shop, workers
-from tests.trace.test_stack_order import after, service, update
-from tests.trace.test_storage_handover import BIND
-from tests.trace.test_undo import history
+from tests.trace.support.storage import BIND
 
 NODES = ("n1", "n2")
 DB, WEB = ("db", "db2", "db3"), ("web", "web2")
@@ -87,7 +97,9 @@ class Sequencer:
         self._web.pop("canary", None)
         self._deploy({role: self._make(role, 2) for role in (DB, WEB)})
         self.wait(2)
-        assert update(self.stage).state is UpdateState.COMPLETED, update(self.stage).message
+        assert stack_update(self.stage).state is UpdateState.COMPLETED, stack_update(
+            self.stage
+        ).message
         for role, spec in self._specs.items():
             assert {task.service_name for task in self._list_running(role)} == {spec.name}
 
@@ -190,7 +202,7 @@ class Sequencer:
             self._data_node = self._data_node or task.node_id
             assert task.node_id == self._data_node, f"{task.name} runs without its data"
         assert self._list_running(WEB) or self._was_removed, "nothing serves the port"
-        if update(self.stage).state in _FINISHED:
+        if stack_update(self.stage).state in _FINISHED:
             rows = self.stage.store.tables.all(Service)
             left = {row.name for row in rows if not row.is_removing} - names
             assert not left, f"left behind: {left}"

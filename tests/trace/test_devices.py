@@ -30,9 +30,8 @@ from skep.explain.slots import diagnose_slot
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
 from tests.support.cdi import amd, gpus, intel, inventory_of, nvidia
-from tests.trace.support.events import running, status_of
+from tests.trace.support.events import run_for, running, status_of
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_rollout_places import run_for
 
 HOOK = DeviceInventory(has_gpu_hook=True)
 

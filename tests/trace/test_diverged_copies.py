@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from unittest import mock
 
 import pytest
 
@@ -22,22 +21,18 @@ from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
 from skep.manager.controllers.notifications.core.copies import observe_copies
 from skep.manager.controllers.sleep.core import steps as sleep_steps
 from skep.manager.controllers.sleep.core.reports import Reports
-from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
-from skep.manager.workloads.resources.core.restarts import check_restarts
 from skep.manager.workloads.resources.core.volumes import renew_volume
-from tests.trace import test_moves, test_reboots
-from tests.trace.support.copies import copy, report
+from tests.trace.support import moves, reboots
+from tests.trace.support.copies import DIVERGED, copy, report
 from tests.trace.support.events import stage
 from tests.trace.support.members import serving
+from tests.trace.support.stacks import db, deploy, request, run, service, shop
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import db, deploy, run, shop
-from tests.trace.test_stack_lifecycle import request
-from tests.trace.test_stack_order import service
+from tests.trace.support.users import as_request
 
 __all__ = ["stage"]
 
-DIVERGED = copy(directory="/new/data", live_directory="/old/data")
 BOTH = "db.1 must keep running: .* is in /old/data, .* stale copy in /new/data"
 DB_AFTER_WEB = (Dependency(service="db", on="web"),)
 STOPS: dict[str, Callable[[Stage], object]] = {
@@ -65,22 +60,6 @@ def diverge(stage: Stage) -> str:
     report(stage, copy())
     report(stage, DIVERGED)
     return serving(stage)["db.1"].id
-
-
-def as_request(stage: Stage, action: Callable[[Stage], object]) -> None:
-    """Take an action with the check that the API applies to every write."""
-    commit = stage.store.commit
-
-    def checked(write: Callable[[Transaction], object]) -> object:
-        def write_and_check(tx: Transaction) -> object:
-            result = write(tx)
-            check_restarts(tx)
-            return result
-
-        return commit(write_and_check)
-
-    with mock.patch.object(stage.store, "commit", checked):
-        action(stage)
 
 
 @pytest.mark.parametrize("name", STOPS)
@@ -146,14 +125,14 @@ def test_the_new_directory_is_accepted_only_after_the_task_has_exited(stage: Sta
 def test_a_move_is_rejected(stage: Stage) -> None:
     diverge(stage)
     with pytest.raises(CallError, match=r"cannot move data: .* is in /old/data"):
-        test_moves.start(stage)
+        moves.start(stage)
 
 
 def test_a_reboot_is_rejected(stage: Stage) -> None:
     diverge(stage)
-    test_reboots.boot(stage, "n1")
+    reboots.boot(stage, "n1")
     with pytest.raises(CallError, match=BOTH):
-        test_reboots.start(stage, "n1", accept=True)
+        reboots.start(stage, "n1", accept=True)
 
 
 @pytest.mark.parametrize(

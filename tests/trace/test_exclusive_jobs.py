@@ -5,22 +5,13 @@ replaced.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import Availability, Node
-from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.jobs import Run
-from skep.domain.spec.service import (
-    Resources,
-    RestartCondition,
-    RestartPolicy,
-    ServiceMode,
-    ServiceSpec,
-)
+from skep.domain.spec.service import Resources, RestartCondition, RestartPolicy, ServiceMode
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.explain.jobs import diagnose, progress_text
@@ -29,7 +20,8 @@ from skep.explain.state import status_line
 from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage, spec
+from tests.trace.support.jobs import finish, migration, running_slots, runs, start, states
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
 
@@ -37,47 +29,6 @@ ONCE = RestartPolicy(condition=RestartCondition.NONE)
 TOO_MUCH = Resources(memory_bytes=1 << 50)
 # 10 s without a leader, a 10 s grace period, and the managers' margin.
 FENCED_S = 25.1
-
-
-def migration(version: int, **changes: Any) -> ServiceSpec:
-    changes = {
-        "mode": ServiceMode.REPLICATED_JOB,
-        "stop_after_disconnect_ns": 10 * SECOND_NS,
-        **changes,
-    }
-    return spec("web", command=("migrate", str(version)), **changes)
-
-
-def runs(stage: Stage) -> tuple[Run, ...]:
-    status = stage.service().job
-    assert status is not None
-    return status.runs
-
-
-def states(stage: Stage) -> list[tuple[int, str]]:
-    """Return the revision and state of each run."""
-    return [(run.revision, run.status) for run in runs(stage)]
-
-
-def running_slots(stage: Stage) -> list[tuple[int, int]]:
-    """Return the run and slot of each task that is running according to its worker."""
-    placed = (task for task in stage.tasks() if task.node_id in stage.workers)
-    running = (task for task in placed if stage.status(task).state is TaskState.RUNNING)
-    return sorted(task.run_slot for task in running)
-
-
-def finish(stage: Stage, state: TaskState = TaskState.COMPLETE, slot: int | None = None) -> None:
-    """Finish all running tasks, or only those in one slot."""
-    for task in stage.tasks():
-        if task.status.state is TaskState.RUNNING and slot in (None, task.slot):
-            stage.report(task, state, "" if state is TaskState.COMPLETE else "exit 1")
-    stage.run()
-
-
-def start(stage: Stage, spec: ServiceSpec) -> Task:
-    stage.create(spec)
-    stage.run()
-    return stage.tasks()[0]
 
 
 def fence(stage: Stage, node: str) -> None:

@@ -10,8 +10,8 @@ from skep.domain.spec.jobs import Overlap, Schedule
 from skep.domain.spec.service import RestartPolicy
 from skep.errors import Rejected
 from tests.trace.support.events import stage
+from tests.trace.support.jobs import finish, migration, running_slots, start, states
 from tests.trace.support.stage import Stage
-from tests.trace.test_exclusive_jobs import finish, migration, running_slots, start, states
 
 __all__ = ["stage"]
 

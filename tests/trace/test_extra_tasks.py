@@ -15,13 +15,12 @@ from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, 
 from skep.manager.api.control.core.task_lists import list_tasks
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.find import find
-from tests.trace import test_moves as moves
-from tests.trace import test_rebalance as rebalancing
+from tests.trace.support import moves, rebalancing
 from tests.trace.support.members import serving
+from tests.trace.support.moves import advance_moves, run_until
+from tests.trace.support.rebalancing import stage
+from tests.trace.support.stacks import START_FIRST, db, deploy, request, run, version_of
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import START_FIRST, db, deploy, run, version_of
-from tests.trace.test_rebalance import stage
-from tests.trace.test_stack_lifecycle import request
 
 __all__ = ["stage"]
 
@@ -34,7 +33,7 @@ class Scenario:
         self.changes: dict[str, Any] = {
             "mounts": (),
             "replicas": 2,
-            "update": rebalancing.START_FIRST,
+            "update": START_FIRST,
         }
         if phase is not None:
             self.changes = {"replicas": 1}
@@ -48,7 +47,7 @@ class Scenario:
             self.slot = self.extra_task().name
         else:
             moves.start(stage)
-            moves.run_until(stage, phase)
+            run_until(stage, phase)
             stage.settle()
             self.slot = "db.1"
 
@@ -59,7 +58,7 @@ class Scenario:
     def finish(self) -> dict[str, Task]:
         """Let the operation end, and return the tasks that serve afterward."""
         for _ in range(40):
-            moves.advance_moves(self.stage)
+            advance_moves(self.stage)
             run(self.stage, 2)
         assert all(move.is_finished for move in self.stage.store.tables.all(Operation))
         assert not any(task.is_extra for task in self.stage.tasks("db"))

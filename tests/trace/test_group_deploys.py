@@ -34,11 +34,10 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
+from tests.trace.support.group_stacks import ADMIN, app, counts, deploy, member, vpn
+from tests.trace.support.stacks import CRASHING, DATA, run, shop, stack_update, version_of
 from tests.trace.support.stage import Stage
-from tests.trace.test_deferred_writes import ANNA, FAILED_S
-from tests.trace.test_group_rules import ADMIN, app, call, counts, deploy, member, operate, vpn
-from tests.trace.test_partial_rollback import CRASHING, DATA, run, shop, version_of
-from tests.trace.test_stack_order import update
+from tests.trace.support.users import ANNA, FAILED_S, call, operate
 
 STOP_FIRST = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
 HTTP = (Port(target=80, published=80),)
@@ -66,9 +65,9 @@ def release(stage: Stage, spec: StackSpec, state: UpdateState = UpdateState.COMP
     deploy(stage, spec, prune=True)
     for _ in range(FAILED_S // 10):
         run(stage, 10)
-        if not update(stage).state.is_active:
+        if not stack_update(stage).state.is_active:
             break
-    assert update(stage).state is state, update(stage).message
+    assert stack_update(stage).state is state, stack_update(stage).message
 
 
 def serving(stage: Stage) -> dict[str, int]:
@@ -166,7 +165,7 @@ def test_owner_first_updates_the_slot_in_which_a_joining_service_is_down(
 ) -> None:
     start_join(stage, order, f"shop_app.{slot}", disruption_budget=budget)
     run(stage, 60)
-    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
     assert serving(stage) == {"vpn": 2, "app": 2}
 
 
@@ -180,7 +179,7 @@ def test_join_continues_if_a_task_fails_in_a_slot_that_the_owner_has_not_reached
     old = next(task for task in stage.tasks("shop_app") if (task.slot, task.revision) == (2, 1))
     stage.report(old, TaskState.FAILED, "exit 1")
     run(stage, 60)
-    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
 
 
 @pytest.mark.parametrize("order", UpdateOrder)
@@ -203,7 +202,7 @@ def test_failure_during_a_join_costs_at_most_one_restart_of_the_last_task(
     # In one step, the old task exits. In the next, the new task starts.
     assert steps_down == (2 if order is UpdateOrder.STOP_FIRST else 0)
     run(stage, 60)
-    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
 
 
 def test_owner_is_updated_while_a_dependent_with_data_waits_to_leave(stage: Stage) -> None:
@@ -240,7 +239,10 @@ def test_chain_is_reordered_without_waiting_for_a_deadline(stage: Stage, names: 
     release(stage, chain("abc", replicas=2))
     deploy(stage, chain(names, 2, replicas=2), prune=True)
     run(stage, 60)
-    assert (update(stage).state, serving(stage)) == (UpdateState.COMPLETED, dict.fromkeys(names, 2))
+    assert (stack_update(stage).state, serving(stage)) == (
+        UpdateState.COMPLETED,
+        dict.fromkeys(names, 2),
+    )
 
 
 def test_reversal_of_a_chain_is_rolled_back(stage: Stage) -> None:
@@ -276,7 +278,7 @@ def test_slot_that_a_new_owner_lacks_runs_until_it_is_replaced(stage: Stage) -> 
     for stalled, slots in ((("shop_vpn",), [2]), ((), [1])):
         run(stage, 20, stalled)
         assert [task.slot for task in stage.tasks("shop_app") if task.is_available] == slots
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_new_member_skips_an_owner_s_task_from_before_a_reversal(stage: Stage) -> None:
@@ -316,7 +318,7 @@ def test_server_that_changes_owners_starts_first_and_is_drained(stage: Stage, ow
         backed = {id_ for task in servers for id_ in task.owner_task_ids}
         assert {task.id for task in stage.tasks("shop_gw") if task.is_available} <= backed
     run(stage)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_deadline_of_a_joining_service_starts_after_its_old_task_has_stopped(stage: Stage) -> None:
@@ -328,7 +330,7 @@ def test_deadline_of_a_joining_service_starts_after_its_old_task_has_stopped(sta
         stage.settle()
     run(stage, 10, stalled=("shop_app",))
     run(stage)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_group_moves_although_one_dependent_depends_on_another(stage: Stage) -> None:
@@ -386,7 +388,7 @@ def test_renamed_dependent_frees_its_ports_and_is_restored_by_a_rollback(stage: 
     stage.settle()
     assert not any(task.is_wanted for task in stage.tasks("shop_app"))
     run(stage, 2 * FAILED_S)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert serving(stage) == {"vpn": 1, "app": 1}
 
 

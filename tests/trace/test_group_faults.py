@@ -23,15 +23,24 @@ from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
 from skep.manager.orchestration.endpoints.core.projection import _with_incomplete_instances
 from skep.manager.orchestration.services.stopped import as_stopped
 from skep.manager.workloads.resources.core.status import service_view
-from tests.trace.support.copies import copy, report
-from tests.trace.support.events import stage
+from tests.trace.support.copies import DIVERGED, copy, report
+from tests.trace.support.events import stage, status_of
+from tests.trace.support.groups import (
+    GIB,
+    NEVER,
+    STOP_FIRST,
+    app,
+    assert_paired,
+    live,
+    update,
+    versions,
+    vpn,
+    watch,
+)
 from tests.trace.support.members import set_status
+from tests.trace.support.stacks import DATA, deploy, request, run, shop, version_of, workers
 from tests.trace.support.stage import Stage
-from tests.trace.test_diverged_copies import DIVERGED, as_request
-from tests.trace.test_group_lifecycle import GIB, NEVER, app, assert_paired, live, versions, vpn
-from tests.trace.test_group_updates import STOP_FIRST, status_of, update, watch
-from tests.trace.test_partial_rollback import DATA, deploy, run, shop, version_of, workers
-from tests.trace.test_stack_lifecycle import request
+from tests.trace.support.users import as_request
 
 __all__ = ["stage"]
 

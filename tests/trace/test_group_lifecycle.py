@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from skep.domain.base import replace
@@ -13,55 +11,18 @@ from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.container import ContainerSpec
-from skep.domain.spec.service import (
-    DOCKER,
-    Placement,
-    Resources,
-    RestartCondition,
-    RestartPolicy,
-    ServiceMode,
-    ServiceSpec,
-)
+from skep.domain.spec.service import Placement, Resources, ServiceMode
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.status import service_view
-from tests.trace.support.events import assert_events, stage
+from tests.trace.support.events import assert_events, lose_at_once, stage, start_on_four_nodes
+from tests.trace.support.groups import GIB, NEVER, app, assert_paired, live, versions, vpn
 from tests.trace.support.members import set_status
+from tests.trace.support.stacks import CRASHING, DATA, deploy, request, run, shop
 from tests.trace.support.stage import Stage
-from tests.trace.test_holds import finish, hold
-from tests.trace.test_mass_loss import lose, start
-from tests.trace.test_partial_rollback import CRASHING, DATA, deploy, run, shop, version_of
-from tests.trace.test_stack_lifecycle import request
-from tests.trace.test_stack_order import service
+from tests.trace.support.storage import finish, hold
 
 __all__ = ["stage"]
-
-GIB = 1 << 30
-NEVER = RestartPolicy(condition=RestartCondition.NONE)
-
-
-def vpn(version: int = 1, name: str = "vpn", **changes: Any) -> ServiceSpec:
-    return service(name, version, **{"engine": DOCKER, "image": name, **changes})
-
-
-def app(version: int = 1, name: str = "app", owner: str = "vpn", **changes: Any) -> ServiceSpec:
-    container = ContainerSpec(network_mode=f"service:{owner}")
-    return vpn(version, name, **{"container": container, **changes})
-
-
-def live(stage: Stage, name: str) -> list[Task]:
-    return [task for task in stage.tasks(name) if task.is_wanted and not task.is_terminal]
-
-
-def versions(stage: Stage, name: str) -> list[int]:
-    return [version_of(stage, task) for task in stage.tasks(name) if is_running(task)]
-
-
-def assert_paired(stage: Stage, count: int, owner: str = "vpn", name: str = "app") -> None:
-    """Assert that each of `count` slots has one serving instance, and no other task."""
-    owners, dependents = live(stage, owner), live(stage, name)
-    assert [is_running(task) for task in (*owners, *dependents)] == [True] * 2 * count
-    assert all(o.id in d.owner_task_ids for o, d in zip(owners, dependents, strict=True))
 
 
 def test_dependent_follows_a_crashed_owner_without_using_an_attempt(stage: Stage) -> None:
@@ -322,10 +283,10 @@ def test_owner_is_retained_until_its_dependents_have_exited(stage: Stage) -> Non
 
 
 def test_mass_loss_paces_whole_instances_unless_a_member_is_fenced(stage: Stage) -> None:
-    start(stage)
+    start_on_four_nodes(stage)
     fenced = app(1, "writer", "proxy", replicas=4, stop_after_disconnect_ns=600 * 10**9)
     deploy(stage, vpn(replicas=4), app(replicas=4), vpn(1, "proxy", replicas=4), fenced)
-    lose(stage, "n1", "n2", "n3")
+    lose_at_once(stage, "n1", "n2", "n3")
     stage.settle()
     assert [len(live(stage, name)) for name in ("vpn", "app", "proxy")] == [4, 4, 7]
     assert sum(task.lost_at_ns is not None for task in live(stage, "app")) == 3

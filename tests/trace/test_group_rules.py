@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.control import (
-    CreateServiceRequest,
-    DeployStackRequest,
-    DeployStackResponse,
-    RollbackServiceRequest,
-    StackServicesRequest,
-)
+from skep.domain.messages.control import CreateServiceRequest, RollbackServiceRequest
 from skep.domain.options.docker import service_from_docker, service_to_docker
-from skep.domain.rows.objects import Service
 from skep.domain.rows.users import Quota, User
 from skep.domain.spec.autoscale import AutoscaleSpec
-from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import (
-    DOCKER,
     NetworkSpec,
     NetworkUse,
     Port,
@@ -32,62 +22,20 @@ from skep.domain.spec.service import (
     StackSpec,
 )
 from skep.errors import CallError, Rejected
-from skep.manager.api.control.core import lifecycle, services, stacks
+from skep.manager.api.control.core import lifecycle, services
 from skep.manager.api.dockerapi.core.specs import network_ids
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.authorization.core import permissions, writes
-from skep.manager.workloads.resources.core import quotas
+from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.scaling import apply_decision
 from skep.manager.workloads.stacks.core import stack_updates
+from tests.trace.support.group_stacks import ADMIN, app, counts, deploy, member, vpn
+from tests.trace.support.stacks import DATA, shop
 from tests.trace.support.stage import Stage
-from tests.trace.test_deferred_writes import ANNA, ROOT
-from tests.trace.test_partial_rollback import DATA, shop
-from tests.trace.test_stack_order import service
+from tests.trace.support.users import ANNA, ROOT, call, operate
 from tests.unit.manager.api.control.deployers import remove_request, update_request
 
 AUTOSCALE = AutoscaleSpec(min_replicas=1, max_replicas=9, cpu_percent=50)
-
-
-def member(name: str, version: int = 1, owner: str = "", **changes: Any) -> ServiceSpec:
-    """Return a container service that uses the network of `owner`, if there is one."""
-    fields = {key: changes.pop(key) for key in ContainerSpec.__struct_fields__ if key in changes}
-    container = ContainerSpec(**{"network_mode": owner and f"service:{owner}", **fields})
-    return service(name, version, engine=DOCKER, image="app", container=container, **changes)
-
-
-def vpn(version: int = 1, **changes: Any) -> ServiceSpec:
-    return member("shop_vpn", version, **changes)
-
-
-def app(version: int = 1, owner: str = "shop_vpn", **changes: Any) -> ServiceSpec:
-    return member("shop_app", version, owner, **changes)
-
-
-def call(stage: Stage, mutation: Callable[..., Any], request: Any, user: User = ROOT) -> Any:
-    """Make a call with the same checks as `Control`."""
-    has_ids = "new_id" in inspect.signature(mutation).parameters
-
-    def write(tx: Transaction) -> Any:
-        if tx.get(User, user.id) is None:
-            tx.create(user)
-        step = Transaction(tx, tx.now_ns)
-        limited = permissions.limited_user(tx, act_for(step, f"{user.role.value} {user.id}"))
-        response = mutation(step, request, *((stage.env.ids.new_id,) if has_ids else ()))
-        writes.check_writes(step, limited, quotas.count_usage(tx, user))
-        quotas.set_owner(step, "" if limited is None else user.id)
-        if isinstance(response, DeployStackResponse) and stack_updates.is_ordered(step, request):
-            stack_updates.hold_back(step, response.stack)
-        tx.caller = step.caller
-        tx.merge(step)
-        return response
-
-    return stage.store.commit(write)
-
-
-def deploy(stage: Stage, spec: StackSpec, user: User = ROOT, **options: Any) -> Any:
-    request = DeployStackRequest(request_id="r", spec=spec, **options)
-    return call(stage, stacks.deploy_stack, request, user)
 
 
 def start(*specs: ServiceSpec, user: User = ROOT, **changes: Any) -> Stage:
@@ -118,15 +66,6 @@ def create(stage: Stage, spec: ServiceSpec, stack: str = "shop", user: User = RO
 def roll_back(stage: Stage, name: str, revision: int, user: User = ROOT) -> Any:
     request = RollbackServiceRequest(request_id="r", ref=name, revision=revision)
     return call(stage, services.rollback_service, request, user)
-
-
-def operate(stage: Stage, mutation: Callable[..., Any], *names: str, user: User = ROOT) -> set[str]:
-    request = StackServicesRequest(request_id="r", ref="shop", services=names)
-    return set(call(stage, mutation, request, user).changed)
-
-
-def counts(stage: Stage) -> list[int]:
-    return [row.spec.replicas for row in stage.store.tables.all(Service)]
 
 
 INVALID: dict[str, tuple[Callable[[Stage], object], str]] = {
@@ -270,7 +209,6 @@ def test_deployer_can_use_a_group_of_ordinary_services() -> None:
         deploy(stage, escaping, ANNA, **preview)
 
 
-ADMIN: dict[str, Any] = {"cap_add": ("NET_ADMIN",)}
 DENIED: dict[str, Callable[[Stage], object]] = {
     "edit the dependent": lambda s: update(s, app(2), ANNA),
     "leave": lambda s: update(s, app(owner=""), ANNA),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Any
 
 import pytest
@@ -12,7 +11,7 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.stop_checks import StopCheckResult
-from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import (
     DisruptionBudget,
@@ -21,63 +20,28 @@ from skep.domain.spec.service import (
     RestartCondition,
     RestartPolicy,
     ServiceSpec,
-    UpdateOrder,
     UpdatePolicy,
 )
 from skep.domain.tasktext import reveal
-from tests.trace.support.events import stage
-from tests.trace.support.members import set_status
-from tests.trace.support.stage import Stage
-from tests.trace.test_group_lifecycle import GIB, app, assert_paired, live, versions, vpn
-from tests.trace.test_partial_rollback import (
-    CRASHING,
-    DATA,
-    START_FIRST,
-    deploy,
-    run,
-    shop,
-    version_of,
-    workers,
+from tests.trace.support.events import stage, status_of
+from tests.trace.support.groups import (
+    GIB,
+    STOP_FIRST,
+    app,
+    assert_paired,
+    live,
+    update,
+    versions,
+    vpn,
+    watch,
 )
+from tests.trace.support.members import set_status
+from tests.trace.support.stacks import CRASHING, DATA, START_FIRST, deploy, run, shop, version_of
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
 
-STOP_FIRST = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
 ONE = DisruptionBudget(max_unavailable=1)
-
-
-def status_of(stage: Stage, name: str) -> UpdateStatus:
-    status = stage.service(name).update
-    assert status is not None
-    return status
-
-
-def count_serving(stage: Stage) -> int:
-    """Count the slots in which an owner and all of its dependents are desired and running."""
-    names = {task.service_name for task in stage.store.tables.all(Task)}
-    slots = set()
-    for owner in live(stage, "vpn"):
-        tasks = owner, *stage.store.tables.tasks_bound_to(owner.id)
-        if {t.service_name for t in tasks if t.is_wanted and t.status.is_available} == names:
-            slots.add(owner.slot)
-    return len(slots)
-
-
-def watch(stage: Stage, seconds: int = 40, stalled: Collection[str] = ()) -> int:
-    """Run the cluster one report per task and second, and return the fewest serving slots."""
-    lowest = count_serving(stage)
-    for _ in range(seconds):
-        stage.advance(1)
-        lowest = min(lowest, count_serving(stage))
-        stage.work(workers(stage, stalled))
-    stage.settle()
-    return lowest
-
-
-def update(stage: Stage, spec: ServiceSpec) -> None:
-    """Update a service of the stack directly."""
-    current = stage.service(spec.name).spec
-    stage.update(replace(current, task=replace(current.task, run=spec.task.run)))
 
 
 def test_update_of_a_dependent_stops_first_and_keeps_the_owner(stage: Stage) -> None:

@@ -41,11 +41,22 @@ from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.services.listening import find_policy, record_listening
 from skep.manager.workloads.stacks.core.handover.storage import is_same_application
 from tests.trace.support.events import stage, status_of
+from tests.trace.support.stacks import (
+    CRASHING,
+    DATA,
+    ONCE,
+    UNPULLABLE,
+    after,
+    crash,
+    exists,
+    run,
+    service,
+    shop,
+    stack_update,
+    version_of,
+)
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_partial_rollback import CRASHING, DATA, UNPULLABLE, run, shop, version_of
-from tests.trace.test_release_watch import crash
-from tests.trace.test_stack_order import ONCE, after, exists, service, update
-from tests.trace.test_storage_handover import nodes_of, running
+from tests.trace.support.storage import nodes_of, running
 
 __all__ = ["stage"]
 
@@ -122,7 +133,7 @@ def start(stage: Stage, entries: Sequence[str], *services: ServiceSpec) -> Clien
 
 def finish(stage: Stage, state: UpdateState = UpdateState.COMPLETED, seconds: int = 30) -> None:
     run(stage, seconds)
-    assert update(stage).state is state, update(stage).message
+    assert stack_update(stage).state is state, stack_update(stage).message
     assert not any(stage.service(spec.name).handover for spec in stage.stack().spec.services)
 
 
@@ -252,7 +263,7 @@ def test_a_successor_whose_failures_are_tolerated_never_gets_the_traffic(stage: 
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("site"))
     deploy(stage, app("site", CRASHING, ports=(HTTP,), update=policy))
     run(stage, 400)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert client.seen["80/tcp"] == ["web"]
 
 
@@ -267,7 +278,7 @@ def test_a_deploy_waits_for_a_service_that_went_down_after_its_update(
     run(stage, 400, stalled=("other",))
     stage.fail("web.1")
     run(stage, 200, stalled=("web",))
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
     run(stage, 200, stalled=() if recovers else ("web",))
     finish(stage, UpdateState.COMPLETED if recovers else UpdateState.ROLLBACK_COMPLETED)
 
@@ -300,13 +311,13 @@ def test_an_updated_service_that_is_stopped_briefly_does_not_fail_the_deploy(
     while stage.work(lambda _, state: None if state is TaskState.RUNNING else state):
         stage.settle()
     stage.advance(200)
-    assert update(stage).state is UpdateState.UPDATING, update(stage).message
+    assert stack_update(stage).state is UpdateState.UPDATING, stack_update(stage).message
     if recovers:
         stage.set_availability(task.node_id, Availability.ACTIVE)
         finish(stage)
     else:
         stage.advance(200)
-        assert update(stage).failed == "web"
+        assert stack_update(stage).failed == "web"
 
 
 def test_the_time_to_recover_does_not_depend_on_the_task_history_limit(stage: Stage) -> None:
@@ -318,10 +329,10 @@ def test_the_time_to_recover_does_not_depend_on_the_task_history_limit(stage: St
     start_long_deploy(stage)
     stage.fail("web.1")
     for elapsed_s in range(0, 400, 10):
-        assert elapsed_s > 290 or not update(stage).failed, update(stage).message
+        assert elapsed_s > 290 or not stack_update(stage).failed, stack_update(stage).message
         stage.work(crash_web)
         stage.advance(10)
-    assert update(stage).failed == "web"
+    assert stack_update(stage).failed == "web"
 
 
 def test_a_successor_with_only_old_tasks_never_gets_the_traffic(stage: Stage) -> None:
@@ -333,7 +344,7 @@ def test_a_successor_with_only_old_tasks_never_gets_the_traffic(stage: Stage) ->
     stage.advance(400)
     run(stage, 20)
     assert client.seen["80/tcp"] == ["web"]
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
 
 
 @pytest.mark.parametrize("is_down", [False, True])
@@ -361,7 +372,7 @@ def test_max_failure_ratio_applies_to_a_service_that_runs_once(stage: Stage) -> 
     for _ in range(15):
         stage.advance(2)
         stage.work(exit_at_once)
-    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
 
 
 def test_a_tolerated_failure_does_not_excuse_a_later_outage(stage: Stage) -> None:
@@ -374,7 +385,7 @@ def test_a_tolerated_failure_does_not_excuse_a_later_outage(stage: Stage) -> Non
     assert status_of(stage).failed_slots == (1,)
     stage.fail("web.1")
     run(stage, 10, stalled=("web",))
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
     finish(stage)
 
 
@@ -428,10 +439,10 @@ def test_a_restart_of_dependents_does_not_end_a_paused_handover(stage: Stage) ->
     deploy(stage, *services, dependencies=order, keep_on_failure=True)
     run(stage, 4)
     stage.advance(400)
-    assert update(stage).state is UpdateState.PAUSED
+    assert stack_update(stage).state is UpdateState.PAUSED
     stage.update(app("b", 2))
     run(stage)
-    assert (update(stage).state, client.seen["80/tcp"]) == (UpdateState.COMPLETED, ["web"])
+    assert (stack_update(stage).state, client.seen["80/tcp"]) == (UpdateState.COMPLETED, ["web"])
 
 
 def test_a_rollback_after_the_release_recreates_the_old_service_first(stage: Stage) -> None:
@@ -583,7 +594,7 @@ def test_one_prepared_replica_does_not_stop_all_old_ones(
     deploy(stage, app("site", **fields))
     run_without(stage, "site", "n2", instead)
     assert [task for task in running(stage, "web") if task.is_wanted] == before
-    assert update(stage).state is not UpdateState.COMPLETED
+    assert stack_update(stage).state is not UpdateState.COMPLETED
 
 
 @pytest.mark.parametrize("fields", [{"ports": (HTTP,)}, HOST_NETWORK], ids=["port", "host network"])
@@ -650,7 +661,10 @@ def test_a_split_proves_a_successor_that_waits_for_a_dependency(
     stage.advance(400)
     run(stage, 6)
     assert (client.seen["80/tcp"], running(stage, "web")) == (["web"], before)
-    assert (update(stage).state, update(stage).failed) == (UpdateState.ROLLBACK_COMPLETED, "site")
+    assert (stack_update(stage).state, stack_update(stage).failed) == (
+        UpdateState.ROLLBACK_COMPLETED,
+        "site",
+    )
 
 
 @pytest.mark.parametrize("others", [(), (app("web", 2),)], ids=["pruned", "remains"])
@@ -688,7 +702,7 @@ def test_a_split_whose_database_crashes_is_repaired_by_the_next_deploy(stage: St
     run(stage, 10)
     stage.advance(400)
     run(stage, 6)
-    assert (update(stage).failed, update(stage).state.is_active) == ("db", False)
+    assert (stack_update(stage).failed, stack_update(stage).state.is_active) == ("db", False)
     split(stage, 1)
     finish(stage, seconds=60)
     assert client.seen["80/tcp"][-1] == "site"
@@ -709,7 +723,7 @@ def test_a_split_is_paused_if_a_rollback_would_leave_nobody_with_the_port(stage:
     run(stage, 16)
     stage.advance(400)
     run(stage, 6)
-    assert (update(stage).state, client.seen["80/tcp"][-1]) == (UpdateState.PAUSED, "web")
+    assert (stack_update(stage).state, client.seen["80/tcp"][-1]) == (UpdateState.PAUSED, "web")
 
 
 def test_a_split_is_rejected_if_an_existing_successor_cannot_be_proven(stage: Stage) -> None:

@@ -2,52 +2,35 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from skep.domain.base import NodeId
 from skep.domain.messages.control import RemoveRequest
-from skep.domain.rows.objects import Volume
-from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DisruptionBudget, FailureAction, UpdatePolicy
 from skep.errors import CallError
 from skep.explain.state import is_failing, status_line
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
-from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.core import claims
-from skep.manager.operations.core.step import Step, create
 from skep.manager.workloads.resources.core import holds
-from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.resources.core.volumes import remove_volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, run_for, serving
+from tests.trace.support.stacks import (
+    START_FIRST,
+    UNPULLABLE,
+    db,
+    deploy,
+    request,
+    run,
+    service,
+    stack_update,
+    version_of,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import START_FIRST, UNPULLABLE, db, deploy, run, version_of
-from tests.trace.test_stack_lifecycle import request
-from tests.trace.test_stack_order import after, service, update
+from tests.trace.support.storage import ORDER, finish, hold
 
 __all__ = ["stage"]
-
-ORDER = (after("web", "db", Condition.HEALTHY),)
-
-
-def hold(stage: Stage, name: str = "data", operation: str = "op", **options: Any) -> None:
-    def write(tx: Transaction) -> None:
-        volume = find(tx, Volume, name)
-        if tx.get(Operation, operation) is None:
-            create(tx, Operation(id=operation, kind=OperationKind.RESTORE), str)
-        Step(tx, operation, str).claim([claims.on_volume(name)])
-        holds.hold_volume(tx, volume.id, operation, **options)
-
-    stage.store.commit(write)
-
-
-def finish(stage: Stage, operation: str = "op") -> None:
-    stage.store.commit(lambda tx: Step(tx, operation, str).finish())
 
 
 def remaining(stage: Stage) -> set[str]:
@@ -84,7 +67,7 @@ def test_a_deploy_waits_for_a_long_hold_and_then_succeeds(stage: Stage) -> None:
     assert not serving(stage, "db", "intruder")
     finish(stage)
     run(stage, 60)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
     assert [version_of(stage, task) for task in serving(stage, "db", "web").values()] == [2] * 3
     assert serving(stage, "intruder")
 

@@ -13,8 +13,8 @@ from skep.domain.spec.service import Port
 from skep.errors import CallError, Rejected
 from skep.manager.orchestration.allocator import actor
 from skep.manager.workloads.nodes.core.cluster import update_cluster
+from tests.trace.support.networks import addresses, net, row, stage_with
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_networks import addresses, net, row, stage_with
 
 
 def move(stage: Stage, subnet: str) -> None:

@@ -12,9 +12,8 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ExposedPort, RestartPolicy
 from skep.explain.drains import drain_text
-from tests.trace.support.members import override, set_status
+from tests.trace.support.members import override, set_status, start
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_budgets import start
 
 
 def fail_first_successor(delay_s: int) -> tuple[Stage, Task]:

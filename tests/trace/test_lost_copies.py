@@ -31,17 +31,27 @@ from skep.manager.workloads.nodes.core.nodes import delete_node
 from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.resources.core.volumes import remove_volume, renew_volume
-from tests.trace import test_moves
+from tests.trace.support import moves
 from tests.trace.support.copies import copy, report, volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import serving
+from tests.trace.support.moves import nodes, run_until
 from tests.trace.support.operations import IDS, advance_operations, get_latest
+from tests.trace.support.stacks import (
+    DATA,
+    OPT_IN,
+    count_running,
+    db,
+    deploy,
+    request,
+    run,
+    service,
+    shop,
+    stack_update,
+    version_of,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_moves import nodes
-from tests.trace.test_partial_rollback import DATA, OPT_IN, db, deploy, run, shop, version_of
-from tests.trace.test_stack_lifecycle import request, running
-from tests.trace.test_stack_order import service, update
-from tests.trace.test_storage_handover import BIND
+from tests.trace.support.storage import BIND
 
 __all__ = ["stage"]
 
@@ -142,7 +152,7 @@ def test_an_assigned_task_gives_up_its_node_and_its_release_survives(
     report(stage, copy())
     run(stage)
     assert version_of(stage, serving(stage)["db.1"]) == 2
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def deploy_without_data(stage: Stage) -> None:
@@ -155,7 +165,7 @@ def deploy_without_data(stage: Stage) -> None:
     request(stage, start_stack, "db")
     stage.deploy(shop(db(2), service("web")))
     run(stage)
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
 
 
 def test_a_deploy_that_waits_for_data_lets_services_start_and_restart(stage: Stage) -> None:
@@ -163,11 +173,11 @@ def test_a_deploy_that_waits_for_data_lets_services_start_and_restart(stage: Sta
     request(stage, start_stack)
     assert request(stage, restart_stack, "web") == ("web",)
     run(stage)
-    assert running(stage, "web")
+    assert count_running(stage, "web")
     report(stage, copy())
     run(stage)
     assert version_of(stage, serving(stage)["db.1"]) == 2
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 @pytest.mark.parametrize("names", [(), ("db",), ("web",)])
@@ -175,13 +185,13 @@ def test_a_stop_pauses_a_deploy_that_waits_for_data(stage: Stage, names: tuple[s
     deploy_without_data(stage)
     request(stage, stop_stack, *names)
     run(stage)
-    assert update(stage).state is UpdateState.PAUSED
+    assert stack_update(stage).state is UpdateState.PAUSED
     report(stage, copy())
     request(stage, start_stack)
     stage.deploy(shop(db(2), service("web")))
     run(stage)
     assert version_of(stage, serving(stage)["db.1"]) == 2
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_a_running_task_stays_until_its_data_is_replaced(stage: Stage) -> None:
@@ -228,8 +238,8 @@ def test_a_report_affects_only_its_own_node(stage: Stage) -> None:
 def test_a_move_expects_the_copy_on_its_target(stage: Stage) -> None:
     deploy(stage, db(1))
     report(stage, copy())
-    test_moves.start(stage)
-    test_moves.run_until(stage)
+    moves.start(stage)
+    run_until(stage)
     report(stage, node="n2", is_new=False)
     report(stage)
     [task] = serving(stage).values()

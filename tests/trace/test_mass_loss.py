@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -18,7 +17,7 @@ from skep.manager.controllers.notifications.core.infrastructure import observe_n
 from skep.manager.orchestration.dispatcher.core.nodes import set_state
 from skep.manager.orchestration.orchestrator.core import pacing
 from skep.manager.workloads.resources.core.status import service_view
-from tests.trace.support.events import stage
+from tests.trace.support.events import lose_at_once, stage, start_on_four_nodes
 from tests.trace.support.stage import Stage, spec
 from tests.unit.manager.build import node
 
@@ -59,22 +58,6 @@ def test_most_nodes_and_at_least_three(kinds: str, *, is_mass: bool) -> None:
     assert is_mass_loss(nodes, NOW_NS, silent) is is_mass
 
 
-def start(stage: Stage, *specs: Any) -> None:
-    for name in ("n1", "n2", "n3", "n4"):
-        stage.register(name)
-    for service_spec in specs:
-        stage.create(service_spec)
-        stage.run()
-
-
-def lose(stage: Stage, *names: str) -> None:
-    for node_id in (stage.node(name).id for name in names):
-        stage.store.commit(
-            partial(set_state, node_id=node_id, state=NodeState.DOWN, reason="", is_mass_loss=True)
-        )
-    stage.run()
-
-
 def bring_back(stage: Stage, name: str) -> None:
     stage.store.commit(lambda tx: set_state(tx, stage.node(name).id, NodeState.READY, ""))
     stage.register(name)
@@ -100,8 +83,8 @@ def count_tasks(stage: Stage) -> int:
 
 
 def test_everything_is_replaced_within_three_minutes(stage: Stage) -> None:
-    start(stage, spec(replicas=40))
-    lose(stage, "n1", "n2", "n3")
+    start_on_four_nodes(stage, spec(replicas=40))
+    lose_at_once(stage, "n1", "n2", "n3")
     assert [p.text for p in service_view(stage.store.tables, stage.service()).problems] == [PACED]
     assert "n1, n2, n3" in list_mass_loss_warnings(stage.store.tables.all(Node))[0]
     assert get_condition(stage) is State.FAILING
@@ -114,8 +97,8 @@ def test_everything_is_replaced_within_three_minutes(stage: Stage) -> None:
 
 
 def test_pacing_ends_when_most_nodes_have_returned(stage: Stage) -> None:
-    start(stage, spec(replicas=8))
-    lose(stage, "n1", "n2", "n3")
+    start_on_four_nodes(stage, spec(replicas=8))
+    lose_at_once(stage, "n1", "n2", "n3")
     stage.advance(15.0)
     bring_back(stage, "n1")
     bring_back(stage, "n2")
@@ -126,16 +109,16 @@ def test_pacing_ends_when_most_nodes_have_returned(stage: Stage) -> None:
 
 
 def test_replacements_wait_while_nodes_are_returning(stage: Stage) -> None:
-    start(stage, spec(replicas=8))
-    lose(stage, "n1", "n2", "n3")
+    start_on_four_nodes(stage, spec(replicas=8))
+    lose_at_once(stage, "n1", "n2", "n3")
     stage.advance(60.0)
     bring_back(stage, "n1")
     assert run_round(stage, 3.0) == []
 
 
 def test_first_node_to_return_does_not_get_everything(stage: Stage) -> None:
-    start(stage, spec(replicas=8))
-    lose(stage, "n1", "n2", "n3", "n4")
+    start_on_four_nodes(stage, spec(replicas=8))
+    lose_at_once(stage, "n1", "n2", "n3", "n4")
     assert run_round(stage, 600.0) == []
     bring_back(stage, "n1")
     assert run_round(stage, 1.0) == []
@@ -143,16 +126,16 @@ def test_first_node_to_return_does_not_get_everything(stage: Stage) -> None:
 
 
 def test_drain_replaces_the_tasks_of_a_lost_node_now(stage: Stage) -> None:
-    start(stage, spec(replicas=8))
-    lose(stage, "n1", "n2", "n3")
+    start_on_four_nodes(stage, spec(replicas=8))
+    lose_at_once(stage, "n1", "n2", "n3")
     stage.set_availability("n1", Availability.DRAIN)
     stage.run()
     assert service_view(stage.store.tables, stage.service()).running == 4
 
 
 def test_jobs_are_paced(stage: Stage) -> None:
-    start(stage, replace(spec(replicas=4), mode=ServiceMode.REPLICATED_JOB))
-    lose(stage, "n1", "n2", "n3")
+    start_on_four_nodes(stage, replace(spec(replicas=4), mode=ServiceMode.REPLICATED_JOB))
+    lose_at_once(stage, "n1", "n2", "n3")
     assert count_tasks(stage) == 4
     assert len(run_round(stage, 63.0)) == 1
     assert count_tasks(stage) == 5
@@ -160,6 +143,8 @@ def test_jobs_are_paced(stage: Stage) -> None:
 
 def test_fenced_tasks_do_not_wait(stage: Stage) -> None:
     web = spec(replicas=4)
-    start(stage, replace(web, task=replace(web.task, stop_after_disconnect_ns=20 * SECOND_NS)))
-    lose(stage, "n1", "n2", "n3")
+    start_on_four_nodes(
+        stage, replace(web, task=replace(web.task, stop_after_disconnect_ns=20 * SECOND_NS))
+    )
+    lose_at_once(stage, "n1", "n2", "n3")
     assert count_tasks(stage) == 7

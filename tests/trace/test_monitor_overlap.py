@@ -31,8 +31,8 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
+from tests.trace.support.stacks import HEALTH_CHECK, ONCE, after, commands, exists, stack_update
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_stack_order import HEALTH_CHECK, ONCE, after, commands, exists, update
 
 __all__ = ["stage"]
 
@@ -71,7 +71,7 @@ def deploy_first(stage: Stage, stack: StackSpec, *, exiting: str = "") -> None:
     if exiting:
         stage.report(stage.tasks(exiting)[-1], TaskState.COMPLETE)
     pass_time(stage, 3)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def deploy(stage: Stage, stack: StackSpec, **options: Any) -> None:
@@ -80,7 +80,7 @@ def deploy(stage: Stage, stack: StackSpec, **options: Any) -> None:
 
 
 def list_waiting(stage: Stage) -> list[str]:
-    return [change.name for change in update(stage).services if change.is_waiting]
+    return [change.name for change in stack_update(stage).services if change.is_waiting]
 
 
 def list_releases(stage: Stage) -> list[set[str]]:
@@ -97,9 +97,9 @@ def test_a_chain_takes_one_monitor_period(stage: Stage, options: Options) -> Non
     deploy(stage, chain(2, web=options))
     assert list_releases(stage) == [{"2"}] * 3
     pass_time(stage, 4)
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
     pass_time(stage, 1)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_a_dependent_waits_until_every_slot_is_updated(stage: Stage) -> None:
@@ -115,9 +115,9 @@ def test_completion_and_pruning_wait_for_the_longest_monitor_period(stage: Stage
     deploy_first(stage, chain(1, (*NAMES, "old"), api=SLOW))
     deploy(stage, chain(2, api=SLOW), prune=True)
     pass_time(stage, 59)
-    assert (update(stage).state, commands(stage, "old")) == (UpdateState.UPDATING, {"1"})
+    assert (stack_update(stage).state, commands(stage, "old")) == (UpdateState.UPDATING, {"1"})
     pass_time(stage, 1)
-    assert (update(stage).state, exists(stage, "old")) == (UpdateState.COMPLETED, False)
+    assert (stack_update(stage).state, exists(stage, "old")) == (UpdateState.COMPLETED, False)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_an_irreversible_step_waits_for_indirect_dependencies(
     deploy(stage, chain(2, api=SLOW, proxy=options))
     pass_time(stage, 59)
     assert stage.service("web").is_updated
-    assert [change.message for change in update(stage).services if change.is_waiting] == [
+    assert [change.message for change in stack_update(stage).services if change.is_waiting] == [
         "waiting for the monitor period of api to end"
     ]
     pass_time(stage, 1)
@@ -257,7 +257,10 @@ def test_a_late_failure_restores_the_dependents_in_order(stage: Stage, order: Up
     assert list_releases(stage) == [{"1"}, {"2"}, {"2"}]
     pass_time(stage, 8)
     assert list_releases(stage) == [{"1"}] * 3
-    assert (update(stage).state, update(stage).failed) == (UpdateState.ROLLBACK_COMPLETED, "api")
+    assert (stack_update(stage).state, stack_update(stage).failed) == (
+        UpdateState.ROLLBACK_COMPLETED,
+        "api",
+    )
 
 
 def test_a_dependent_that_has_crashed_too_starts_after_its_dependency(stage: Stage) -> None:
@@ -273,7 +276,7 @@ def test_dependents_are_restored_even_if_their_dependency_cannot_be(stage: Stage
     fail_api(stage)
     stage.fail("api.1")
     run_without(stage, "api")
-    assert update(stage).state is UpdateState.ROLLBACK_PAUSED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_PAUSED
     assert list_releases(stage) == [set(), {"1"}, {"1"}]
 
 
@@ -296,7 +299,7 @@ def test_a_failed_dependent_waits_for_a_dependency_that_is_down(stage: Stage) ->
     stage.report(api, TaskState.FAILED)
     stage.step("stacks")
     run_without(stage, "api")
-    assert update(stage).failed == "web"
+    assert stack_update(stage).failed == "web"
     assert list_releases(stage) == [set(), set(), {"2"}]
     pass_time(stage, 8)
     assert list_releases(stage) == [{"1"}] * 3

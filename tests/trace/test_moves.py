@@ -8,30 +8,24 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.files import RenewVolumeRequest
-from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
-from skep.domain.rows.moves import MoveVolumesRequest, VolumeMove
-from skep.domain.rows.nodes import Availability, Node
+from skep.domain.rows.moves import VolumeMove
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import stop_stack
-from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.moves.core import steps
-from skep.manager.operations.moves.core.api import move_volumes
 from skep.manager.workloads.nodes.core.nodes import delete_node
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, serving
-from tests.trace.support.operations import IDS, advance_operations, get_latest
+from tests.trace.support.moves import advance_moves, nodes, run_until, start
+from tests.trace.support.stacks import DATA, ONCE, START_FIRST, db, deploy, request, run, service
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import DATA, START_FIRST, db, deploy, run
-from tests.trace.test_stack_lifecycle import request
-from tests.trace.test_stack_order import ONCE, service
-from tests.trace.test_storage_handover import BIND
+from tests.trace.support.storage import BIND
 
 __all__ = ["stage"]
 
@@ -39,43 +33,9 @@ WAL = replace(DATA, source="wal", target="/wal")
 ON_N1 = Placement(constraints=("node.id==n1",))
 
 
-def start(stage: Stage, ref: str = "data", target: str = "n2", **options: Any) -> None:
-    def write(tx: Transaction) -> None:
-        for node in tuple(tx.all(Node)):
-            attributes = (*node.description.attributes, (PEER_PORT_ATTRIBUTE, "7400"))
-            description = replace(node.description, attributes=attributes, address="10.0.0.1")
-            tx.update(replace(node, description=description))
-        request = MoveVolumesRequest(request_id="r", ref=ref, target=target, **options)
-        move_volumes(tx, request, IDS.__next__)
-
-    stage.store.commit(write)
-
-
-def advance_moves(stage: Stage) -> None:
-    """Take one step of each active move."""
-    advance_operations(stage, lambda step: steps.finish_job(step, size_bytes=0))
-
-
 def state_of(operation: Operation) -> VolumeMove:
     assert operation.move is not None
     return operation.move
-
-
-def run_until(stage: Stage, phase: OperationPhase = OperationPhase.COMPLETED) -> Operation:
-    """Advance all moves until the latest one is in a phase."""
-    for _ in range(50):
-        advance_moves(stage)
-        stage.advance(0.5)
-        move = get_latest(stage)
-        if move.phase is phase:
-            return move
-        stage.run()
-    raise AssertionError(move)
-
-
-def nodes(stage: Stage, *names: str) -> set[str | None]:
-    run(stage, 6)
-    return {task.node_id for task in serving(stage, *names).values()}
 
 
 def test_volumes_and_services_that_belong_together_move_together(stage: Stage) -> None:

@@ -17,7 +17,6 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import (
     EndpointMode,
     FailureAction,
-    NetworkSpec,
     NetworkUse,
     Port,
     Protocol,
@@ -32,46 +31,14 @@ from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.workloads.resources.core.networks import network_views, update_network
 from skep.manager.workloads.resources.core.status import service_view
 from tests.support.effort import measured
+from tests.trace.support.networks import addresses, net, row, stage_with
 from tests.trace.support.stage import Stage, spec
 
 FIVE = "10.1.0.0/29"
 
 
-def stage_with(*networks: NetworkSpec, nodes: int = 2) -> Stage:
-    stage = Stage()
-    for number in range(1, nodes + 1):
-        stage.register(f"n{number}")
-    stage.run()
-    for network in networks:
-        stage.create_network(network)
-    stage.run()
-    return stage
-
-
-def net(name: str = "back", **changes: Any) -> NetworkSpec:
-    return NetworkSpec(name=name, **changes)
-
-
 def on(*names: str, **changes: Any) -> ServiceSpec:
     return spec(networks=tuple(NetworkUse(network=name) for name in names), **changes)
-
-
-def row(stage: Stage, name: str = "back") -> Network:
-    network = stage.network(name)
-    assert network is not None
-    return network
-
-
-def addresses(stage: Stage, network: str = "back", service: str = "web") -> list[str]:
-    """Return the addresses of a service's non-terminal tasks, in slot order."""
-    network_id = row(stage, network).id
-    return [
-        attachment.address
-        for task in stage.tasks(service)
-        if not task.is_terminal
-        for attachment in task.attachments
-        if attachment.network_id == network_id
-    ]
 
 
 def vips(stage: Stage, service: str = "web") -> list[tuple[str, str, int]]:

@@ -7,53 +7,20 @@ from typing import Any
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.session import TaskReport
-from skep.domain.rows.objects import Task
-from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import RestartPolicy, ServiceSpec, StackSpec
-from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage, spec
-from tests.trace.test_stack_order import after, commands, service, update
+from tests.trace.support.one_shot import deploy, finish, init, is_done, live
+from tests.trace.support.stacks import after, commands, service, stack_update
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
-
-
-def init(release: int = 1, *, may_complete: bool = True, **changes: Any) -> ServiceSpec:
-    restart = RestartPolicy(may_complete=may_complete)
-    return spec("init", command=("init", str(release)), restart=restart, **changes)
-
-
-def deploy(stage: Stage, *services: ServiceSpec, **changes: Any) -> None:
-    stage.deploy(StackSpec(name="shop", services=services, **changes))
-    stage.run()
-
-
-def live(stage: Stage) -> list[Task]:
-    return [task for task in stage.tasks("init") if not task.is_terminal]
-
-
-def finish(stage: Stage, state: TaskState = TaskState.COMPLETE, **changes: Any) -> None:
-    [task] = live(stage)
-    assert task.status.state is TaskState.RUNNING
-    status = replace(task.status, state=state, counter=task.status.counter + 1, **changes)
-    assert task.node_id is not None
-    stage.workers[task.node_id].statuses[task.id] = status
-    stage.send(task.node_id, TaskReport(task_id=task.id, status=status))
-    stage.run()
 
 
 def wait(stage: Stage, duration_s: float) -> None:
     stage.advance(duration_s)
     stage.run()
-
-
-def is_done(stage: Stage) -> bool:
-    view = service_view(stage.store.tables, stage.service("init"))
-    return view.phase is Phase.COMPLETED and not live(stage)
 
 
 @pytest.mark.parametrize("runtime_s", [0.0, 3.0])
@@ -63,7 +30,7 @@ def test_an_exit_during_the_release_is_final(stage: Stage, runtime_s: float) -> 
     finish(stage)
     wait(stage, 600.0)
     assert is_done(stage)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
     deploy(stage, init())
     assert len(stage.tasks("init")) == 1
 
@@ -113,7 +80,7 @@ def test_each_release_runs_once(stage: Stage) -> None:
     finish(stage)
     wait(stage, 60.0)
     assert is_done(stage)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
     assert len(stage.tasks("init")) == 2
 
 
@@ -133,7 +100,7 @@ def test_dependents_start(stage: Stage, condition: Condition) -> None:
     finish(stage)
     wait(stage, 10.0)
     assert commands(stage, "web") == {"1"}
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_adding_a_restart_policy_restarts_a_done_service(stage: Stage) -> None:

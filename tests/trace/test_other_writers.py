@@ -13,11 +13,19 @@ from skep.domain.spec.service import ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import Mount
 from skep.errors import CallError
 from tests.trace.support.events import stage
+from tests.trace.support.stacks import (
+    DATA,
+    START_FIRST,
+    after,
+    db,
+    deploy,
+    exists,
+    run,
+    service,
+    shop,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import DATA, START_FIRST, db, deploy, run, shop
-from tests.trace.test_stack_order import after, exists, service
-from tests.trace.test_storage_handover import on, running
-from tests.trace.test_writers import BIND, NFS, PER_SLOT, STORAGE
+from tests.trace.support.storage import BIND, NFS, PER_SLOT, STORAGE, on, running
 
 __all__ = ["stage"]
 

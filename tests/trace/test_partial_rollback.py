@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Any
 
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.checks.service import check_stack
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.releases import with_steps
-from skep.domain.rows.objects import Config, Secret, Service, Task
+from skep.domain.rows.objects import Config, Secret, Service
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import PartialRollback, UpdateState
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
-    DOCKER,
     FailureAction,
     NetworkSpec,
     NetworkUse,
     Placement,
     Port,
-    ServiceSpec,
     StackSpec,
-    UpdateOrder,
     UpdatePolicy,
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
@@ -40,83 +35,39 @@ from skep.manager.workloads.resources.core import files
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Behavior, Stage
-from tests.trace.test_stack_order import after, commands, exists, job, service, update
+from tests.trace.support.stacks import (
+    CRASHING,
+    DATA,
+    OPT_IN,
+    START_FIRST,
+    UNPULLABLE,
+    after,
+    commands,
+    db,
+    deploy,
+    exists,
+    job,
+    run,
+    service,
+    shop,
+    specified,
+    stack_update,
+    workers,
+)
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
-
-DATA = Mount(kind=MountKind.VOLUME, source="data", target="/data")
-OPT_IN = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
-START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
-# In these tests, the version in a task's command determines how its worker behaves.
-CRASHING, UNPULLABLE = 66, 77
-
-
-def db(version: int, name: str = "db", **changes: Any) -> ServiceSpec:
-    return service(name, version, **{"mounts": (DATA,), "engine": DOCKER, "image": "db", **changes})
-
-
-def shop(*services: ServiceSpec, **changes: Any) -> StackSpec:
-    return StackSpec(name="shop", services=services, **changes)
-
-
-def version_of(stage: Stage, task: Task) -> int:
-    rows = stage.store.tables.revisions_of(task.service_id)
-    run = next(row for row in rows if row.number == task.revision).spec.task.run
-    return int((run.command or run.args)[1])
-
-
-def workers(stage: Stage, stalled: Collection[str] = ()) -> Behavior:
-    """Return a behavior that crashes or rejects bad versions and ignores `stalled` services."""
-
-    def behave(task: Task, state: TaskState | None) -> TaskState | None:
-        if task.service_name in stalled:
-            return None
-        if state in (TaskState.READY, TaskState.RUNNING):
-            if version_of(stage, task) == UNPULLABLE:
-                return TaskState.REJECTED
-            if version_of(stage, task) == CRASHING and state is TaskState.RUNNING:
-                return TaskState.FAILED
-        is_finished = task.run and state is None and task.status.state is TaskState.RUNNING
-        return TaskState.COMPLETE if is_finished else state
-
-    return behave
-
-
-def run(stage: Stage, seconds: int = 30, stalled: Collection[str] = ()) -> None:
-    for _ in range(0, seconds, 2):
-        stage.settle()
-        while stage.work(workers(stage, stalled)):
-            stage.settle()
-        stage.advance(2.0)
-
-
-def deploy(stage: Stage, *services: ServiceSpec, prune: bool = False, **changes: Any) -> None:
-    stage.deploy(shop(*services, **changes), prune=prune)
-    run(stage)
 
 
 def fail_web(stage: Stage) -> None:
     """Fail the update of web, and run only the managers until the rollback has started."""
     stage.fail("web.1")
     stage.settle()
-    assert update(stage).failed == "web"
-
-
-def specified(stage: Stage) -> dict[str, int]:
-    """Return the versions in the stack's spec, asserting that it is valid and matches the
-    services.
-    """
-    spec = stage.stack().spec
-    check_stack(spec)
-    for expected in spec.services:
-        assert stage.service(expected.name).spec.task == expected.task
-    runs = {expected.name: expected.task.run for expected in spec.services}
-    return {name: int((run.command or run.args)[1]) for name, run in runs.items()}
+    assert stack_update(stage).failed == "web"
 
 
 def partial(stage: Stage) -> PartialRollback:
-    summary = update(stage).partial
+    summary = stack_update(stage).partial
     assert summary is not None
     assert current_revision(stage).partial == summary
     return summary
@@ -156,9 +107,11 @@ def test_a_broken_web_leaves_the_database_upgraded(stage: Stage, changes: dict[s
         stage.lead()
     assert (commands(stage, "db"), commands(stage, "web")) == ({"2"}, {"1"})
     assert specified(stage) == {"db": 2, "web": 1}
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert (partial(stage).services, partial(stage).failed) == (("db",), ())
-    assert "db stays on its new version because it has writable storage" in update(stage).message
+    assert (
+        "db stays on its new version because it has writable storage" in stack_update(stage).message
+    )
 
 
 @pytest.mark.parametrize(
@@ -178,21 +131,21 @@ def test_a_version_that_cannot_write_or_opts_in_is_rolled_back(
     deploy(running, db(2, **changes), service("web", CRASHING), dependencies=needs)
     assert commands(running, "db") == {"1"}
     assert running.stack().spec == shop(db(1), service("web"))
-    assert update(running).partial is None
+    assert stack_update(running).partial is None
 
 
 def test_a_failed_database_that_opts_in_is_rolled_back(running: Stage) -> None:
     deploy(running, db(CRASHING, update=OPT_IN), service("web", 2))
     assert (commands(running, "db"), commands(running, "web")) == ({"1"}, {"1"})
-    assert update(running).partial is None
+    assert stack_update(running).partial is None
 
 
 @pytest.mark.parametrize("policy", [UpdatePolicy(), START_FIRST])
 def test_a_version_that_never_started_is_rolled_back(running: Stage, policy: UpdatePolicy) -> None:
     deploy(running, db(UNPULLABLE, update=policy), service("web", 2))
     assert specified(running) == {"db": 1, "web": 1}
-    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
-    assert update(running).partial is None
+    assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(running).partial is None
 
 
 def test_a_restart_with_a_dependency_is_not_a_new_version(running: Stage) -> None:
@@ -203,8 +156,8 @@ def test_a_restart_with_a_dependency_is_not_a_new_version(running: Stage) -> Non
     deploy(running, db(1), service("web"), service("cache"), dependencies=needs)
     deploy(running, db(1), service("web", CRASHING), service("cache", 2), dependencies=needs)
     assert running.service("db").revision > 1
-    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
-    assert update(running).partial is None
+    assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(running).partial is None
 
 
 def test_new_service_with_storage_is_retained(stage: Stage) -> None:
@@ -220,7 +173,7 @@ def test_job_with_storage_is_retained_and_not_rerun(stage: Stage) -> None:
     deploy(stage, job(1, mounts=(DATA,)), service("web"), dependencies=needs)
     deploy(stage, job(2, mounts=(DATA,)), service("web", CRASHING), dependencies=needs)
     assert specified(stage) == {"migrate": 2, "web": 1}
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     runs = stage.service("migrate").job
     deploy(stage, job(2, mounts=(DATA,)), service("web", 2), dependencies=needs)
     assert commands(stage, "web") == {"2"}
@@ -243,8 +196,8 @@ def test_pre_start_jobs_are_retained_or_rolled_back_with_their_service(
     stage.deploy(release(step, CRASHING))
     run(stage)
     assert specified(stage) == {"db": expected, "db-pre-start-1": expected, "web": 1}
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert "pre-start" not in (update(stage).partial or PartialRollback()).message
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert "pre-start" not in (stack_update(stage).partial or PartialRollback()).message
 
 
 # What counts as having started
@@ -261,7 +214,7 @@ def test_a_task_that_is_only_prepared_is_canceled(running: Stage) -> None:
     run(running)
     assert commands(running, "db") == {"1"}
     assert all(task.healthy_at_ns is None for task in running.tasks("db") if task.revision == 2)
-    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -289,7 +242,7 @@ def test_a_pending_task_cannot_be_placed_after_the_rollback(running: Stage) -> N
     pending = running.task("db.1")
     assert (pending.node_id, pending.desired_state) == (None, DesiredState.RUNNING)
     running.fail("web.1")
-    while not update(running).failed:
+    while not stack_update(running).failed:
         running.step("stacks") or running.step("orchestrator")
     # The orchestrator has not seen the rollback yet.
     assert running.task("db.1").is_terminal
@@ -323,18 +276,18 @@ def test_a_start_from_before_a_manual_rollback_does_not_count(running: Stage) ->
 def test_rollback_stops_at_version_started_by_unfinished_deploy(running: Stage, third: int) -> None:
     running.deploy(shop(db(2), service("web", CRASHING)), keep_on_failure=True)
     run(running)
-    assert update(running).state is UpdateState.PAUSED
+    assert stack_update(running).state is UpdateState.PAUSED
     deploy(running, db(third), service("web", CRASHING if third == 2 else 3))
     assert specified(running) == {"db": 2, "web": 1}
     assert commands(running, "db") == {"2"}
-    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
 
 
 def test_a_deploy_that_interrupts_the_rollback_keeps_the_new_version(running: Stage) -> None:
     running.deploy(shop(db(2), service("web", 2)))
     run(running, 2, stalled=["web"])
     fail_web(running)
-    assert update(running).state is UpdateState.ROLLBACK_STARTED
+    assert stack_update(running).state is UpdateState.ROLLBACK_STARTED
     deploy(running, db(2), service("web", CRASHING))
     assert specified(running) == {"db": 2, "web": 1}
 
@@ -392,8 +345,8 @@ def test_a_service_of_a_docker_stack_rolls_back_only_on_request(
 def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Stage) -> None:
     deploy(running, db(CRASHING), service("web", 2))
     assert specified(running) == {"db": CRASHING, "web": 1}
-    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
-    assert reveal(update(running).message).endswith("; db is down")
+    assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert reveal(stack_update(running).message).endswith("; db is down")
     assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
     tables = running.store.tables
     view = evaluate(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
@@ -403,36 +356,39 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
     assert finding.advice.endswith("skep rollback -p shop --to 1")
     # A retry fails the same way, and still points to the revision that worked.
     deploy(running, db(CRASHING), service("web", 2))
-    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
     assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
 
 
 def test_with_nothing_to_restore_the_update_pauses(running: Stage) -> None:
     deploy(running, db(CRASHING), service("web"))
-    assert update(running).state is UpdateState.PAUSED
-    assert "db is down" in update(running).message
+    assert stack_update(running).state is UpdateState.PAUSED
+    assert "db is down" in stack_update(running).message
     assert (running.stack().revision, running.stack().complete_revision) == (2, 1)
     assert partial(running).rollback_to == 1
     deploy(running, db(3), service("web"))
-    assert update(running).state is UpdateState.COMPLETED
+    assert stack_update(running).state is UpdateState.COMPLETED
 
 
 def test_a_database_with_a_serving_replica_is_not_reported_down(stage: Stage) -> None:
     deploy(stage, db(1, replicas=2))
     deploy(stage, db(CRASHING, replicas=2))
-    assert reveal(update(stage).message).endswith("db failed, with 1 task still running")
+    assert reveal(stack_update(stage).message).endswith("db failed, with 1 task still running")
 
 
 def test_the_rollback_waits_for_a_retained_service_and_reports_its_failure(running: Stage) -> None:
     running.deploy(shop(db(2), service("web", 2)))
     run(running, 2, stalled=["web"])
     fail_web(running)
-    assert (update(running).state, partial(running).failed) == (UpdateState.ROLLBACK_STARTED, ())
+    assert (stack_update(running).state, partial(running).failed) == (
+        UpdateState.ROLLBACK_STARTED,
+        (),
+    )
     running.fail("db.1")
     run(running)
-    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
     assert partial(running).failed == ("db",)
-    assert "; db is down: " in update(running).message
+    assert "; db is down: " in stack_update(running).message
 
 
 # Resources that the retained version needs
@@ -552,9 +508,9 @@ def test_the_next_deploy_leaves_the_database_running(mixed: Stage) -> None:
     task = mixed.task("db.1")
     deploy(mixed, db(2), service("web", CRASHING))
     assert specified(mixed) == {"db": 2, "web": 1}
-    assert update(mixed).partial is None
+    assert stack_update(mixed).partial is None
     deploy(mixed, db(2), service("web", 2))
-    assert update(mixed).state is UpdateState.COMPLETED
+    assert stack_update(mixed).state is UpdateState.COMPLETED
     assert mixed.task("db.1") == task
 
 
@@ -594,7 +550,7 @@ def test_deploying_the_version_that_a_service_rolled_back_to_completes(stage: St
     deploy(stage, service("web", update=OPT_IN))
     stage.deploy(shop(service("web", CRASHING, update=OPT_IN)), keep_on_failure=True)
     run(stage)
-    assert update(stage).state is UpdateState.PAUSED
+    assert stack_update(stage).state is UpdateState.PAUSED
     assert stage.service("web").is_rolled_back
     deploy(stage, service("web", update=OPT_IN))
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable
-from functools import partial
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -19,10 +18,9 @@ from skep.domain.rows.operations import (
     OperationKind,
     OperationPhase,
     ScheduleOperationRequest,
-    StartOperationRequest,
 )
 from skep.domain.rows.rebalance import Rebalance, TaskMove
-from skep.domain.rows.states import TaskState, Writer
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import (
     DisruptionBudget,
     HealthCheck,
@@ -38,65 +36,18 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
 from skep.explain.operations import describe_status
-from skep.manager.database.reconciler.loop import Reconciler
-from skep.manager.database.store.core.command import Change
-from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations import api, transitions
 from skep.manager.operations.core import claims
-from skep.manager.operations.core.step import LeaderFacts, Step, list_states
-from skep.manager.operations.rebalance.core import runs
 from skep.manager.operations.rebalance.core.planner import Planner
-from skep.manager.operations.rebalance.driver import find_move
-from skep.manager.operations.schedules import OperationScheduler
-from tests.trace import test_reboots as reboots
-from tests.trace.support.operations import IDS, take_step
-from tests.trace.support.stage import ACTORS, Behavior, Stage, spec
+from tests.trace.support import reboots
+from tests.trace.support.operations import take_step
+from tests.trace.support.rebalancing import KIND, stage, start
+from tests.trace.support.stacks import START_FIRST
+from tests.trace.support.stage import Behavior, Stage, spec
+
+__all__ = ["stage"]
 
 VOLUME = Mount(kind=MountKind.VOLUME, source="data", target="/data")
-START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
-KIND = OperationKind.REBALANCE
-
-
-class Controller(Reconciler):
-    """Advances rebalancing like the operation controller, but runs its job within the same pass."""
-
-    kinds = frozenset((Operation,))
-
-    def __init__(self, *args: Any, leader: LeaderFacts) -> None:
-        super().__init__(*args)
-        self._leader = leader
-
-    def all_keys(self) -> tuple[Hashable, ...]:
-        return tuple(operation.id for operation, _ in list_states(self.store.tables, Rebalance))
-
-    def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        return self.all_keys()
-
-    async def reconcile(self, key: Hashable) -> None:
-        def open_step(tx: Transaction) -> Step[Rebalance]:
-            return Step(tx, str(key), self.env.ids.new_id, self._leader)
-
-        if key in self.all_keys():
-            self.requeue_after(key, 0.5)
-            await self.update_if_due(lambda tx: transitions.advance(open_step(tx)))
-        view, now_ns = self.store.tables, self.store.wall_ns
-        if transitions.find_job(step := open_step(Transaction(view, now_ns))) is not None:
-            move = await find_move(view, now_ns, self.env.clock, step.state)
-            await self.update_if_due(lambda tx: runs.record_plan(open_step(tx), move))
-
-
-@pytest.fixture
-def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
-    """Return a cluster with one node."""
-    silent_ns: dict[str | None, int | None] = {}
-    leader = LeaderFacts(silent_ns=lambda task: silent_ns.get(task.node_id, 0))
-    create = partial(Controller, leader=leader)
-    monkeypatch.setitem(ACTORS, "schedules", (OperationScheduler, Writer.ORCHESTRATOR))
-    monkeypatch.setitem(ACTORS, "rebalancer", (create, Writer.ORCHESTRATOR))
-    stage = Stage()
-    stage.silent_ns = silent_ns
-    stage.register("n1", labels=(("zone", "a"),))
-    return stage
 
 
 def crowd(stage: Stage, *specs: ServiceSpec) -> None:
@@ -124,12 +75,6 @@ def state(stage: Stage) -> Rebalance:
     run = latest(stage).rebalance
     assert run is not None
     return run
-
-
-def start(stage: Stage) -> None:
-    request = StartOperationRequest(request_id="r", kind=KIND)
-    stage.store.commit(lambda tx: api.start_operation(tx, request, IDS.__next__))
-    stage.settle()
 
 
 def cancel(stage: Stage) -> None:

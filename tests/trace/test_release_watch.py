@@ -39,25 +39,28 @@ from skep.manager.api.control.core.services import rollback_service
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
-from tests.trace import test_deferred_writes as users
+from tests.trace.support import users
 from tests.trace.support.events import stage
+from tests.trace.support.one_shot import init
+from tests.trace.support.stacks import (
+    CRASHING,
+    after,
+    crash,
+    db,
+    deploy,
+    exists,
+    job,
+    run,
+    service,
+    shop,
+    stack_update,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_one_shot import init
-from tests.trace.test_partial_rollback import CRASHING, db, deploy, run, shop
-from tests.trace.test_stack_order import after, exists, job, service, update
+from tests.trace.support.users import ANNA
 
 __all__ = ["stage"]
 
 NEEDS_DB = (after("web", "db", Condition.HEALTHY),)
-
-
-def crash(stage: Stage, slot: str = "web.1", times: int = 3, **options: Any) -> None:
-    """Crash a slot's task several times, and wait until a crash loop would be confirmed."""
-    stalled = options.pop("stalled", ())
-    for _ in range(times):
-        stage.fail(slot, **options)
-        run(stage, 20, stalled)
-    run(stage, 130, stalled)
 
 
 def version(stage: Stage, name: str = "web") -> int:
@@ -91,7 +94,7 @@ def release(stage: Stage, *others: ServiceSpec, web: Any = None, **changes: Any)
     """Deploy version 1 and then version 2 of web."""
     for number in (1, 2):
         deploy(stage, service("web", number, **(web or {})), *others, **changes)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 # The watch
@@ -106,7 +109,7 @@ def test_crash_loop_rolls_back_the_whole_release(stage: Stage, history_limit: in
     assert stage.service("web").update.state is UpdateState.COMPLETED  # type: ignore[union-attr]
     assert not exists(stage, "old")
     crash(stage)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert [version(stage, name) for name in ("web", "api", "old")] == [1, 1, 1]
     assert not exists(stage, "new")
     assert outcomes(stage) == "superseded rolled_back current"
@@ -259,12 +262,12 @@ def test_release_with_a_migration_is_paused_instead(stage: Stage) -> None:
     for number in (1, 2):
         deploy(stage, service("web", number), job(number))
     crash(stage)
-    assert (update(stage).state, version(stage)) == (UpdateState.PAUSED, 2)
-    assert "not rolled back because the release ran migrate" in update(stage).reason
+    assert (stack_update(stage).state, version(stage)) == (UpdateState.PAUSED, 2)
+    assert "not rolled back because the release ran migrate" in stack_update(stage).reason
     assert outcomes(stage) == "superseded failed"
     # The rollback of a failed fix does not go back past the migration either.
     deploy(stage, service("web", CRASHING), job(2))
-    assert (update(stage).state, version(stage)) == (UpdateState.ROLLBACK_COMPLETED, 2)
+    assert (stack_update(stage).state, version(stage)) == (UpdateState.ROLLBACK_COMPLETED, 2)
 
 
 @pytest.mark.parametrize(("is_run", "expected"), [(False, 1), (True, 2)])
@@ -289,7 +292,7 @@ def test_slow_one_shot_service_is_a_migration(stage: Stage, history_limit: int) 
     assert not stage.service("init").done_revision
     crash(stage)
     assert (version(stage), version(stage, "init")) == (2, 2)
-    assert "the release ran init" in update(stage).reason
+    assert "the release ran init" in stack_update(stage).reason
 
 
 def test_service_that_never_exits_is_not_a_migration(stage: Stage) -> None:
@@ -305,7 +308,7 @@ def test_per_replica_hook_is_a_migration(stage: Stage) -> None:
         deploy(stage, with_value(service("web", number), "task.run.pre_start", hooks))
     crash(stage)
     assert version(stage) == 2
-    assert "the pre_start hook of web" in update(stage).reason
+    assert "the pre_start hook of web" in stack_update(stage).reason
 
 
 def test_one_off_run_is_a_migration_even_after_its_removal(stage: Stage) -> None:
@@ -317,7 +320,7 @@ def test_one_off_run_is_a_migration_even_after_its_removal(stage: Stage) -> None
     assert not exists(stage, "web-run-run")
     crash(stage)
     assert version(stage) == 2
-    assert "'skep run web'" in update(stage).reason
+    assert "'skep run web'" in stack_update(stage).reason
 
 
 def test_manual_run_of_a_job_is_a_migration(stage: Stage) -> None:
@@ -328,7 +331,7 @@ def test_manual_run_of_a_job_is_a_migration(stage: Stage) -> None:
     run(stage)
     crash(stage)
     assert version(stage) == 2
-    assert "the release ran migrate" in update(stage).reason
+    assert "the release ran migrate" in stack_update(stage).reason
 
 
 def test_paused_release_is_watched_again_after_a_redeploy(stage: Stage) -> None:
@@ -336,7 +339,10 @@ def test_paused_release_is_watched_again_after_a_redeploy(stage: Stage) -> None:
     release(stage, web=web)
     for _ in range(2):
         crash(stage)
-        assert (update(stage).state, outcomes(stage)) == (UpdateState.PAUSED, "superseded failed")
+        assert (stack_update(stage).state, outcomes(stage)) == (
+            UpdateState.PAUSED,
+            "superseded failed",
+        )
         deploy(stage, service("web", 2, **web))
         assert outcomes(stage) == "superseded current"
 
@@ -344,14 +350,17 @@ def test_paused_release_is_watched_again_after_a_redeploy(stage: Stage) -> None:
 def test_continue_only_reports(stage: Stage) -> None:
     release(stage, web={"update": UpdatePolicy(failure_action=FailureAction.CONTINUE)})
     crash(stage)
-    assert (update(stage).state, outcomes(stage)) == (UpdateState.COMPLETED, "superseded current")
+    assert (stack_update(stage).state, outcomes(stage)) == (
+        UpdateState.COMPLETED,
+        "superseded current",
+    )
     assert "crash loop" in history(stage)[0].failure
 
 
 def test_first_deploy_only_reports(stage: Stage) -> None:
     deploy(stage, service("web"))
     crash(stage)
-    assert (update(stage).state, outcomes(stage)) == (UpdateState.COMPLETED, "current")
+    assert (stack_update(stage).state, outcomes(stage)) == (UpdateState.COMPLETED, "current")
     assert "crash loop" in history(stage)[0].failure
 
 
@@ -368,7 +377,7 @@ def test_release_is_not_rolled_back_to_a_failed_revision(stage: Stage) -> None:
     deploy(stage, service("web", 3))
     crash(stage)
     assert version(stage) == 3
-    assert "revision 2 failed too" in update(stage).reason
+    assert "revision 2 failed too" in stack_update(stage).reason
 
 
 @pytest.mark.parametrize(("slot", "web_version"), [("web.1", 1), ("db.1", 1)])
@@ -387,8 +396,8 @@ def test_release_that_pruned_a_network_is_paused_instead(stage: Stage) -> None:
     deploy(stage, web, networks=(NetworkSpec(name="back"),))
     deploy(stage, service("web", 2), prune=True)
     crash(stage)
-    assert (update(stage).state, version(stage)) == (UpdateState.PAUSED, 2)
-    assert "network 'back'" in update(stage).reason
+    assert (stack_update(stage).state, version(stage)) == (UpdateState.PAUSED, 2)
+    assert "network 'back'" in stack_update(stage).reason
 
 
 @pytest.mark.parametrize("change", ["none", "removed", "quota", "pruned", "pruned job"])
@@ -400,16 +409,16 @@ def test_rollback_needs_the_permissions_of_the_author(stage: Stage, change: str)
         big = users.app("big", replicas=3, mode=ServiceMode.REPLICATED_JOB)
         first = (users.app("web"), replace(big, schedule=Schedule(cron="@daily")))
     for specs in (first, (users.app("web", 2),)):
-        users.deploy(stage, users.ANNA, shop(*specs), prune=True)
+        users.deploy(stage, ANNA, shop(*specs), prune=True)
         run(stage)
     if change == "removed":
         stage.store.commit(lambda tx: tx.remove(User, "anna"))
     elif change != "none":
-        stage.store.commit(lambda tx: tx.update(replace(users.ANNA, quota=Quota(tasks=2))))
+        stage.store.commit(lambda tx: tx.update(replace(ANNA, quota=Quota(tasks=2))))
     crash(stage)
     is_denied = change != "none"
     assert version(stage) == (2 if is_denied else 1)
-    assert ("its rollback is not allowed" in update(stage).reason) is is_denied
+    assert ("its rollback is not allowed" in stack_update(stage).reason) is is_denied
     assert ("deployer anna", "AutomaticRollback", is_denied) in users.audited(stage)
 
 
@@ -418,7 +427,7 @@ def test_rollback_needs_the_permissions_of_the_author(stage: Stage, change: str)
 
 def test_revision_records_its_author_message_and_commit(stage: Stage) -> None:
     options = {"message": "Fix\n\x1b[2Jlogin\u202e " + "x" * 900, "git_commit": "ab" * 20}
-    users.deploy(stage, users.ANNA, shop(users.app("web")), is_dirty=True, **options)
+    users.deploy(stage, ANNA, shop(users.app("web")), is_dirty=True, **options)
     run(stage)
     deploy(stage, users.app("web", 2))
     roll_back(stage)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
-
 import pytest
 
 from skep.cli.errors import Exit
@@ -14,24 +12,12 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Dependency
 from skep.errors import Rejected
 from tests.order.plays import is_in_order, read_files
-from tests.trace.support.operator import Operator
-
-
-def cluster(text: str) -> Operator:
-    return Operator({"compose.yaml": textwrap.dedent(text)})
+from tests.trace.support.operator import Operator, deployed, operator_for
 
 
 def edit(operator: Operator, old: str, new: str) -> None:
     assert old in operator.files["compose.yaml"]
     operator.files["compose.yaml"] = operator.files["compose.yaml"].replace(old, new)
-
-
-def deployed(text: str) -> Operator:
-    """Return a cluster on which this file has been deployed."""
-    operator = cluster(text)
-    assert operator.deploy() == Exit.OK
-    operator.events()
-    return operator
 
 
 RENAMED = """
@@ -70,7 +56,7 @@ def test_crashing_new_service_rolls_back_deploy() -> None:
 
 
 def test_new_service_that_exits_immediately_fails_deploy() -> None:
-    operator = cluster("services: {web: {image: box, command: sh -c 'sleep 0.5; exit 3'}}")
+    operator = operator_for("services: {web: {image: box, command: sh -c 'sleep 0.5; exit 3'}}")
     assert operator.deploy() == Exit.ERROR
     assert "s_web failed" in operator.output
     assert operator.stack.complete_revision == 0
@@ -93,7 +79,7 @@ def test_dependency_without_replicas_is_satisfied(condition: str) -> None:
 
 
 def test_dependents_do_not_wait_for_unschedulable_slots() -> None:
-    operator = cluster(
+    operator = operator_for(
         """
         services:
           app: {image: box, depends_on: {db: {condition: service_healthy}}}
@@ -138,7 +124,7 @@ def test_a_newer_deploy_waits_for_a_running_migration() -> None:
 
 @pytest.mark.parametrize("is_pruning", [False, True])
 def test_deploy_succeeds_after_failed_job_is_removed_from_file(is_pruning: bool) -> None:
-    operator = cluster(
+    operator = operator_for(
         """
         services:
           app: {image: box, depends_on: {job: {condition: service_completed_successfully}}}
@@ -264,7 +250,7 @@ def test_new_leader_continues_deploy() -> None:
 
 
 def test_manager_validates_dependencies() -> None:
-    operator = cluster("services: {a: {image: box}, b: {image: box}}")
+    operator = operator_for("services: {a: {image: box}, b: {image: box}}")
     spec = read_files(operator.files, (), {}).spec
     cycle = (Dependency(service="s_a", on="s_b"), Dependency(service="s_b", on="s_a"))
     with pytest.raises(Rejected, match="circular dependency: s_a -> s_b -> s_a"):

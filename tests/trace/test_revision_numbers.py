@@ -19,10 +19,9 @@ from skep.manager.api.control.core.lifecycle import restart_stack
 from skep.manager.api.control.core.services import update_service
 from skep.manager.workloads.resources.core import outcomes
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from tests.trace.support.canaries import MANUAL, abort, cluster, promote, wait, web
+from tests.trace.support.stacks import CRASHING, after, db, service, workers
 from tests.trace.support.stage import Stage
-from tests.trace.test_canary import MANUAL, abort, cluster, promote, wait, web
-from tests.trace.test_partial_rollback import CRASHING, db, workers
-from tests.trace.test_stack_order import after, service
 
 API = service("api", 1)
 

@@ -25,7 +25,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.orchestration.orchestrator.core.slots import is_running
-from tests.trace.support.events import running, status_of
+from tests.trace.support.events import run_for, running, status_of
 from tests.trace.support.stage import Stage, spec
 
 GIB = 1 << 30
@@ -50,18 +50,6 @@ def stage() -> Stage:
     for name in ("n1", "n2", "n3"):
         stage.register(name)
     return stage
-
-
-def run_for(stage: Stage, seconds: int) -> int:
-    """Run the cluster for `seconds`, and return the minimum number of running replicas."""
-    minimum = len(running(stage))
-    for _ in range(seconds):
-        stage.settle()
-        while stage.work():
-            stage.settle()
-            minimum = min(minimum, len(running(stage)))
-        stage.advance(1.0)
-    return minimum
 
 
 def full(kind: str, image: str, **changes: Any) -> ServiceSpec:

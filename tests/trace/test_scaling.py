@@ -23,11 +23,10 @@ from skep.manager.workloads.resources.core.replica_capacity import CapacitySearc
 from skep.manager.workloads.resources.core.scaling import apply_decision
 from skep.manager.workloads.resources.core.volumes import remove_volume
 from tests.trace.support.events import stage
-from tests.trace.support.operator import Operator
+from tests.trace.support.operator import Operator, deployed
+from tests.trace.support.stacks import db, deploy, scale
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_partial_rollback import db, deploy
-from tests.trace.test_releases import deployed
-from tests.trace.test_storage_handover import with_retained_volume
+from tests.trace.support.storage import with_retained_volume
 
 __all__ = ["stage"]
 
@@ -39,10 +38,6 @@ FILE = """
       web: {image: "box:${V:-1}", deploy: {replicas: "${N:-2}"}}
       api: {image: box, command: "sh -c '${C:-sleep 99999}'"}
     """
-
-
-def scale(stage: Stage, replicas: int, name: str = "web") -> None:
-    stage.update(replace(stage.service(name).spec, replicas=replicas))
 
 
 def state(operator: Operator) -> tuple[str, int]:

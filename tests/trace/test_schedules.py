@@ -3,32 +3,20 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
 
 import pytest
 
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.states import TaskState
-from skep.domain.spec.jobs import GapReason, JobStatus, Overlap, Run, RunState, Schedule
-from skep.domain.spec.service import ServiceMode, ServiceSpec
+from skep.domain.spec.jobs import GapReason, JobStatus, Overlap, Run, RunState
 from skep.errors import CallError
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage, spec
+from tests.trace.support.jobs import job, pass_time, status
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
 
 # The stage's clock starts at 22:13:20 UTC.
 FIRST_S = 40.0
-
-
-def job(cron: str = "* * * * *", **changes: Any) -> ServiceSpec:
-    return spec("web", mode=ServiceMode.REPLICATED_JOB, schedule=Schedule(cron=cron, **changes))
-
-
-def status(stage: Stage) -> JobStatus:
-    job_status = stage.service().job
-    assert job_status is not None
-    return job_status
 
 
 def time_of_day(time_ns: int | None) -> str:
@@ -37,18 +25,6 @@ def time_of_day(time_ns: int | None) -> str:
 
 def planned(runs: tuple[Run, ...]) -> list[str]:
     return [time_of_day(run.planned_at_ns) for run in runs]
-
-
-def pass_time(stage: Stage, seconds: float, *, completes: bool = True) -> None:
-    """Advance the clock in 10 s steps, by default completing running tasks after each."""
-    for _ in range(int(seconds / 10)):
-        stage.advance(10.0)
-        stage.run()
-        if completes:
-            for task in stage.tasks():
-                if task.status.state is TaskState.RUNNING:
-                    stage.report(task, TaskState.COMPLETE)
-        stage.run()
 
 
 def test_a_scheduled_job_waits_for_its_time(stage: Stage) -> None:

@@ -11,10 +11,8 @@ from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError
 from tests.trace.support.events import stage
+from tests.trace.support.stacks import db, deploy, exists, roll_back
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import db, deploy
-from tests.trace.test_stack_order import exists
-from tests.trace.test_undo import roll_back
 
 __all__ = ["stage"]
 

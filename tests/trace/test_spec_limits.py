@@ -13,16 +13,7 @@ from skep.domain.messages.control import RollbackServiceRequest
 from skep.domain.rows.users import Quota
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.preview import PreviewSpec
-from skep.domain.spec.service import (
-    HttpRoute,
-    Placement,
-    Platform,
-    Port,
-    ServiceMode,
-    ServiceSpec,
-    StackSpec,
-)
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.service import Placement, Platform, Port, ServiceMode, ServiceSpec, StackSpec
 from skep.errors import CallError
 from skep.manager.api.control.core import services
 from skep.manager.database.store.core.transaction import Transaction
@@ -32,9 +23,9 @@ from skep.manager.workloads.authorization.core.spec_limits import (
     check_sizes,
 )
 from tests.trace.support.events import stage
+from tests.trace.support.stacks import shop
 from tests.trace.support.stage import Stage
-from tests.trace.test_deferred_writes import ANNA, ROOT, app, deploy
-from tests.trace.test_partial_rollback import shop
+from tests.trace.support.users import ANNA, ROOT, app, constrain, deploy, mount, route
 
 __all__ = ["stage"]
 
@@ -62,21 +53,6 @@ def test_every_list_of_a_spec_declares_its_limit(kind: type, limits: dict[str, i
     }
     assert [path for key, path in keys.items() if key not in limits] == []
     assert limits.keys() - keys.keys() == set()
-
-
-def constrain(count: int) -> Placement:
-    return Placement(constraints=tuple(f"node.labels.a{n} != b" for n in range(count)))
-
-
-def mount(*names: str) -> tuple[Mount, ...]:
-    return tuple(
-        Mount(kind=MountKind.VOLUME, source=f"shop_{name}", target=f"/{number}")
-        for number, name in enumerate(names)
-    )
-
-
-def route(count: int, domain: str = "example.org") -> tuple[HttpRoute, ...]:
-    return tuple(HttpRoute(host=f"h{n}.{domain}") for n in range(count))
 
 
 def publish(count: int) -> tuple[Port, ...]:

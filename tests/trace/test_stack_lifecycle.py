@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.control import StackServicesRequest, StackServicesResponse
 from skep.domain.partial_deploy import select_services
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -15,35 +12,26 @@ from skep.domain.spec.service import ServiceMode, StackSpec
 from skep.errors import CallError
 from skep.explain.state import status_line
 from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
-from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.status import service_view
-from tests.trace import test_one_shot as one_shot
-from tests.trace import test_release_watch as watch
-from tests.trace import test_schedules as schedules
+from tests.trace.support import jobs, one_shot, stacks
 from tests.trace.support.events import stage
+from tests.trace.support.one_shot import is_done
+from tests.trace.support.stacks import (
+    ONCE,
+    commands,
+    count_running,
+    deploy,
+    deploy_shop,
+    ordered_shop,
+    pass_time,
+    request,
+    service,
+    stack_update,
+)
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import deploy
-from tests.trace.test_stack_order import ONCE, commands, deploy_shop, service, shop, update
 
 __all__ = ["stage"]
-
-Operation = Callable[[Transaction, StackServicesRequest], StackServicesResponse]
-
-
-def request(stage: Stage, operation: Operation, *names: str) -> tuple[str, ...]:
-    message = StackServicesRequest(request_id="r", ref="shop", services=names)
-    return stage.store.commit(lambda tx: operation(tx, message)).changed
-
-
-def pass_time(stage: Stage, duration_s: int = 20) -> None:
-    for _ in range(duration_s):
-        stage.advance(1.0)
-        stage.run()
-
-
-def running(stage: Stage, name: str) -> int:
-    return sum(task.status.state is TaskState.RUNNING for task in stage.tasks(name))
 
 
 def test_stop_and_start_follow_the_dependencies(stage: Stage) -> None:
@@ -54,7 +42,7 @@ def test_stop_and_start_follow_the_dependencies(stage: Stage) -> None:
     assert [task.is_wanted for task in stage.tasks("db")] == [True]
     assert not any(task.is_wanted for task in stage.tasks("web"))
     pass_time(stage)
-    assert (running(stage, "db"), running(stage, "web")) == (0, 0)
+    assert (count_running(stage, "db"), count_running(stage, "web")) == (0, 0)
     view = service_view(stage.store.tables, stage.service("web"))
     assert (view.is_converged, status_line(view)) == (True, ("", "Stopped"))
     stage.lead()
@@ -63,7 +51,7 @@ def test_stop_and_start_follow_the_dependencies(stage: Stage) -> None:
     stage.advance(5.0)
     assert not any(task.is_wanted for task in stage.tasks("web"))
     pass_time(stage)
-    assert (running(stage, "db"), running(stage, "web")) == (1, 2)
+    assert (count_running(stage, "db"), count_running(stage, "web")) == (1, 2)
     assert len(stage.tasks("migrate")) == 1
 
 
@@ -71,25 +59,25 @@ def test_a_global_service_stops_and_a_deploy_starts_it(stage: Stage) -> None:
     spec = StackSpec(name="shop", services=(service("web", mode=ServiceMode.GLOBAL),))
     stage.deploy(spec)
     pass_time(stage)
-    count = running(stage, "web")
+    count = count_running(stage, "web")
     request(stage, stop_stack)
     pass_time(stage)
-    assert running(stage, "web") == 0
+    assert count_running(stage, "web") == 0
     stage.deploy(spec)
     pass_time(stage)
-    assert running(stage, "web") == count > 0
-    assert (stage.stack().revision, update(stage).state) == (1, UpdateState.COMPLETED)
+    assert count_running(stage, "web") == count > 0
+    assert (stage.stack().revision, stack_update(stage).state) == (1, UpdateState.COMPLETED)
 
 
 def test_a_stopped_schedule_starts_no_runs(stage: Stage) -> None:
-    stage.deploy(StackSpec(name="shop", services=(schedules.job(),)))
-    schedules.pass_time(stage, 50, completes=False)
+    stage.deploy(StackSpec(name="shop", services=(jobs.job(),)))
+    jobs.pass_time(stage, 50, completes=False)
     request(stage, stop_stack)
-    schedules.pass_time(stage, 180, completes=False)
-    assert (len(schedules.status(stage).runs), running(stage, "web")) == (1, 0)
+    jobs.pass_time(stage, 180, completes=False)
+    assert (len(jobs.status(stage).runs), count_running(stage, "web")) == (1, 0)
     request(stage, start_stack)
-    schedules.pass_time(stage, 60)
-    assert len(schedules.status(stage).runs) == 2
+    jobs.pass_time(stage, 60)
+    assert len(jobs.status(stage).runs) == 2
 
 
 def test_restart_runs_no_migration(stage: Stage) -> None:
@@ -99,7 +87,7 @@ def test_restart_runs_no_migration(stage: Stage) -> None:
     assert len(stage.tasks("web")) == 2
     pass_time(stage, 40)
     assert [len(stage.tasks(name)) for name in ("db", "migrate", "web")] == [2, 1, 4]
-    stage.deploy(shop())
+    stage.deploy(ordered_shop())
     pass_time(stage)
     assert [len(stage.tasks(name)) for name in ("db", "migrate", "web")] == [2, 1, 4]
 
@@ -122,26 +110,26 @@ def test_a_one_shot_service_runs_again_only_if_it_is_named(stage: Stage) -> None
     request(stage, restart_stack, "init")
     pass_time(stage, 60)
     one_shot.finish(stage)
-    assert one_shot.is_done(stage)
+    assert is_done(stage)
 
 
 def test_a_partial_deploy_leaves_other_services_alone(stage: Stage) -> None:
     deploy_shop(stage)
     stage.update(replace(stage.service("db").spec, labels=(("by", "hand"),)))
     request(stage, stop_stack, "db")
-    stage.deploy(select_services(shop(2, db=2), ["web"], no_deps=True), partial=True)
+    stage.deploy(select_services(ordered_shop(2, db=2), ["web"], no_deps=True), partial=True)
     pass_time(stage, 40)
-    assert (commands(stage, "web"), update(stage).state) == ({"2"}, UpdateState.COMPLETED)
+    assert (commands(stage, "web"), stack_update(stage).state) == ({"2"}, UpdateState.COMPLETED)
     assert stage.service("db").is_stopped
     assert stage.service("db").spec.labels == (("by", "hand"),)
     assert len(stage.tasks("migrate")) == 1
     releases = {spec.name: spec.task.run.command[1] for spec in stage.stack().spec.services}
     assert releases == {"web": "2", "migrate": "1", "db": "1"}
-    assert stage.stack().spec.dependencies == shop().dependencies
+    assert stage.stack().spec.dependencies == ordered_shop().dependencies
 
 
 def test_a_selection_includes_dependencies() -> None:
-    part = select_services(shop(1, service("cache")), ["migrate"])
+    part = select_services(ordered_shop(1, service("cache")), ["migrate"])
     assert [spec.name for spec in part.services] == ["migrate", "db"]
 
 
@@ -150,9 +138,9 @@ def test_an_automatic_rollback_starts_no_stopped_service(stage: Stage) -> None:
         deploy(stage, service("web", number), service("mailer", number))
     request(stage, stop_stack, "mailer")
     pass_time(stage)
-    watch.crash(stage)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert (commands(stage, "web"), running(stage, "mailer")) == ({"1"}, 0)
+    stacks.crash(stage)
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert (commands(stage, "web"), count_running(stage, "mailer")) == ({"1"}, 0)
     request(stage, start_stack)
     pass_time(stage)
     assert commands(stage, "mailer") == {"1"}
@@ -163,7 +151,7 @@ def test_a_partial_deploy_does_not_vouch_for_other_specs(stage: Stage, is_checke
     deploy_shop(stage)
     [first] = revisions_of(stage.store.tables, stage.stack())
     stage.store.commit(lambda tx: tx.update(replace(first, is_checked=is_checked)))
-    stage.deploy(select_services(shop(2), ["web"], no_deps=True), partial=True)
+    stage.deploy(select_services(ordered_shop(2), ["web"], no_deps=True), partial=True)
     assert revisions_of(stage.store.tables, stage.stack())[0].is_checked is is_checked
 
 
@@ -175,7 +163,7 @@ def test_start_ignores_the_restart_policy(stage: Stage, exit_state: TaskState | 
     else:
         stage.fail("web.1", exit_state)
     pass_time(stage)
-    assert running(stage, "web") == 0
+    assert count_running(stage, "web") == 0
     assert request(stage, start_stack, "web") == ("web",)
     pass_time(stage)
-    assert running(stage, "web") == 1
+    assert count_running(stage, "web") == 1

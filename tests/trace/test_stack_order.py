@@ -2,114 +2,45 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.planning import PlannedChange
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
-from skep.domain.rows.updates import StackUpdate, UpdateState
-from skep.domain.spec.order import Condition, Dependency
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     FailureAction,
-    HealthCheck,
     Port,
     Resources,
-    RestartCondition,
-    RestartPolicy,
-    ServiceMode,
     ServiceSpec,
     StackSpec,
     UpdatePolicy,
 )
 from skep.errors import CallError
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage, spec
+from tests.trace.support.stacks import (
+    after,
+    commands,
+    deploy_shop,
+    end_migration,
+    exists,
+    job,
+    migration,
+    ordered_shop,
+    service,
+    stack_update,
+)
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
 
-ONCE = RestartPolicy(condition=RestartCondition.NONE)
-HEALTH_CHECK = HealthCheck(test=("CMD", "true"))
-
-
-def service(name: str, release: int = 1, **changes: Any) -> ServiceSpec:
-    return spec(name, command=("serve", str(release)), health=HEALTH_CHECK, **changes)
-
-
-def job(release: int = 1, **changes: Any) -> ServiceSpec:
-    return spec(
-        "migrate",
-        command=("migrate", str(release)),
-        mode=ServiceMode.REPLICATED_JOB,
-        restart=ONCE,
-        **changes,
-    )
-
-
-def after(name: str, on: str, condition: Condition, **changes: Any) -> Dependency:
-    return Dependency(service=name, on=on, condition=condition, **changes)
-
-
-TRIO = (
-    after("migrate", "db", Condition.HEALTHY),
-    after("web", "migrate", Condition.COMPLETED),
-)
-
-
-def shop(release: int = 1, *extra: ServiceSpec, db: int = 1) -> StackSpec:
-    """Return a stack in which a site depends on a migration, which depends on a database."""
-    services = (service("web", release, replicas=2), job(release), service("db", db), *extra)
-    return StackSpec(name="shop", services=services, dependencies=TRIO)
-
-
-def exists(stage: Stage, name: str) -> bool:
-    return stage.store.tables.named(Service, name) is not None
-
-
-def update(stage: Stage) -> StackUpdate:
-    stack_update = stage.stack().update
-    assert stack_update is not None
-    return stack_update
-
-
-def commands(stage: Stage, name: str) -> set[str]:
-    """Return the release numbers in the commands of the serving tasks."""
-    releases = set()
-    for task in stage.tasks(name):
-        if task.status.state is TaskState.RUNNING and task.is_wanted:
-            rows = stage.store.tables.revisions_of(task.service_id)
-            row = next(row for row in rows if row.number == task.revision)
-            releases.add(row.spec.task.run.command[1])
-    return releases
-
-
-def migration(stage: Stage) -> Task:
-    [task] = [task for task in stage.tasks("migrate") if not task.is_terminal]
-    return task
-
-
-def end_migration(stage: Stage, *, success: bool = True) -> None:
-    task = migration(stage)
-    state = TaskState.COMPLETE if success else TaskState.FAILED
-    stage.report(task, state, "" if success else "no such table")
-    stage.run()
-
-
-def deploy_shop(stage: Stage, release: int = 1) -> None:
-    stage.deploy(shop(release))
-    stage.run()
-    end_migration(stage)
-    stage.advance(60.0)
-    stage.run()
-    assert update(stage).state is UpdateState.COMPLETED
-
 
 def test_services_wait_for_their_dependencies(stage: Stage) -> None:
-    stage.deploy(shop())
+    stage.deploy(ordered_shop())
     assert not exists(stage, "migrate")
     assert not exists(stage, "web")
     stage.settle()
@@ -123,15 +54,15 @@ def test_services_wait_for_their_dependencies(stage: Stage) -> None:
     assert not exists(stage, "web")
     end_migration(stage)
     assert commands(stage, "web") == {"1"}
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
     stage.advance(1.0)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
     assert stage.stack().complete_revision == 1
 
 
 def test_the_old_release_serves_until_the_migration_is_complete(stage: Stage) -> None:
     deploy_shop(stage)
-    stage.deploy(shop(2))
+    stage.deploy(ordered_shop(2))
     stage.run()
     stage.advance(600.0)
     stage.run()
@@ -142,18 +73,18 @@ def test_the_old_release_serves_until_the_migration_is_complete(stage: Stage) ->
     stage.advance(60.0)
     stage.run()
     assert commands(stage, "web") == {"2"}
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_failed_deploy_rolls_back_to_services_created_by_docker_clients(stage: Stage) -> None:
-    for service_spec in shop().services:
+    for service_spec in ordered_shop().services:
         stage.create(service_spec, stack="shop")
     stage.run()
     end_migration(stage)
     stage.advance(60.0)
     stage.run()
     assert stage.stack().revision == 1
-    stage.deploy(shop(2, db=2))
+    stage.deploy(ordered_shop(2, db=2))
     stage.run()
     stage.advance(10.0)
     stage.run()
@@ -162,12 +93,12 @@ def test_failed_deploy_rolls_back_to_services_created_by_docker_clients(stage: S
     stage.advance(60.0)
     stage.run()
     assert (commands(stage, "web"), commands(stage, "db")) == ({"1"}, {"1"})
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
 
 
 def test_failed_migration_rolls_back_whole_stack(stage: Stage) -> None:
     deploy_shop(stage)
-    stage.deploy(shop(2, db=2))
+    stage.deploy(ordered_shop(2, db=2))
     stage.run()
     stage.advance(10.0)
     stage.run()
@@ -177,16 +108,16 @@ def test_failed_migration_rolls_back_whole_stack(stage: Stage) -> None:
     stage.run()
     assert commands(stage, "web") == {"1"}
     assert commands(stage, "db") == {"1"}
-    stack_update = update(stage)
-    assert stack_update.state is UpdateState.ROLLBACK_COMPLETED
-    assert stack_update.failed == "migrate"
-    assert "no such table" in stack_update.reason
-    assert stage.stack().spec == shop(1)
+    update = stack_update(stage)
+    assert update.state is UpdateState.ROLLBACK_COMPLETED
+    assert update.failed == "migrate"
+    assert "no such table" in update.reason
+    assert stage.stack().spec == ordered_shop(1)
     assert stage.stack().revision == stage.stack().complete_revision == 3
     # The rollback did not run a migration.
     assert all(task.is_terminal for task in stage.tasks("migrate"))
     # The next deploy tries again.
-    stage.deploy(shop(2))
+    stage.deploy(ordered_shop(2))
     stage.run()
     end_migration(stage)
     stage.advance(60.0)
@@ -197,34 +128,34 @@ def test_failed_migration_rolls_back_whole_stack(stage: Stage) -> None:
 
 
 def test_failed_first_deploy_keeps_running_services(stage: Stage) -> None:
-    stage.deploy(shop())
+    stage.deploy(ordered_shop())
     stage.run()
     end_migration(stage, success=False)
-    assert update(stage).state is UpdateState.PAUSED
-    assert update(stage).failed == "migrate"
+    assert stack_update(stage).state is UpdateState.PAUSED
+    assert stack_update(stage).failed == "migrate"
     assert commands(stage, "db") == {"1"}
     assert not exists(stage, "web")
-    stage.deploy(shop())
+    stage.deploy(ordered_shop())
     stage.run()
     end_migration(stage)
     assert commands(stage, "web") == {"1"}
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
     stage.advance(1.0)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_unchanged_deploy_does_not_rerun_job(stage: Stage) -> None:
     deploy_shop(stage)
     tasks = {task.id for task in stage.tasks("migrate")}
     before = stage.stack()
-    assert stage.deploy(shop()) == before
+    assert stage.deploy(ordered_shop()) == before
     stage.run()
     assert {task.id for task in stage.tasks("migrate")} == tasks
 
 
 def test_scaling_does_not_wait_for_dependencies(stage: Stage) -> None:
     deploy_shop(stage)
-    spec = shop()
+    spec = ordered_shop()
     services = tuple(
         replace(item, replicas=3) if item.name == "web" else item for item in spec.services
     )
@@ -237,13 +168,13 @@ def test_scaling_does_not_wait_for_dependencies(stage: Stage) -> None:
 @pytest.mark.parametrize("db", [1, 2], ids=["never updated", "updated"])
 def test_migration_waits_for_an_unchanged_database_that_is_down(stage: Stage, db: int) -> None:
     deploy_shop(stage)
-    stage.deploy(shop(db=db))
+    stage.deploy(ordered_shop(db=db))
     stage.run()
     stage.advance(60.0)
     stage.run()
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
     stage.fail("db.1")
-    stage.deploy(shop(2, db=db))
+    stage.deploy(ordered_shop(2, db=db))
     stage.settle()
     assert stage.service("migrate").revision == 1
     stage.advance(10.0)
@@ -252,10 +183,10 @@ def test_migration_waits_for_an_unchanged_database_that_is_down(stage: Stage, db
 
 
 def test_a_second_deploy_waits_for_the_first(stage: Stage) -> None:
-    stage.deploy(shop())
+    stage.deploy(ordered_shop())
     stage.run()
     first = migration(stage)
-    assert stage.deploy(shop()).revision == 1
+    assert stage.deploy(ordered_shop()).revision == 1
     stage.run()
     assert migration(stage) == first
     end_migration(stage)
@@ -266,12 +197,12 @@ def test_a_second_deploy_waits_for_the_first(stage: Stage) -> None:
 def test_failed_service_rolls_back_other_services(stage: Stage, keep_on_failure: bool) -> None:
     deploy_shop(stage)
     worker = service("worker", 1)
-    stage.deploy(shop(1, worker))
+    stage.deploy(ordered_shop(1, worker))
     stage.run()
     stage.advance(60.0)
     stage.run()
     bad = replace(service("worker", 2), update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
-    stage.deploy(shop(2, bad, service("new")), keep_on_failure=keep_on_failure)
+    stage.deploy(ordered_shop(2, bad, service("new")), keep_on_failure=keep_on_failure)
 
     def fail(task: Task, state: TaskState | None) -> TaskState | None:
         is_failure = task.service_name == "worker" and task.revision == 3
@@ -285,13 +216,13 @@ def test_failed_service_rolls_back_other_services(stage: Stage, keep_on_failure:
         for _ in range(20):
             stage.run()
             stage.advance(10.0)
-    assert update(stage).failed == "worker"
+    assert stack_update(stage).failed == "worker"
     assert commands(stage, "worker") == {"1"}
     if keep_on_failure:
-        assert update(stage).state is UpdateState.PAUSED
+        assert stack_update(stage).state is UpdateState.PAUSED
         assert exists(stage, "new")
         return
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert commands(stage, "web") == {"1"}
     assert not exists(stage, "new")
 
@@ -307,26 +238,26 @@ def test_optional_dependency_may_fail(stage: Stage) -> None:
 
 def test_deploy_waits_for_unhealthy_dependency_until_deadline(stage: Stage) -> None:
     deploy_shop(stage)
-    stage.deploy(shop())
+    stage.deploy(ordered_shop())
 
     def stall_db(task: Task, state: TaskState | None) -> TaskState | None:
         is_stalled = task.service_name == "db" and state is TaskState.RUNNING
         return None if is_stalled else state
 
     stage.fail("db.1")
-    stage.deploy(shop(2))
+    stage.deploy(ordered_shop(2))
     for _ in range(100):
         stage.settle()
         stage.work(stall_db)
         stage.advance(1.0)
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
     assert not [task for task in stage.tasks("migrate") if not task.is_terminal]
     for _ in range(300):
         stage.settle()
         stage.work(stall_db)
         stage.advance(1.0)
-    assert update(stage).failed == "db"
-    assert "not healthy after 300 s" in update(stage).reason
+    assert stack_update(stage).failed == "db"
+    assert "not healthy after 300 s" in stack_update(stage).reason
     assert commands(stage, "web") == {"1"}
 
 
@@ -350,7 +281,7 @@ def test_dependents_restart_after_their_dependency(stage: Stage) -> None:
     serving = {t.id for t in stage.tasks("web") if t.status.state is TaskState.RUNNING}
     assert len(serving) == 2
     assert not serving & before
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_dependents_restart_when_dependency_is_updated_directly(stage: Stage) -> None:
@@ -377,7 +308,7 @@ def test_dependents_restart_when_dependency_is_updated_directly(stage: Stage) ->
 
 def test_a_rollback_runs_no_migration(stage: Stage) -> None:
     deploy_shop(stage)
-    stage.deploy(shop(2))
+    stage.deploy(ordered_shop(2))
     for _ in range(5):
         stage.run()
         stage.advance(10.0)
@@ -386,20 +317,20 @@ def test_a_rollback_runs_no_migration(stage: Stage) -> None:
         stage.run()
         stage.advance(10.0)
     assert commands(stage, "web") == {"2"}
-    stage.deploy(shop(1), rollback=True)
+    stage.deploy(ordered_shop(1), rollback=True)
     for _ in range(10):
         stage.run()
         stage.advance(10.0)
     assert commands(stage, "web") == {"1"}
     assert all(task.is_terminal for task in stage.tasks("migrate"))
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_pruned_service_is_removed_last(stage: Stage) -> None:
     deploy_shop(stage)
-    stage.deploy(shop(1, service("cache")))
+    stage.deploy(ordered_shop(1, service("cache")))
     stage.run()
-    stage.deploy(shop(2), prune=True)
+    stage.deploy(ordered_shop(2), prune=True)
     stage.run()
     assert commands(stage, "cache") == {"1"}
     end_migration(stage)
@@ -413,9 +344,9 @@ def test_a_pruned_service_stays_if_its_port_is_not_taken_over(stage: Stage) -> N
     def publishing(name: str, port: int) -> ServiceSpec:
         return replace(service(name), ports=(Port(target=80, published=port),))
 
-    stage.deploy(shop(1, publishing("cache", 8001)))
+    stage.deploy(ordered_shop(1, publishing("cache", 8001)))
     stage.run()
-    stage.deploy(shop(2, publishing("admin", 8002)), prune=True)
+    stage.deploy(ordered_shop(2, publishing("admin", 8002)), prune=True)
     assert not stage.service("cache").is_removing
 
 
@@ -426,7 +357,7 @@ def test_stack_is_removed_in_reverse_dependency_order(stage: Stage) -> None:
     assert stage.service("web").is_removing
     assert not stage.service("db").is_removing
     with pytest.raises(CallError, match="still being removed"):
-        stage.deploy(shop())
+        stage.deploy(ordered_shop())
     stage.run()
     assert not exists(stage, "db")
     assert stage.store.tables.named(Stack, "shop") is None
@@ -446,7 +377,7 @@ def test_lost_node_does_not_block_stack_removal(stage: Stage) -> None:
 
 
 def test_plan_matches_deploy(stage: Stage) -> None:
-    first = stage.plan(shop())
+    first = stage.plan(ordered_shop())
     assert [item.name for item in first.services] == ["db", "migrate", "web"]
     assert [item.change for item in first.services] == [
         PlannedChange.CREATE,
@@ -456,16 +387,16 @@ def test_plan_matches_deploy(stage: Stage) -> None:
     assert first.services[2].waits_for == ("migrate",)
     assert stage.store.tables.named(Stack, "shop") is None
     deploy_shop(stage)
-    unchanged = stage.plan(shop())
+    unchanged = stage.plan(ordered_shop())
     assert not unchanged.is_changed
     assert {item.change for item in unchanged.services} == {PlannedChange.NONE}
-    second = {item.name: item for item in stage.plan(shop(2), prune=True).services}
+    second = {item.name: item for item in stage.plan(ordered_shop(2), prune=True).services}
     assert second["db"].change is PlannedChange.NONE
     assert second["migrate"].change is PlannedChange.RUN
     assert second["migrate"].waits_for == ()
     assert second["web"].change is PlannedChange.REPLACE
     before = stage.store.tables.named(Stack, "shop")
-    assert stage.deploy(shop()) == before
+    assert stage.deploy(ordered_shop()) == before
 
 
 def test_plan_reports_unschedulable_tasks(stage: Stage) -> None:
@@ -486,8 +417,8 @@ def test_redeploying_rolled_back_spec_completes_stack_update(stage: Stage) -> No
     for _ in range(3):
         stage.run()
         stage.advance(10)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     stage.deploy(StackSpec(name="shop", services=(service("web"),)))
     stage.run()
-    assert update(stage).state is UpdateState.COMPLETED
-    assert update(stage).services == ()
+    assert stack_update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).services == ()

@@ -21,17 +21,19 @@ from skep.manager.workloads.resources.core.outcomes import list_stack_history
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage
-from tests.trace.test_stack_lifecycle import pass_time, request, running
-from tests.trace.test_stack_order import (
+from tests.trace.support.stacks import (
+    count_running,
     deploy_shop,
     end_migration,
     exists,
     job,
+    ordered_shop,
+    pass_time,
+    request,
     service,
-    shop,
-    update,
+    stack_update,
 )
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
 
@@ -45,11 +47,11 @@ def down(stage: Stage, *names: str) -> tuple[str, ...]:
 def up(stage: Stage, spec: StackSpec, **options: object) -> None:
     stage.deploy(spec, **options)
     for _ in range(120):
-        if exists(stage, "migrate") and running(stage, "migrate"):
+        if exists(stage, "migrate") and count_running(stage, "migrate"):
             end_migration(stage)
-        if update(stage).state.is_active:
+        if stack_update(stage).state.is_active:
             pass_time(stage, 1)
-    assert not update(stage).state.is_active, update(stage)
+    assert not stack_update(stage).state.is_active, stack_update(stage)
 
 
 def undo(stage: Stage) -> None:
@@ -71,18 +73,18 @@ def outcomes(stage: Stage) -> list[RevisionOutcome | None]:
 
 
 def release_of(stage: Stage, name: str) -> str:
-    assert running(stage, name)
+    assert count_running(stage, name)
     return stage.service(name).spec.task.run.command[-1]
 
 
 def test_the_next_deploy_continues_the_history(stage: Stage) -> None:
     deploy_shop(stage)
-    up(stage, shop(2))
+    up(stage, ordered_shop(2))
     assert request(stage, take_down_stack) == ("db", "migrate", "web")
     stage.settle()
     assert (stage.service("web").is_removing, stage.service("db").is_removing) == (True, False)
     with pytest.raises(CallError, match="still being taken down"):
-        stage.deploy(shop(2))
+        stage.deploy(ordered_shop(2))
     stage.lead()
     stage.run()
     assert (status(stage).status, status(stage).services) == (StackStatus.DOWN, ())
@@ -90,7 +92,7 @@ def test_the_next_deploy_continues_the_history(stage: Stage) -> None:
     assert down(stage) == ()
     with pytest.raises(CallError, match="is down; to deploy it, run 'skep up'"):
         request(stage, start_stack)
-    up(stage, shop(2))
+    up(stage, ordered_shop(2))
     assert (stage.stack().revision, status(stage).status) == (3, StackStatus.CONVERGED)
     assert outcomes(stage)[0] is RevisionOutcome.CURRENT
     undo(stage)
@@ -99,7 +101,7 @@ def test_the_next_deploy_continues_the_history(stage: Stage) -> None:
 
 def test_a_rollback_starts_the_whole_stack(stage: Stage) -> None:
     deploy_shop(stage)
-    up(stage, shop(2))
+    up(stage, ordered_shop(2))
     down(stage)
     undo(stage)
     assert (release_of(stage, "web"), release_of(stage, "db")) == ("1", "1")
@@ -108,7 +110,7 @@ def test_a_rollback_starts_the_whole_stack(stage: Stage) -> None:
 
 def test_a_release_in_progress_ends_without_a_notification(stage: Stage) -> None:
     deploy_shop(stage)
-    stage.deploy(shop(2, service("mailer")))
+    stage.deploy(ordered_shop(2, service("mailer")))
     with pytest.raises(CallError, match="the release in progress needs service 'web'"):
         down(stage, "web")
     down(stage)
@@ -116,7 +118,7 @@ def test_a_release_in_progress_ends_without_a_notification(stage: Stage) -> None
     assert (status(stage).status, stage.stack().revision) == (StackStatus.DOWN, 2)
     assert outcomes(stage)[0] is RevisionOutcome.FAILED
     assert not list(Workloads(stage.store.tables, stage.clock.wall()).observe())
-    up(stage, shop(3))
+    up(stage, ordered_shop(3))
     undo(stage)
     assert release_of(stage, "web") == "1"
 
@@ -125,7 +127,7 @@ def test_a_failed_deploy_does_not_return_to_what_was_taken_down(stage: Stage) ->
     deploy_shop(stage)
     down(stage)
     for release in (2, 3):
-        stage.deploy(replace(shop(release), dependencies=()))
+        stage.deploy(replace(ordered_shop(release), dependencies=()))
         stage.settle()
         stage.fail(stage.tasks("migrate")[-1].name)
         pass_time(stage)
@@ -141,11 +143,15 @@ def test_only_the_named_services_are_removed(stage: Stage) -> None:
     with pytest.raises(CallError, match="'wbe' not found in stack shop"):
         down(stage, "db", "wbe")
     assert (down(stage, "db"), down(stage, "db")) == (("db",), ())
-    assert (exists(stage, "db"), running(stage, "web"), stage.stack().is_down) == (False, 2, False)
+    assert (exists(stage, "db"), count_running(stage, "web"), stage.stack().is_down) == (
+        False,
+        2,
+        False,
+    )
     with pytest.raises(CallError, match="'db' is down; to deploy it, run 'skep up db'"):
         request(stage, start_stack, "db")
-    up(stage, select_services(shop(), ["db"]), partial=True)
-    assert running(stage, "db") == 1
+    up(stage, select_services(ordered_shop(), ["db"]), partial=True)
+    assert count_running(stage, "db") == 1
     down(stage, "db", "web", "migrate")
     assert status(stage).status is StackStatus.DOWN
 
@@ -153,8 +159,8 @@ def test_only_the_named_services_are_removed(stage: Stage) -> None:
 def test_a_service_does_not_wait_for_dependencies_that_stay_down(stage: Stage) -> None:
     deploy_shop(stage)
     down(stage)
-    up(stage, select_services(shop(), ["web"], no_deps=True), partial=True)
-    assert (running(stage, "web"), exists(stage, "db")) == (2, False)
+    up(stage, select_services(ordered_shop(), ["web"], no_deps=True), partial=True)
+    assert (count_running(stage, "web"), exists(stage, "db")) == (2, False)
 
 
 def test_a_rollback_waits_for_the_dependencies_behind_a_job(stage: Stage) -> None:
@@ -163,7 +169,7 @@ def test_a_rollback_waits_for_the_dependencies_behind_a_job(stage: Stage) -> Non
     stage.deploy(stage.stack().spec, rollback=True, prune=True, rollback_to=1)
     assert (exists(stage, "db"), exists(stage, "web")) == (True, False)
     pass_time(stage)
-    assert (running(stage, "web"), exists(stage, "migrate")) == (2, False)
+    assert (count_running(stage, "web"), exists(stage, "migrate")) == (2, False)
 
 
 def test_an_exclusive_run_is_not_interrupted(stage: Stage) -> None:

@@ -27,10 +27,19 @@ from skep.domain.spec.service import (
 from skep.domain.tasktext import quote, reveal
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.resources.core.status import service_view
-from tests.trace.support.members import members, override, run_for, serving, set_status
+from tests.trace.support.members import (
+    ALL_AT_ONCE,
+    DISRUPTIONS,
+    members,
+    override,
+    revisions,
+    run_for,
+    serving,
+    set_status,
+    start,
+    state,
+)
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_budget_outages import DISRUPTIONS
-from tests.trace.test_budgets import ALL_AT_ONCE, revisions, start, state
 
 CHECK = HealthCheck(test=("CMD", "is-green"))
 OTHER_CHECK = HealthCheck(test=("CMD", "is-safe"))

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.fencing import DEFAULT_STOP_AFTER_NS
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
 from skep.domain.messages.oneoffs import StartOneOffRequest
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import AnonymousMount, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
@@ -20,7 +20,6 @@ from skep.domain.spec.service import (
     PROCESS,
     FailureAction,
     Fencing,
-    Placement,
     Port,
     Resources,
     ServiceMode,
@@ -34,40 +33,30 @@ from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import (
+from tests.trace.support.stacks import (
     CRASHING,
     DATA,
     OPT_IN,
     START_FIRST,
     UNPULLABLE,
+    after,
     db,
     deploy,
+    exists,
     run,
+    service,
     shop,
+    stack_update,
     version_of,
     workers,
 )
-from tests.trace.test_stack_order import after, exists, service, update
+from tests.trace.support.stage import Stage
+from tests.trace.support.storage import BIND, nodes_of, on, running, with_retained_volume
 
 __all__ = ["stage"]
 
 NFS = Mount(kind=MountKind.VOLUME, source="nfs", target="/d", driver_options=(("type", "nfs"),))
-BIND = Mount(kind=MountKind.BIND, source="/srv/pg", target="/data")
 PORT = (Port(target=5432, published=5432),)
-
-
-def running(stage: Stage, *names: str) -> list[Task]:
-    tasks = (task for name in names for task in stage.tasks(name))
-    return [task for task in tasks if task.status.state is TaskState.RUNNING]
-
-
-def nodes_of(stage: Stage, *names: str) -> set[str | None]:
-    return {task.node_id for task in running(stage, *names)}
-
-
-def on(*constraints: str, **fields: Any) -> Placement:
-    return Placement(constraints=constraints, **fields)
 
 
 # Single writer
@@ -192,7 +181,7 @@ def test_a_successor_starts_on_the_same_data_after_the_old_service(
     assert running(stage, "postgres") == []
     run(stage)
     assert (exists(stage, "db"), nodes_of(stage, "postgres")) == (False, original_nodes)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
     assert stage.service("postgres").ports == more.get("ports", ())
 
 
@@ -204,7 +193,7 @@ def test_a_successor_that_cannot_be_prepared_leaves_the_old_task_running(
     before = running(stage, "db")
     stage.deploy(shop(db(UNPULLABLE, "postgres", ports=ports)), prune=True)
     run(stage, 400)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert (running(stage, "db"), stage.service("db").ports) == (before, ports)
 
 
@@ -217,7 +206,7 @@ def test_a_service_that_is_scaled_to_zero_must_be_pruned_too(stage: Stage) -> No
 def test_a_finished_job_need_not_be_pruned(stage: Stage) -> None:
     deploy(stage, db(1, "init", mode=ServiceMode.REPLICATED_JOB))
     deploy(stage, db(1, "setup", mode=ServiceMode.REPLICATED_JOB))
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 @pytest.mark.parametrize("prune", [False, True])
@@ -311,7 +300,7 @@ def test_the_rollback_of_a_rename_follows_a_slot_that_only_the_heir_has_located(
         stage.work()
         stage.settle()
     run(stage, 400)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert [task.node_id for task in running(stage, "db")] == [first[0].node_id] * 2
 
 
@@ -331,7 +320,7 @@ def test_new_writer_waits_until_old_service_releases_volume(stage: Stage) -> Non
     run(stage, stalled=("cache",))
     assert running(stage, "postgres") == []
     run(stage)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_scaling_after_a_failed_update_does_not_downgrade_the_data(stage: Stage) -> None:
@@ -344,19 +333,6 @@ def test_scaling_after_a_failed_update_does_not_downgrade_the_data(stage: Stage)
 
 
 # Anonymous volumes
-
-
-def with_retained_volume(stage: Stage, slot: int) -> None:
-    """Deploy db with zero replicas, and an anonymous volume on n2 retained from `slot`."""
-    deploy(stage, db(1, mounts=(), replicas=0))
-    row = Volume(
-        id=VolumeId("v"),
-        name="retained",
-        stack="shop",
-        locations=(VolumeLocation(service_name="db", slot=slot, node_id=NodeId("n2")),),
-        anonymous=AnonymousMount(target="/data", services=("db",), slot=slot),
-    )
-    stage.store.commit(lambda tx: tx.create(row))
 
 
 def holders(stage: Stage, *names: str) -> list[tuple[str, str | None]]:
@@ -519,7 +495,7 @@ def test_rollback_of_two_renames_removes_the_service_in_between(stage: Stage) ->
         stage.advance(2.0)
         stage.work(workers(stage))
         assert len(running(stage, "db", "second", "third")) <= 1
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert running(stage, "db")
     assert not exists(stage, "second")
 
@@ -529,7 +505,7 @@ def start_rollback_of_rename(stage: Stage) -> None:
     policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
     deploy(stage, db(1, update=policy, ports=PORT))
     stage.deploy(shop(db(CRASHING, "second", update=policy)), prune=True)
-    while not update(stage).state.is_rollback:
+    while not stack_update(stage).state.is_rollback:
         is_busy = any(stage.step(name) for name in stage.actors)
         if not (is_busy or stage.work(workers(stage))):
             stage.clock.advance(2.0)
@@ -540,9 +516,9 @@ def test_a_rollback_pauses_if_it_cannot_recreate_a_service(stage: Stage) -> None
     start_rollback_of_rename(stage)
     stage.create(service("other", ports=PORT))
     run(stage)
-    assert update(stage).state is UpdateState.ROLLBACK_PAUSED
-    assert "failed to roll back db: " in update(stage).message
-    assert "5432" in update(stage).message
+    assert stack_update(stage).state is UpdateState.ROLLBACK_PAUSED
+    assert "failed to roll back db: " in stack_update(stage).message
+    assert "5432" in stack_update(stage).message
 
 
 def test_a_rollback_does_not_recreate_a_service_next_to_a_leftover_copy(stage: Stage) -> None:
@@ -550,7 +526,7 @@ def test_a_rollback_does_not_recreate_a_service_next_to_a_leftover_copy(stage: S
     stage.create(db(1, "leftover"), stack="shop")
     run(stage)
     assert not exists(stage, "db")
-    assert "would be a second instance of service 'leftover'" in update(stage).message
+    assert "would be a second instance of service 'leftover'" in stack_update(stage).message
 
 
 @pytest.mark.parametrize("mounts", [(DATA,), ()], ids=["named", "anonymous"])
@@ -570,7 +546,7 @@ def test_rollback_of_a_rename_stops_a_writer_that_publishes_a_port(
         stage.advance(2.0)
         stage.work(workers(stage))
         assert len(running(stage, "db", "second")) <= 1
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     [task] = running(stage, "db")
     assert (task.node_id, task.volumes) == (before.node_id, before.volumes)
 
@@ -585,7 +561,7 @@ def test_rollback_stops_a_new_service_before_it_returns_its_storage(stage: Stage
         stage.work(workers(stage))
         writers = [task for task in running(stage, "db") if task.revision != 2]
         assert len(writers + running(stage, "second")) <= 1
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
 
 
 def test_a_retained_service_does_not_supersede_one_that_publishes_another_port(

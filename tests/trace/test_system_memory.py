@@ -14,9 +14,9 @@ from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.transaction import Transaction
+from tests.trace.support.jobs import job, pass_time
+from tests.trace.support.stacks import request
 from tests.trace.support.stage import Stage, spec
-from tests.trace.test_schedules import job, pass_time
-from tests.trace.test_stack_lifecycle import request
 
 MEMORY = Resources(memory_bytes=1 << 30)
 MODES = pytest.mark.parametrize("mode", [ServiceMode.REPLICATED, ServiceMode.GLOBAL])

@@ -6,10 +6,11 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec
-from tests.trace import test_stack_order as order
+from tests.trace.support import stacks
 from tests.trace.support.events import stage
+from tests.trace.support.jobs import job, pass_time, status
+from tests.trace.support.stacks import deploy_shop, ordered_shop, stack_update
 from tests.trace.support.stage import Stage
-from tests.trace.test_schedules import job, pass_time, status
 
 __all__ = ["stage"]
 
@@ -40,14 +41,14 @@ def test_the_next_run_waits_until_the_timed_out_task_has_stopped(stage: Stage) -
 
 
 def test_a_migration_that_times_out_fails_the_deploy(stage: Stage) -> None:
-    order.deploy_shop(stage)
-    shop = order.shop(2)
+    deploy_shop(stage)
+    shop = ordered_shop(2)
     services = tuple(limited(spec) if spec.mode.is_job else spec for spec in shop.services)
     stage.deploy(replace(shop, services=services))
     stage.run()
-    task = order.migration(stage)
+    task = stacks.migration(stage)
     pass_time(stage, 60, completes=False)
     assert stage.status(task).state is TaskState.SHUTDOWN
-    assert order.update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert "time limit of 30s" in order.update(stage).reason
-    assert order.commands(stage, "web") == {"1"}
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert "time limit of 30s" in stack_update(stage).reason
+    assert stacks.commands(stage, "web") == {"1"}

@@ -18,7 +18,6 @@ from skep.domain.messages.control import (
 from skep.domain.messages.files import CreateConfigRequest
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Config, Network, Service
-from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.domain.spec.order import Condition
@@ -39,23 +38,29 @@ from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.api.control.core.services import update_service
 from skep.manager.workloads.resources.core.files import create_config
 from skep.manager.workloads.resources.core.outcomes import list_service_history, list_stack_history
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.status import service_view
+from tests.trace.support.canaries import MANUAL
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage
-from tests.trace.test_canary import MANUAL
-from tests.trace.test_partial_rollback import (
+from tests.trace.support.stacks import (
     CRASHING,
     DATA,
     UNPULLABLE,
+    after,
+    commands,
+    crash,
     db,
     deploy,
+    exists,
+    history,
+    job,
+    roll_back,
     run,
+    service,
     shop,
     specified,
+    stack_update,
 )
-from tests.trace.test_release_watch import crash
-from tests.trace.test_stack_order import after, commands, exists, job, service, update
+from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
 
@@ -83,21 +88,9 @@ def promote(stage: Stage, name: str = "api") -> None:
     run(stage)
 
 
-def history(stage: Stage) -> list[StackRevision]:
-    return revisions_of(stage.store.tables, stage.stack())
-
-
 def outcomes(stage: Stage) -> str:
     rows = list_stack_history(stage.store.tables, stage.stack(), history(stage))
     return " ".join(row.outcome.value for row in reversed(rows) if row.outcome)
-
-
-def roll_back(stage: Stage, to: int = 0) -> None:
-    stack = stage.stack()
-    spec = next((row.spec for row in history(stage) if row.number == to), stack.spec)
-    target = {"rollback_to": to} if to else {"undo_from": stack.revision}
-    stage.deploy(spec, prune=True, rollback=True, keep_on_failure=True, **target)
-    run(stage)
 
 
 def serving(stage: Stage, *names: str) -> list[str]:
@@ -110,7 +103,7 @@ def undecided(stage: Stage) -> Stage:
     """Return a stage on which revision 2, a canary of api, awaits promotion."""
     deploy(stage, api(1), web(1))
     deploy(stage, api(2), web(1))
-    assert update(stage).awaiting_promotion == ("api",)
+    assert stack_update(stage).awaiting_promotion == ("api",)
     return stage
 
 
@@ -255,7 +248,7 @@ def test_abort_keeps_hotfixes(undecided: Stage, hotfix: int) -> None:
     assert serving(undecided) == ["1", str(hotfix)]
     assert specified(undecided) == {"api": 1, "web": hotfix}
     expected = "rolled back to revision 1, keeping the later changes to web, because the release"
-    assert expected in update(undecided).message
+    assert expected in stack_update(undecided).message
     assert outcomes(undecided).startswith("superseded aborted superseded")
 
 
@@ -263,7 +256,7 @@ def test_abort_is_not_called_a_failure_and_names_the_other_services(stage: Stage
     for version in (1, 2):
         deploy(stage, api(version), web(version))
     abort(stage)
-    message = str(update(stage).message)
+    message = str(stack_update(stage).message)
     assert message.startswith("rolled back to revision 1 because the release of api was aborted by")
     assert message.endswith("; this also undoes the deploy's changes to web")
 
@@ -275,7 +268,7 @@ def test_rollback_removes_a_service_that_one_deploy_added_and_the_next_changed(
     stage.deploy(shop(web(2), service("extra", 1)))
     run(stage, stalled=("web",))
     deploy(stage, web(CRASHING), service("extra", 2))
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert history(stage)[0].undoes == (3, 2)
     assert serving(stage, "web") == ["1"]
     assert not exists(stage, "extra")
@@ -295,7 +288,7 @@ def test_rollback_restores_a_service_that_one_deploy_adopted_and_the_next_change
     stage.deploy(shop(web(2), service("extra", 2)))
     run(stage, stalled=("web",))
     deploy(stage, web(web_version), service("extra", version))
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert len(history(stage)[0].undoes) == 2
     assert serving(stage, "web", "extra") == ["1", "1"]
 
@@ -305,8 +298,10 @@ def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stag
     deploy(undecided, api(2, labels=LABEL), web(CRASHING))
     assert serving(undecided) == ["1+2", "3"]
     assert undecided.service("api").spec.labels == ()
-    assert update(undecided).awaiting_promotion == ("api",)
-    assert "rolled back to revision 3 because web failed" in update(undecided).rollback_message
+    assert stack_update(undecided).awaiting_promotion == ("api",)
+    assert (
+        "rolled back to revision 3 because web failed" in stack_update(undecided).rollback_message
+    )
     assert outcomes(undecided).startswith("superseded awaiting_promotion")
     tables = undecided.store.tables
     view = evaluate(undecided.stack(), [service_view(tables, row) for row in tables.all(Service)])
@@ -334,7 +329,7 @@ def test_hotfix_that_waits_for_a_canary_is_released_after_the_abort(stage: Stage
         deploy(stage, api(first), web(second), dependencies=NEEDS_API)
     assert serving(stage) == ["1+2", "1"]
     abort(stage)
-    assert (serving(stage), update(stage).state) == (["1", "3"], UpdateState.COMPLETED)
+    assert (serving(stage), stack_update(stage).state) == (["1", "3"], UpdateState.COMPLETED)
 
 
 def test_update_of_a_waiting_service_warns_that_it_will_be_overwritten(stage: Stage) -> None:
@@ -404,7 +399,7 @@ def test_abort_keeps_added_renamed_and_shared_objects(stage: Stage) -> None:
     assert not exists(stage, "web")
     assert not exists(stage, "job")
     assert stage.store.tables.named(Network, "back") is not None
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_history_shows_that_an_abort_has_kept_a_later_release(stage: Stage) -> None:
@@ -426,7 +421,7 @@ def test_rollback_keeps_a_later_service_update(stage: Stage) -> None:
     stage.update(service("api", 2, labels=LABEL))
     run(stage)
     roll_back(stage)
-    assert (serving(stage), update(stage).kept) == (["1", "3"], ("api", "web"))
+    assert (serving(stage), stack_update(stage).kept) == (["1", "3"], ("api", "web"))
     assert stage.service("api").spec.labels == LABEL
 
 
@@ -490,11 +485,11 @@ def test_abort_stops_if_a_hotfix_builds_on_a_shared_config(stage: Stage) -> None
     hotfix = stage.service("web").spec
     abort(stage)
     assert (stage.service("api").canary, stage.service("web").spec) == (None, hotfix)
-    assert update(stage).state is UpdateState.PAUSED
-    assert "web has been changed again" in update(stage).message
-    assert str(update(stage).message).endswith("skep rollback -p shop --to 1")
+    assert stack_update(stage).state is UpdateState.PAUSED
+    assert "web has been changed again" in stack_update(stage).message
+    assert str(stack_update(stage).message).endswith("skep rollback -p shop --to 1")
     roll_back(stage, to=1)
-    assert (serving(stage), update(stage).state) == (["1", "1"], UpdateState.COMPLETED)
+    assert (serving(stage), stack_update(stage).state) == (["1", "1"], UpdateState.COMPLETED)
 
 
 def test_abort_stops_if_the_canary_shares_a_released_hotfix(stage: Stage) -> None:
@@ -503,7 +498,9 @@ def test_abort_stops_if_the_canary_shares_a_released_hotfix(stage: Stage) -> Non
     hotfix = stage.service("web").spec
     abort(stage)
     assert (serving(stage), stage.service("web").spec) == (["1", "1"], hotfix)
-    assert "revision 2 cannot be undone without undoing a later change" in update(stage).message
+    assert (
+        "revision 2 cannot be undone without undoing a later change" in stack_update(stage).message
+    )
 
 
 def test_abort_only_withdraws_a_canary_that_a_later_setting_depends_on(stage: Stage) -> None:
@@ -526,7 +523,7 @@ def test_abort_stops_if_a_later_service_needs_an_added_one(undecided: Stage) -> 
     deploy(undecided, api(3), web(4), service("cache"), dependencies=needs)
     abort(undecided)
     assert serving(undecided, "api", "web", "cache") == ["1", "4", "1"]
-    assert "web depends on cache" in update(undecided).message
+    assert "web depends on cache" in stack_update(undecided).message
 
 
 @pytest.mark.parametrize(
@@ -554,14 +551,14 @@ def test_abort_does_not_restore_a_writer_whose_storage_a_later_service_has(stage
     deploy(stage, api(2), db(1, mounts=()), db(1, "postgres"))
     abort(stage)
     assert not stage.service("db").spec.task.run.mounts
-    assert "db and postgres would write to the same storage" in update(stage).message
+    assert "db and postgres would write to the same storage" in stack_update(stage).message
 
 
 def start_rollback(stage: Stage, stalled: str, **target: int) -> None:
     """Roll back to revision 1, which does not complete because a service is stalled."""
     stage.deploy(history(stage)[-1].spec, prune=True, rollback=True, **target)
     run(stage, 4, stalled=[stalled])
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
 
 
 @pytest.mark.parametrize("target", [{"undo_from": 2}, {"rollback_to": 1}])
@@ -571,10 +568,10 @@ def test_failed_deploy_does_not_bring_back_what_a_user_is_rolling_back(
     deploy(stage, web(1, replicas=2))
     stage.deploy(shop(web(2, replicas=2)))
     run(stage, 2)
-    assert update(stage).state is UpdateState.UPDATING
+    assert stack_update(stage).state is UpdateState.UPDATING
     start_rollback(stage, "web", **target)
     deploy(stage, web(CRASHING, replicas=2))
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert specified(stage) == {"web": 1}
 
 
@@ -604,7 +601,7 @@ def test_failed_deploy_keeps_a_service_that_it_has_adopted_unchanged(stage: Stag
     deploy(stage, web(1), service("worker", 1))
     deploy(stage, web(2))
     deploy(stage, web(CRASHING), service("worker", 1))
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert serving(stage, "web", "worker") == ["2", "1"]
 
 
@@ -613,7 +610,7 @@ def test_failed_deploy_keeps_an_adopted_service_whose_removal_was_rolled_back(st
     deploy(stage, web(CRASHING), prune=True)
     deploy(stage, web(2))
     deploy(stage, web(CRASHING), service("worker", 2))
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert serving(stage, "web", "worker") == ["2", "1"]
 
 
@@ -650,7 +647,7 @@ def test_deploy_without_prune_cannot_keep_a_withdrawn_successor_on_the_port(stag
     for specs in ((new, web(1)), (old, web(CRASHING))):
         stage.deploy(shop(*specs), prune=True, keep_on_failure=True)
         run(stage, 10, stalled=["new"])
-    assert update(stage).state is UpdateState.PAUSED
+    assert stack_update(stage).state is UpdateState.PAUSED
     with pytest.raises(CallError, match="already published by service 'new'"):
         deploy(stage, old, web(2))
     deploy(stage, old, web(2), prune=True)
@@ -664,7 +661,7 @@ def test_rollback_ignores_the_failed_run_of_a_job_that_was_about_to_be_pruned(st
     stage.report(stage.tasks("migrate")[-1], TaskState.FAILED, "exit 1")
     deploy(stage, api(2), prune=True)
     roll_back(stage)
-    assert update(stage).state is UpdateState.COMPLETED
+    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
 def test_partial_rollback_keeps_a_removed_peer_of_a_retained_service(stage: Stage) -> None:
@@ -673,7 +670,7 @@ def test_partial_rollback_keeps_a_removed_peer_of_a_retained_service(stage: Stag
     stage.remove("backup")
     run(stage)
     deploy(stage, db(2), web(CRASHING), backup, dependencies=edges)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert {spec.name for spec in stage.stack().spec.services} == {"db", "web", "backup"}
 
 
@@ -683,7 +680,7 @@ def test_abort_ignores_the_former_storage_of_a_service_that_is_retained(stage: S
     deploy(stage, api(2), moved)
     deploy(stage, api(2), moved, db(1, "legacy"))
     abort(stage)
-    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert specified(stage) == {"api": 1, "db": 2, "legacy": 1}
 
 
@@ -698,7 +695,7 @@ def test_an_earlier_rollback_does_not_fail_a_change_that_was_withdrawn(stage: St
         release(2, version)
         run(stage, 2, stalled=("api",))
     run(stage)
-    assert update(stage).state is UpdateState.COMPLETED, update(stage).message
+    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
     assert [row.number for row in history(stage) if row.is_automatic] == [3]
     assert serving(stage) == ["2", "1"]
 

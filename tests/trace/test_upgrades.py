@@ -19,11 +19,11 @@ from skep.manager.operations import transitions
 from skep.manager.operations.core.step import LeaderFacts, Step
 from skep.manager.operations.upgrades.core import api, steps
 from skep.manager.workloads.resources.core.autolock import ROW_ID
-from tests.trace import test_reboots as reboots
+from tests.trace.support import reboots
 from tests.trace.support.events import stage
 from tests.trace.support.operations import IDS, take_step
+from tests.trace.support.reboots import NAMES, change, is_granted, use_node
 from tests.trace.support.stage import Stage
-from tests.trace.test_reboots import change, is_granted, use_node
 
 __all__ = ["stage"]
 
@@ -37,7 +37,7 @@ class Machines:
     def __init__(self, stage: Stage) -> None:
         self.stage, self.id = stage, ""
         self.releases: dict[str, str] = {}
-        for name in reboots.NAMES:
+        for name in NAMES:
             self.restart_agent(name, OLD)
 
     def restart_agent(self, name: str, release: str = NEW) -> None:

@@ -12,21 +12,16 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import ServiceMode, ServiceSpec
-from skep.domain.spec.storage import SHARED, Mount, MountKind
+from skep.domain.spec.storage import Mount
 from skep.errors import CallError, Rejected
 from skep.manager.orchestration.services.revisions import spec_of
 from tests.trace.support.events import stage
+from tests.trace.support.stacks import DATA, START_FIRST, UNPULLABLE, db, deploy, run, scale, shop
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import DATA, START_FIRST, UNPULLABLE, db, deploy, run, shop
-from tests.trace.test_scaling import scale
-from tests.trace.test_storage_handover import with_retained_volume
+from tests.trace.support.storage import BIND, NFS, PER_SLOT, STORAGE, with_retained_volume
 
 __all__ = ["stage"]
 
-BIND = Mount(kind=MountKind.BIND, source="/srv/pg", target="/data")
-NFS = replace(DATA, driver_options=(("device", ":/pg"), ("o", "addr=nas"), ("type", "nfs")))
-PER_SLOT = replace(DATA, source="data-{{.Task.Slot}}")
-STORAGE = {"local": DATA, "shared": replace(DATA, driver=SHARED), "bind": BIND}
 Path = Callable[[Stage, ServiceSpec], object]
 
 

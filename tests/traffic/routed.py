@@ -95,3 +95,10 @@ def routed_cluster(
         program = ("--engine", "process", "--program", install_traefik())
         net.cluster.skep("ingress", "enable", *program, *ports, within_s=WAIT_S)
         yield Site(net, directory)
+
+
+def deploy(site: Site, stack: str, *flags: str, **services: dict[str, Any]) -> str:
+    result = site.deploy(stack, *flags, **services)
+    assert result.returncode == 0, result.stderr
+    site.net.settle()
+    return result.stdout + result.stderr

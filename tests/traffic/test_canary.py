@@ -15,7 +15,7 @@ from skep.cli.errors import Exit
 from skep.domain.base import replace
 from skep.domain.spec.service import HttpRoute
 from tests.support.local_cluster import eventually, kill_pid
-from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, routed_cluster
+from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, deploy, routed_cluster
 
 pytestmark = pytest.mark.process
 
@@ -31,13 +31,6 @@ def site(
 def web(host: str, version: str, **canary: Any) -> dict[str, Any]:
     deploy = {"replicas": 2, "update_config": {"monitor": "1s", "x-canary": canary}}
     return app(version) | {"x-http": [host, f"{host}/api"], "deploy": deploy}
-
-
-def deploy(site: Site, stack: str, *flags: str, **services: dict[str, Any]) -> str:
-    result = site.deploy(stack, *flags, **services)
-    assert result.returncode == 0, result.stderr
-    site.net.settle()
-    return result.stdout + result.stderr
 
 
 def test_quiet_site_gives_the_canary_its_share_while_other_routes_change(site: Site) -> None:

@@ -13,8 +13,16 @@ import pytest
 
 from skep.cli.errors import Exit
 from tests.support.pythonimage import PYTHON, make_python_image
-from tests.traffic.routed import HTTPS_PORT, TARGET, WAIT_S, Browser, Site, app, routed_cluster
-from tests.traffic.test_canary import deploy
+from tests.traffic.routed import (
+    HTTPS_PORT,
+    TARGET,
+    WAIT_S,
+    Browser,
+    Site,
+    app,
+    deploy,
+    routed_cluster,
+)
 
 pytestmark = pytest.mark.process
 

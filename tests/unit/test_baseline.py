@@ -11,8 +11,7 @@ import pytest
 from deploy.release import build
 from tests import samples
 from tests.support import baseline
-from tests.unit import test_old_messages
-from tests.unit.test_external_names import find_removed
+from tests.support.external_names import find_removed
 
 NAMES = "tests/data/external-names.txt"
 # The kinds of names that docs/reference/stability.md declares stable.
@@ -114,7 +113,7 @@ def test_missing_commit_is_an_error_rather_than_a_reason_to_repackage(
 def test_samples_of_a_published_version_are_not_regenerated(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(test_old_messages, "write_samples", lambda: pytest.fail("it wrote samples"))
+    monkeypatch.setattr(samples, "write_samples", lambda: pytest.fail("it wrote samples"))
     baseline.check_unreleased()
     project.publish()
     with pytest.raises(SystemExit, match=r"0\.4\.0 has been released"):

@@ -32,9 +32,9 @@ from skep.runtime.env import Service
 from skep.worker.adapters.installation import start_installation
 from skep.worker.agent import state_store
 from skep.worker.core.state import Change
-from tests.test_house_rules import ROOT
-from tests.unit.cli.test_upgrade import write_package
-from tests.unit.test_old_files import CURRENT, read_database
+from tests.support.debs import write_package
+from tests.support.release_samples import CURRENT_FILES, read_database
+from tests.support.sources import ROOT
 
 REASON = "a Skep release before 0.4.0"
 DEADLINE_S = 30.0
@@ -99,7 +99,7 @@ def test_daemon_exits_for_good_and_changes_nothing(unit: str, package: str, tmp_
 
 
 def test_database_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    subprocess.run(("tar", "-xf", CURRENT, "-C", tmp_path), check=True)
+    subprocess.run(("tar", "-xf", CURRENT_FILES, "-C", tmp_path), check=True)
     monkeypatch.setattr(records, "OLDEST_FORMAT", records.FORMAT + 1)
     with pytest.raises(EarlierRelease, match="the database was written by"):
         asyncio.run(read_database(tmp_path))

@@ -121,7 +121,7 @@ def test_a_test_file_invalidates_only_the_parts_that_may_load_it(
     monkeypatch.setattr(suites, "ROOT", root)
     monkeypatch.setitem(suites.PARTS, "two", Part(("true",), ("test_code.py",)))
     monkeypatch.setitem(suites.PARTS, "group", Part())
-    write(mentioned_in, "from tests.test_code import helper")
+    write(mentioned_in, "pytest tests/test_code.py")
     before = Sources(root)
     write("tests/test_code.py")
     after, names = Sources(root), ("one", "two", "group")

@@ -24,16 +24,7 @@ from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.manager.orchestration.identity.permissions import SERVICES
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import CallHandler, Channel, Service, Stream, StreamHandler
-
-DEADLINE_S = 60.0
-
-
-def run(test: Awaitable[None]) -> None:
-    async def with_timeout() -> None:
-        async with asyncio.timeout(DEADLINE_S * 3):
-            await test
-
-    asyncio.run(with_timeout())
+from tests.support.deadlines import DEADLINE_S, run
 
 
 async def respond(request: bytes) -> bytes:

@@ -19,8 +19,8 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.certificates import read_caller
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Service, Stream
+from tests.support.deadlines import DEADLINE_S, run
 from tests.support.identities import Identities
-from tests.unit.test_rpc import DEADLINE_S, run
 
 ECHO, WHO, FOLLOW = "test.Test/Echo", "test.Test/Who", "test.Test/Follow"
 

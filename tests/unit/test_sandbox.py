@@ -14,10 +14,7 @@ import pytest
 from skep.errors import BudgetExceeded
 from skep.runtime import sandbox
 from skep.runtime.sandbox import ProcessSandbox
-
-# With the default niceness, a child may get 1% of a busy CPU, and reach its deadline before its
-# other limits.
-NICENESS = 1
+from tests.support.sandbox import NICENESS
 
 
 def test_a_function_is_interrupted_even_if_it_catches_exceptions() -> None:

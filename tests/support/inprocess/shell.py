@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 from collections.abc import Sequence
@@ -13,6 +14,7 @@ import pytest
 from skep import client
 from skep.cli.main import main
 from skep.cli.terminal import output
+from skep.domain.base import replace
 from tests.support.inprocess.cluster import ADDRESSES, InProcessCluster
 
 STACK = """\
@@ -93,3 +95,25 @@ class Shell:
 def columns(line: str) -> list[str]:
     """Split a table row into its cells."""
     return re.split(r" {3,}", line.strip())
+
+
+def succeed(shell: Shell, line: str) -> str:
+    assert shell.skep(line) == 0, shell.err
+    return shell.out.strip()
+
+
+def fail(shell: Shell, line: str) -> str:
+    assert shell.skep(line) != 0, shell.out
+    return shell.err
+
+
+def set_planes(shell: Shell, **by_node: str) -> None:
+    for name, plane in by_node.items():
+        row = shell.cluster.node(name)
+        description = replace(row.description, plane=plane)
+        shell.cluster.put(row, description=description)
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True

@@ -30,8 +30,8 @@ from skep.manager.workloads.authorization.core import permissions, writes
 from skep.manager.workloads.images.core.checks import get_check, is_checked
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.stacks.core import stack_updates
+from tests.trace.support.stacks import service
 from tests.trace.support.stage import Stage, run_sync
-from tests.trace.test_stack_order import service
 
 OFTEN = AutoUpdateSpec(schedule="* * * * *", stable_for_ns=0)
 BAD = 66

@@ -34,3 +34,6 @@ def volume(stage: Stage, name: str = "data") -> Volume:
     row: Volume | None = stage.store.tables.named(Volume, name)
     assert row is not None, name
     return row
+
+
+DIVERGED = copy(directory="/new/data", live_directory="/old/data")

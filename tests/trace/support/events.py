@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import textwrap
+from functools import partial
+from typing import Any
 
 import pytest
 
+from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.updates import UpdateStatus
+from skep.manager.orchestration.dispatcher.core.nodes import set_state
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.stage import Stage
 
@@ -20,9 +24,9 @@ def stage() -> Stage:
     return stage
 
 
-def status_of(stage: Stage) -> UpdateStatus:
-    """Return the update status of the service "web"."""
-    status = stage.service().update
+def status_of(stage: Stage, name: str = "web") -> UpdateStatus:
+    """Return the update status of a service."""
+    status = stage.service(name).update
     assert status is not None
     return status
 
@@ -35,3 +39,31 @@ def running(stage: Stage) -> list[int]:
 def assert_events(stage: Stage, expected: str) -> None:
     """Assert that the events since the last call match the expected trace."""
     assert stage.events() == textwrap.dedent(expected).strip("\n")
+
+
+def run_for(stage: Stage, seconds: int) -> int:
+    """Run the cluster for `seconds`, and return the minimum number of running replicas."""
+    minimum = len(running(stage))
+    for _ in range(seconds):
+        stage.settle()
+        while stage.work():
+            stage.settle()
+            minimum = min(minimum, len(running(stage)))
+        stage.advance(1.0)
+    return minimum
+
+
+def start_on_four_nodes(stage: Stage, *specs: Any) -> None:
+    for name in ("n1", "n2", "n3", "n4"):
+        stage.register(name)
+    for service_spec in specs:
+        stage.create(service_spec)
+        stage.run()
+
+
+def lose_at_once(stage: Stage, *names: str) -> None:
+    for node_id in (stage.node(name).id for name in names):
+        stage.store.commit(
+            partial(set_state, node_id=node_id, state=NodeState.DOWN, reason="", is_mass_loss=True)
+        )
+    stage.run()

@@ -2,18 +2,34 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from typing import Any
 
 from skep.domain.base import replace
 from skep.domain.messages.control import OverrideBudgetRequest, OverrideScope
 from skep.domain.messages.session import TaskReport
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.container import ContainerSpec
-from skep.domain.spec.service import DOCKER, HealthCheck, Placement, ServiceSpec, UpdatePolicy
+from skep.domain.spec.service import (
+    DOCKER,
+    DisruptionBudget,
+    HealthCheck,
+    Placement,
+    ServiceSpec,
+    StackSpec,
+    UpdatePolicy,
+)
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.api.control.core.budgets import override_budget
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.stage import Stage, spec
+
+ALL_AT_ONCE = UpdatePolicy(parallelism=0, monitor_ns=0)
+GROUP_NAMES = ("shop_a", "shop_b", "shop_c")
+GROUP = DisruptionBudget(group="etcd")
 
 
 def members(version: str = "1", name: str = "db", **changes: Any) -> ServiceSpec:
@@ -69,3 +85,63 @@ def run_for(stage: Stage, seconds: int, *names: str) -> int:
                 break
         stage.clock.advance(1.0)
     return lowest
+
+
+def start(service: ServiceSpec, nodes: int = 3) -> Stage:
+    stage = Stage()
+    for number in range(1, nodes + 1):
+        stage.register(f"n{number}")
+    stage.create(service)
+    run_for(stage, 1)
+    stage.events()
+    return stage
+
+
+def state(stage: Stage) -> UpdateState | None:
+    update = stage.service("db").update
+    return None if update is None else update.state
+
+
+def revisions(stage: Stage) -> list[int]:
+    return [task.revision for task in serving(stage).values()]
+
+
+def lose(stage: Stage, slot: str) -> str:
+    node = node_of(stage, slot)
+    stage.kill_node(node)
+    stage.run()
+    return node
+
+
+def stop_order(stage: Stage) -> list[str]:
+    return re.findall(r"(db\.\d)a to stop", stage.events())
+
+
+DISRUPTIONS: dict[str, Callable[[Stage, Task], object]] = {
+    "update": lambda stage, _: stage.update(members("2")),
+    "restart": lambda stage, task: stage.restart_task(task.id),
+    "drain": lambda stage, task: stage.set_availability(str(task.node_id), Availability.DRAIN),
+}
+
+
+def group_member(name: str, version: str, budget: DisruptionBudget | None = GROUP) -> ServiceSpec:
+    return members(version, name, replicas=1, disruption_budget=budget)
+
+
+def group_stack(version: str, *more: ServiceSpec, **changes: Any) -> StackSpec:
+    services = (*(group_member(name, version) for name in GROUP_NAMES), *more)
+    return StackSpec(name="shop", services=services, **changes)
+
+
+def start_group(first: StackSpec) -> Stage:
+    stage = Stage()
+    for name in ("n1", "n2", "n3"):
+        stage.register(name)
+    stage.deploy(first)
+    run_for(stage, 3)
+    return stage
+
+
+def group_state(stage: Stage) -> UpdateState | None:
+    update = stage.stack().update
+    return None if update is None else update.state

@@ -6,6 +6,7 @@ makes progress while the command sleeps.
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import redirect_stderr
 from io import StringIO
@@ -267,3 +268,15 @@ class Operator:
         """The stack's latest update."""
         assert self.stack.update is not None
         return self.stack.update
+
+
+def operator_for(text: str) -> Operator:
+    return Operator({"compose.yaml": textwrap.dedent(text)})
+
+
+def deployed(text: str) -> Operator:
+    """Return a cluster on which this file has been deployed."""
+    operator = operator_for(text)
+    assert operator.deploy() == Exit.OK
+    operator.events()
+    return operator

@@ -14,7 +14,7 @@ from skep.api import descriptors
 from skep.domain.base import Struct
 from skep.domain.spec.order import Condition
 from skep.manager.database.store.core.tables import TABLES
-from tests.unit.test_external_names import list_modules, list_subclasses
+from tests.support.external_names import list_modules, list_subclasses
 
 # These modules decode documents that Docker or a registry defines, or command-line flags.
 FOREIGN_FORMATS = (

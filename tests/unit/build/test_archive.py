@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import io
 import json
-import tarfile
 from collections.abc import Mapping
 
 import pytest
@@ -13,6 +12,7 @@ import pytest
 from skep.build import archive
 from skep.build.archive import IncompleteArchiveError, SavedImage
 from skep.domain.rows.images import Blob
+from tests.unit.build.archives import make_archive, make_manifest
 
 BASE, CHANGE = b"base" * 1000, b"change"
 
@@ -24,31 +24,12 @@ def digest(data: bytes) -> str:
 CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(BASE), digest(CHANGE)]}}).encode()
 
 
-def make_archive(files: Mapping[str, bytes], links: Mapping[str, str] | None = None) -> io.BytesIO:
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w") as tar:
-        for name, data in files.items():
-            entry = tarfile.TarInfo(name)
-            entry.size = len(data)
-            tar.addfile(entry, io.BytesIO(data))
-        for name, target in (links or {}).items():
-            entry = tarfile.TarInfo(name)
-            entry.type, entry.linkname = tarfile.SYMTYPE, target
-            tar.addfile(entry)
-    buffer.seek(0)
-    return buffer
-
-
 def read_layers(image: SavedImage) -> dict[str, bytes]:
     layers = {}
     for key, file in image.files.items():
         with file:
             layers[key] = file.read()
     return layers
-
-
-def make_manifest(config: str, *layers: str) -> bytes:
-    return json.dumps([{"Config": config, "RepoTags": None, "Layers": layers}]).encode()
 
 
 OLDER = {

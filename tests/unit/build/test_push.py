@@ -24,7 +24,7 @@ from skep.build.engine import CommandError, LocalImage
 from skep.build.push import SMALL_BYTES, PushResult, push_image
 from skep.client.images import NoSpace, PushedImage
 from skep.domain.rows.images import Blob
-from tests.unit.build.test_archive import make_archive, make_manifest
+from tests.unit.build.archives import make_archive, make_manifest
 
 # Larger than SMALL_BYTES, below which a layer is always sent, and incompressible.
 BASE = b"".join(hashlib.sha256(bytes([i % 251, i // 251])).digest() for i in range(9000))

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.rows.operations import (
-    Operation,
-)
+from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import AuditEntry
 from skep.errors import Code
 from skep.manager.operations.backups.core.coverage import find_tasks
 from skep.manager.operations.backups.core.series import match_copies
 from skep.manager.operations.backups.core.sources import plan_job
-from tests.support.inprocess.shell import Shell
+from tests.support.inprocess.restores import Nodes
+from tests.support.inprocess.shell import Shell, fail, succeed
 from tests.support.principals import DEPLOYER_PRINCIPAL
-from tests.unit.cli.test_backup_restore import Nodes, fail, succeed
-from tests.unit.cli.test_backup_restore import nodes as nodes
 
 FILES = """\
 services:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.cli.errors import Exit
+from tests.support.inprocess.canaries import CANARY, write
 from tests.support.inprocess.shell import Shell
 
 
@@ -49,21 +50,6 @@ def test_rollback_of_a_revision_only_aborts_its_release(awaiting: Shell) -> None
     assert awaiting.skep("service rollback web --revision 3 --to 1") == Exit.USAGE
     assert awaiting.skep("service rollback web --revision 3") == 0, awaiting.err
     assert awaiting.skep("service wait web") == Exit.ROLLED_BACK
-
-
-STACK = """
-services:
-  api:
-    command: [api, %s]
-    deploy: {update_config: %s}
-  bff: {command: [bff], environment: {API: "http://api:80"}}
-  web: {command: [web, --backend=bff], %s}
-"""
-CANARY = "{x-canary: {steps: [10%% for 1s, 50%% for 1s]%s}}"
-
-
-def write(shell: Shell, version: str, update: str, web: str = "") -> str:
-    return f"-c {shell.file(STACK % (version, update, web))} shop"
 
 
 def test_rollback_of_a_canary_waits_for_the_rest_of_its_deploy(shell: Shell) -> None:

@@ -16,7 +16,7 @@ from skep.domain.messages.endpoints import Diagnosis, NameResolution, Probe
 from skep.domain.rows.objects import Network, Task
 from skep.explain.changes import ClusterSnapshot
 from skep.stackfile import ReadOptions, StackText, read
-from tests.support.inprocess.shell import Shell, columns
+from tests.support.inprocess.shell import Shell, columns, set_planes
 from tests.unit.stackfile.files import with_file_location
 
 MS = 1_000_000
@@ -56,13 +56,6 @@ def address(shell: Shell, name: str, network: str) -> str:
         for attachment in task(shell, name).attachments
         if attachment.network_id == network_id
     )
-
-
-def set_planes(shell: Shell, **by_node: str) -> None:
-    for name, plane in by_node.items():
-        row = shell.cluster.node(name)
-        description = replace(row.description, plane=plane)
-        shell.cluster.put(row, description=description)
 
 
 # ----------------------------------------------------------------------- lifecycle

@@ -9,7 +9,7 @@ from skep.domain.rows.images import Image
 from skep.domain.rows.users import User, UserRole
 from tests.support.inprocess.agents import Exit, Hold
 from tests.support.inprocess.shell import Shell
-from tests.unit.manager.workloads.images.test_copies import DIGEST, image
+from tests.unit.manager.workloads.images.rows import DIGEST, image
 
 
 def deploy(shell: Shell, line: str, **images: str) -> int:

@@ -7,9 +7,9 @@ from unittest import mock
 
 from skep.domain.base import replace
 from skep.manager.operations.restores import jobs
-from tests.support.inprocess.shell import Shell
+from tests.support.inprocess.restores import STACK, Nodes, get_volume, is_running
+from tests.support.inprocess.shell import Shell, succeed
 from tests.support.restores import NODE_ATTRIBUTES, add_backup
-from tests.unit.cli.test_backup_restore import STACK, Nodes, get_volume, is_running, succeed
 
 
 def test_next_leader_recovers_the_data_of_the_dead_leader(shell: Shell) -> None:

@@ -27,18 +27,15 @@ from skep.manager.operations.registry import get_driver
 from skep.manager.operations.restores import jobs
 from skep.manager.operations.restores.core.steps import JobResult
 from tests.support.inprocess import Hold, Run
-from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import (
+from tests.support.inprocess.restores import (
     STACK,
     Nodes,
-    fail,
     get_volume,
     is_running,
     kill_database_node,
-    succeed,
     wait_for,
 )
-from tests.unit.cli.test_backup_restore import nodes as nodes
+from tests.support.inprocess.shell import Shell, fail, succeed
 
 OTHER = "other"
 RECOVER = "service recover shop_db --latest --allow-empty -y"

@@ -12,17 +12,17 @@ from skep.domain.rows.backups import Backup, BackupKind, SavedDump
 from skep.domain.rows.objects import Service
 from skep.errors import Code
 from skep.manager.operations.restores import jobs
-from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import (
+from tests.support.inprocess.restores import (
     STACK,
     Nodes,
-    fail,
     get_volume,
     is_running,
     kill_database_node,
-    nodes,  # noqa: F401 - a fixture
-    succeed,
+    nodes,
 )
+from tests.support.inprocess.shell import Shell, fail, succeed
+
+__all__ = ["nodes"]
 
 MIXED = """\
 services:
@@ -85,7 +85,7 @@ def test_files_are_staged_and_each_dump_is_loaded_in_isolation(shell: Shell, nam
 @pytest.mark.parametrize("line", ["restore shop_data -y", "verify shop_data"])
 def test_dump_that_leaves_its_mount_empty_is_reverted(
     shell: Shell,
-    nodes: Nodes,  # noqa: F811 - the fixture
+    nodes: Nodes,
     line: str,
 ) -> None:
     nodes.failing = {"check-load": Code.FAILED_PRECONDITION}

@@ -16,16 +16,14 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.workloads.resources.core.volumes import renew_volume
 from skep.worker.backups.adapters.incoming import suggest_remedy
-from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import (
+from tests.support.inprocess.restores import (
     Nodes,
-    fail,
     get_volume,
     kill_database_node,
     list_restores,
     nodes,
-    succeed,
 )
+from tests.support.inprocess.shell import Shell, fail, succeed
 
 __all__ = ["nodes"]
 

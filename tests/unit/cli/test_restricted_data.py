@@ -27,9 +27,8 @@ from skep.manager.operations.restores.core import retention
 from skep.manager.operations.restores.core.steps import JobResult
 from skep.restic.errors import Failure
 from tests.support.fake_backups import FakeBackend
-from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import Nodes, fail, get_volume, succeed
-from tests.unit.cli.test_backup_restore import nodes as nodes
+from tests.support.inprocess.restores import Nodes, get_volume
+from tests.support.inprocess.shell import Shell, fail, succeed
 
 FILES = """\
 services:

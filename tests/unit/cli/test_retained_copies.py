@@ -16,8 +16,8 @@ from skep.domain.rows.objects import Volume
 from skep.errors import Code
 from skep.manager.operations.restores.core import retention
 from tests.support.inprocess import Exit
-from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import Nodes, fail, get_volume, is_running, nodes, succeed
+from tests.support.inprocess.restores import Nodes, get_volume, is_running, nodes
+from tests.support.inprocess.shell import Shell, fail, succeed
 
 __all__ = ["nodes"]
 

@@ -16,13 +16,8 @@ from skep.domain.messages import control as c
 from skep.errors import CallError, Code
 from skep.ui.changes import plan_or_apply
 from tests.support.inprocess import ADDRESSES
-from tests.support.inprocess.shell import STACK, Shell
+from tests.support.inprocess.shell import STACK, Shell, Terminal
 from tests.support.ui import plan_and_apply
-
-
-class Terminal(io.StringIO):
-    def isatty(self) -> bool:
-        return True
 
 
 @pytest.fixture

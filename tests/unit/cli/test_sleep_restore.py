@@ -5,25 +5,21 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.rows.copies import RETENTION_NS
-from skep.domain.rows.operations import (
-    OperationPhase,
-)
+from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.states import TaskState
 from skep.manager.operations.reboots.core.checks import list_interruptions
 from tests.support.inprocess import Exit
-from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_backup_restore import (
+from tests.support.inprocess.restores import (
     STACK,
     Nodes,
-    fail,
     get_volume,
     is_running,
     kill_database_node,
     list_expiries,
     nodes,
-    succeed,
     wait_for,
 )
+from tests.support.inprocess.shell import Shell, fail, succeed
 
 __all__ = ["nodes"]
 

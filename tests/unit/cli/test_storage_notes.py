@@ -21,9 +21,9 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import SHARED, Mount
 from skep.explain.anonymous_volumes import anonymous_volume_notes
 from skep.explain.storage import placement_notes
-from tests.unit.domain.test_storage import bind, service, volume
+from tests.unit.domain.mounts import bind, service, volume
 from tests.unit.manager.build import node
-from tests.unit.manager.orchestration.scheduler.test_volumes import placed_at
+from tests.unit.manager.orchestration.scheduler.volumes import placed_at
 
 NODES = [
     replace(row, description=replace(row.description, engines=("docker",)))

@@ -15,8 +15,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess import ADDRESSES
-from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_rollback_confirmation import Terminal
+from tests.support.inprocess.shell import Shell, Terminal
 
 FILE = """
 name: shop

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -27,16 +26,9 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code, connection_error
 from tests.support.inprocess import ADDRESSES, M1, M2, M3, Hold, InProcessCluster
+from tests.unit.client.scripts import run
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
-
-
-def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with connect(ADDRESSES, env=cluster.env, deadline_s=20.0) as sdk:
-            await script(sdk)
-
-    asyncio.run(main())
 
 
 def test_service_lifecycle(cluster: InProcessCluster) -> None:

@@ -11,7 +11,7 @@ from skep.domain.base import replace
 from skep.domain.messages.control import GetClusterResponse
 from skep.domain.messages.managers import ManagerRole
 from tests.support.inprocess import ADDRESSES, M1, M2, M3, InProcessCluster
-from tests.unit.client.test_calls import run
+from tests.unit.client.scripts import run
 
 M4 = "127.32.0.4:4000"
 

@@ -9,7 +9,7 @@ from skep.domain.rows.objects import Registry, Volume
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, SecretSpec
 from tests.support.inprocess import ADDRESSES, M1, InProcessCluster
-from tests.unit.client.test_calls import run
+from tests.unit.client.scripts import run
 
 CONF = ConfigSpec(name="conf", data=b"some")
 KEY = SecretSpec(name="key", data=b"hidden")

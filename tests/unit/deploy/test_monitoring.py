@@ -6,7 +6,6 @@ import ast
 import json
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,9 +14,9 @@ from prometheus_client import ProcessCollector
 from prometheus_client.core import CollectorRegistry
 
 from skep.discovery.local.core import Ports
+from tests.support.deploy_files import DEPLOY, dashboard
+from tests.support.sources import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
-DEPLOY = ROOT / "deploy"
 METRIC_SOURCES = (
     "manager/server/adapters/metrics.py",
     "worker/adapters/metrics.py",
@@ -58,10 +57,6 @@ def exported() -> set[str]:
     ProcessCollector(registry=registry)
     process_metrics = {sample.name for metric in registry.collect() for sample in metric.samples}
     return process_metrics.union(*map(series_in, METRIC_SOURCES))
-
-
-def dashboard() -> Any:
-    return json.loads((DEPLOY / "grafana/skep.json").read_text())
 
 
 def rules() -> list[dict[str, Any]]:

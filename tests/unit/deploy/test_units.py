@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import configparser
 import importlib.util
 import shutil
 import subprocess
@@ -10,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-UNITS_DIR = Path(__file__).resolve().parents[3] / "deploy/systemd"
+from tests.support.deploy_files import UNITS_DIR, read_unit
+
 UNITS = {
     "skep-manager": "skep.manager.main",
     "skep-agent": "skep.worker.main",
@@ -35,21 +35,13 @@ EXPOSURE_LIMITS = {
 }
 
 
-def read(name: str, kind: str = "service") -> configparser.ConfigParser:
-    # Not strict, because SystemCallFilter can appear on several lines.
-    parser = configparser.ConfigParser(interpolation=None, strict=False)
-    parser.optionxform = str  # type: ignore[assignment, method-assign]
-    parser.read_string((UNITS_DIR / f"{name}.{kind}").read_text())
-    return parser
-
-
 def test_every_unit_is_covered() -> None:
     assert {path.stem for path in UNITS_DIR.iterdir()} == set(UNITS)
 
 
 @pytest.mark.parametrize("name", UNITS)
 def test_unit_starts_an_existing_module_and_always_restarts(name: str) -> None:
-    unit = read(name)
+    unit = read_unit(name)
     service = unit["Service"]
     assert f" -m {UNITS[name]}" in service["ExecStart"]
     assert importlib.util.find_spec(UNITS[name]) is not None
@@ -61,7 +53,7 @@ def test_unit_starts_an_existing_module_and_always_restarts(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["skep-agent", "skep-netproxy", "skep-launcher"])
 def test_stopping_a_unit_does_not_affect_tasks(name: str) -> None:
-    service = read(name)["Service"]
+    service = read_unit(name)["Service"]
     assert service["KillMode"] == "process"
     assert service["OOMPolicy"] == "continue"
     assert not set(MOUNT_NAMESPACE_SETTINGS) & set(service)
@@ -88,15 +80,15 @@ def test_unit_exposure_is_within_its_limit(name: str, limit: float) -> None:
 
 
 def test_agent_uses_the_root_only_launcher_socket() -> None:
-    agent = read("skep-agent")
-    socket_unit = read("skep-launcher", "socket")["Socket"]
+    agent = read_unit("skep-agent")
+    socket_unit = read_unit("skep-launcher", "socket")["Socket"]
     assert agent["Service"]["ExecStart"].endswith(f" --launcher {socket_unit['ListenStream']}")
     assert "skep-launcher.socket" in agent["Unit"]["Wants"].split()
     assert socket_unit["SocketMode"] == "0600"
 
 
 def test_tasks_inherit_no_harmful_restrictions() -> None:
-    service = read("skep-launcher")["Service"]
+    service = read_unit("skep-launcher")["Service"]
     harmful = (
         "DeviceAllow", "DevicePolicy", "IPAddressDeny", "LockPersonality",
         "MemoryDenyWriteExecute", "NoNewPrivileges", "OOMScoreAdjust", "ProtectClock",

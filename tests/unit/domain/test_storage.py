@@ -2,21 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from skep.domain.base import ServiceId, TaskId, pairs, replace
 from skep.domain.rows.objects import Task
-from skep.domain.spec.service import (
-    DOCKER,
-    RunSpec,
-    ServiceMode,
-    ServiceSpec,
-    TaskSpec,
-    UpdateOrder,
-    UpdatePolicy,
-)
+from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.domain.storage import (
     StorageKind,
@@ -25,19 +15,7 @@ from skep.domain.storage import (
     storage_of,
     write_same_storage,
 )
-
-
-def volume(source: str = "", **fields: Any) -> Mount:
-    return Mount(kind=MountKind.VOLUME, source=source, target="/data", **fields)
-
-
-def bind(source: str, **fields: Any) -> Mount:
-    return Mount(kind=MountKind.BIND, source=source, target="/data", **fields)
-
-
-def service(*mounts: Mount, **fields: Any) -> ServiceSpec:
-    task = TaskSpec(run=RunSpec(image="postgres", mounts=mounts), engine=DOCKER)
-    return ServiceSpec(name="db", task=task, **fields)
+from tests.unit.domain.mounts import bind, service, volume
 
 
 def kinds(spec: ServiceSpec) -> list[StorageKind]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from skep.domain.base import NodeId, ServiceId, TaskId, pairs, replace
+from skep.domain.messages.paths import PROBE_ATTRIBUTE
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.pool import PROGRAM_ATTRIBUTE, REPORT_ATTRIBUTE, StorageReport, format_report
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 
 GIB = 1 << 30
 
@@ -65,3 +66,9 @@ def storage_node(name: str, report: StorageReport | None = None, **changes: Any)
         row.description, address=f"10.0.0.{name[1:]}", attributes=pairs(attributes)
     )
     return replace(row, description=description)
+
+
+def docker_node(name: str, *, can_probe: bool = True, **changes: Any) -> Node:
+    attributes = ((PROBE_ATTRIBUTE, "supported"),) if can_probe else ()
+    description = replace(node(name).description, engines=(DOCKER,), attributes=attributes)
+    return node(name, description=description, **changes)

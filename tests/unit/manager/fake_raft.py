@@ -7,7 +7,10 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from skep.manager.database.raft.core.model import NotLeader
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
+from skep.runtime.env import Env
+from tests.support.simulated import in_simulation
 
 
 class FakeRaft:
@@ -47,3 +50,20 @@ class FakeRaft:
 
     async def read_index(self, *, deadline_s: float) -> int:
         return self._index
+
+
+def with_store(body: Callable[[Env, Store, FakeRaft], Any]) -> None:
+    async def run(env: Env) -> None:
+        store = Store(env)
+        await body(env, store, FakeRaft(store))
+        store.tables.check_invariants()
+
+    in_simulation(run)
+
+
+def add(row: Any) -> Callable[[Transaction], str]:
+    def fn(tx: Transaction) -> str:
+        tx.create(row)
+        return str(row.id)
+
+    return fn

@@ -18,7 +18,7 @@ from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.server import RouterServer
 from tests.traffic.routed import Browser
-from tests.unit.netproxy.test_traefik import (
+from tests.unit.netproxy.routing import (
     HTTP_PORT,
     HTTPS_PORT,
     INGRESS,

@@ -113,3 +113,11 @@ def container(*lines: str, top: str = "") -> str:
 def service(*lines: str, name: str = "a", command: str = "command: x") -> str:
     """Return a file with one service. `lines` start at line 4, column 5."""
     return "\n".join(["services:", f"  {name}:", *(f"    {line}" for line in (command, *lines))])
+
+
+def aliases_by_service(*files: str) -> dict[str, dict[str, tuple[str, ...]]]:
+    """Return each service's aliases per network, keyed by the service's short name."""
+    return {
+        spec.name.removeprefix("shop_"): {use.network: use.aliases for use in spec.task.networks}
+        for spec in load(*files).spec.services
+    }

@@ -6,8 +6,8 @@ import pytest
 
 from skep.domain.base import SECOND_NS
 from skep.domain.spec.auto_update import AutoUpdateSpec
+from tests.unit.stackfile.builds import load_error
 from tests.unit.stackfile.files import container, load, load_errors
-from tests.unit.stackfile.test_build import load_error
 
 DAILY = "x-auto-update: {schedule: '@daily'}"
 

@@ -6,7 +6,6 @@ import pytest
 
 from skep.stackfile import (
     ImageBuild,
-    ParsedStack,
     ReadOptions,
     StackFileError,
     build_values,
@@ -14,33 +13,13 @@ from skep.stackfile import (
     stack_values,
     with_builds,
 )
-from tests.unit.stackfile.files import REFERENCED_FILES, texts
-
-ENVIRON = {"RELEASE": "7", "TOKEN": "honey"}
-
-
-def load(*files: str, name: str = "shop", engine: str = "process") -> ParsedStack:
-    options = ReadOptions(
-        ENVIRON,
-        name=name,
-        directory="/srv",
-        open=REFERENCED_FILES.__getitem__,
-        default_engine=engine,
-        can_build=True,
-    )
-    return read(texts(*files), options)
+from tests.unit.stackfile.builds import load, load_error
+from tests.unit.stackfile.files import texts
 
 
 def build_of(*files: str) -> ImageBuild:
     (build,) = load(*files).builds
     return build
-
-
-def load_error(text: str, name: str = "shop") -> str:
-    with pytest.raises(StackFileError) as caught:
-        load(text, name=name)
-    assert not caught.value.additional_errors
-    return str(caught.value)
 
 
 def test_build_accepts_a_directory() -> None:

@@ -14,15 +14,7 @@ from skep.domain.spec.service import (
     ProxyProtocol,
 )
 from skep.stackfile import ReadOptions, read, stack_values
-from tests.unit.stackfile.files import load, load_errors, service, texts
-
-
-def aliases_by_service(*files: str) -> dict[str, dict[str, tuple[str, ...]]]:
-    """Return each service's aliases per network, keyed by the service's short name."""
-    return {
-        spec.name.removeprefix("shop_"): {use.network: use.aliases for use in spec.task.networks}
-        for spec in load(*files).spec.services
-    }
+from tests.unit.stackfile.files import aliases_by_service, load, load_errors, service, texts
 
 
 def test_service_without_networks_joins_default_network() -> None:

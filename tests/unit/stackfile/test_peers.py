@@ -10,8 +10,7 @@ from skep.domain.spec.routing import routing_of
 from skep.errors import Rejected
 from skep.stackfile.preview import read_preview
 from skep.stackfile.stack import ReadOptions, StackText
-from tests.unit.stackfile.files import append_text, load, load_errors
-from tests.unit.stackfile.test_networks import aliases_by_service
+from tests.unit.stackfile.files import aliases_by_service, append_text, load, load_errors
 
 DNSRR = "a: {image: x, deploy: {endpoint_mode: dnsrr, replicas: 2}, healthcheck: {test: %s}}"
 

@@ -12,16 +12,8 @@ from skep.domain.spec.storage import (
     ProjectMount,
     SecretSpec,
 )
+from tests.unit.stackfile.examples import FILES, TOP
 from tests.unit.stackfile.files import container, load, load_errors
-
-TOP = """\
-volumes:
-  data:
-  named: {name: shared, driver: nfs, driver_opts: {share: 'a:/b'}, labels: [x=y], x-movable: true}
-  out: {external: true}
-  older: {external: {name: other}}
-  plain: {driver: local}
-"""
 
 
 def mounts(*lines: str) -> tuple[Mount, ...]:
@@ -216,18 +208,6 @@ def test_invalid_volume_is_rejected(top: str, expected: str) -> None:
 
 
 # --------------------------------------------------------------------------- configs, secrets
-
-FILES = """\
-configs:
-  site: {file: ./site.conf, labels: {a: b}}
-  greet: {content: "hello ${WHO}\\n", name: greeting}
-  there: {external: true}
-  older: {external: {name: other}}
-secrets:
-  key: {environment: KEY}
-  file: {file: /srv/site.conf}
-  outer: {external: true, name: outer-key}
-"""
 
 
 def test_configs_and_secrets_are_parsed() -> None:

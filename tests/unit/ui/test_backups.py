@@ -20,16 +20,14 @@ from skep.domain.rows.users import UserRole
 from skep.ui.calls import BadRequest
 from skep.ui.changes import plan_or_apply
 from tests.support.inprocess import ADDRESSES
-from tests.support.inprocess.shell import Shell
-from tests.support.ui import list_offers, plan_and_apply, read_page
-from tests.unit.cli.test_backup_restore import (
+from tests.support.inprocess.restores import (
     kill_database_node,
     list_restores,
     queue_restore_without_a_node,
-    succeed,
     wait_for,
 )
-from tests.unit.cli.test_backup_restore import nodes as nodes
+from tests.support.inprocess.shell import Shell, succeed
+from tests.support.ui import list_offers, plan_and_apply, read_page
 
 
 def call(shell: Shell, script: Callable[[Cluster], Awaitable[Any]]) -> Any:

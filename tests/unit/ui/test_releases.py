@@ -21,9 +21,8 @@ from skep.ui.calls import BadRequest
 from skep.ui.changes import plan_or_apply
 from skep.ui.core import comparison
 from tests.support.inprocess.cluster import ADDRESSES
-from tests.support.inprocess.shell import Shell
+from tests.support.inprocess.shell import Shell, set_planes
 from tests.support.ui import list_offers, plan_and_apply, read_page
-from tests.unit.cli.test_networks import set_planes
 from tests.unit.manager.controllers.git.following import Following, compose
 
 HOST_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOPrttGD4AuRUfuyp0Y8MeN3gNYrV1+CX0Nn4u6ZObMM"

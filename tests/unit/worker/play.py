@@ -301,3 +301,22 @@ def existing(
         started=None if state is ExistingState.PREPARED else Started(pid=pid, started_at_ns=0),
         exit=Exit(exit_code=exit_code, finished_at_ns=0) if state is ExistingState.ENDED else None,
     )
+
+
+def starts(driver: AgentDriver) -> list[str]:
+    """Return the IDs of the tasks that received a START call."""
+    calls = (line.split() for line in driver.lines if line.startswith("    start "))
+    return [call[1] for call in calls if len(call) == 2]
+
+
+def agent_running(*assignments: Assignment) -> AgentDriver:
+    """Return an agent that is running the given tasks."""
+    driver = AgentDriver()
+    driver.quickly_run(*assignments)
+    driver.now = 10.0
+    return driver
+
+
+def finish_stop(driver: AgentDriver, task_id: str) -> None:
+    driver.ended(task_id, 143)
+    driver.done(Call.STOP, task_id)

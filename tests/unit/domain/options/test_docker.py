@@ -38,8 +38,7 @@ from tests.unit.domain.options.dockerspecs import (
     through_go_client,
 )
 from tests.unit.stackfile.files import whole_files
-from tests.unit.stackfile.test_writer import stacks
-from tests.unit.stackfile.test_writer_container import services
+from tests.unit.stackfile.strategies import services, stacks
 
 SPECS = services() | stacks().map(lambda stack: stack.services[0])
 UNSET = ("interval_ns", "timeout_ns", "start_interval_ns")

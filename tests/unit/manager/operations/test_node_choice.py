@@ -15,7 +15,7 @@ from skep.manager.workloads.resources.core.losses import lose_volumes
 from skep.manager.workloads.resources.core.volume_access import choose_node
 from tests.support.restores import NODE_ATTRIBUTES
 from tests.unit.manager.build import node
-from tests.unit.manager.operations.recovery.test_recovery import PLACE, VOLUME, WEB, save
+from tests.unit.manager.operations.recovery.lost_cluster import PLACE, VOLUME, WEB, save
 
 PLACEMENT = Placement(constraints=("node.hostname != n2",))
 SERVICE = replace(WEB, spec=replace(WEB.spec, task=replace(WEB.spec.task, placement=PLACEMENT)))

@@ -16,7 +16,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.archives.core import exports
 from skep.manager.workloads.resources.core.find import find
 from tests.unit.manager.build import node
-from tests.unit.manager.operations.recovery.test_recovery import VOLUME, WEB, save
+from tests.unit.manager.operations.recovery.lost_cluster import VOLUME, WEB, save
 
 UNKNOWN = RecordedCopy(node_id=NodeId("n2"), engine="process", id="c2", state=CopyState.UNKNOWN)
 SELECTIONS = [{"node": "n2"}, {"retained": "n2"}]

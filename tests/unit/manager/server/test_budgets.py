@@ -48,12 +48,12 @@ from skep.rpc.server import CONVERSION_LIMIT_BYTES
 from skep.runtime.env import Sandbox
 from skep.runtime.sandbox import ProcessSandbox
 from skep.ui.changes import ACTIONS
+from tests.support.sandbox import NICENESS
 from tests.unit.manager.api.control.deployers import spec
-from tests.unit.manager.api.webui.test_page import Browser, visit
-from tests.unit.manager.server import test_foreign as foreign
+from tests.unit.manager.api.webui.browser import Browser, visit
+from tests.unit.manager.server import protobuf_client
+from tests.unit.manager.server.bank import first_response
 from tests.unit.manager.server.stage import GET, Stage, running_manager
-from tests.unit.manager.server.test_deployers import first_response
-from tests.unit.test_sandbox import NICENESS
 
 T = TypeVar("T")
 CONTROL = "skep.v1.Control/"
@@ -104,7 +104,7 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
         assert "150000 values" in await stage.try_call(dora, f"{CONTROL}DeployStack", many)
         with pytest.raises(CallError, match="the Watch request is too large"):
             await first_response(stage, dora, f"{CONTROL}Watch", WatchRequest(kinds=(long.ref,)))
-        async with foreign.channel(stage, dora) as channel:
+        async with protobuf_client.channel(stage, dora) as channel:
             for request, problem in (
                 (long, "the GetNode request is too large"),
                 (
@@ -113,19 +113,21 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
                 ),
             ):
                 with pytest.raises(grpc.aio.AioRpcError, match=problem):
-                    await foreign.call(channel, f"{CONTROL}GetNode", request)
+                    await protobuf_client.call(channel, f"{CONTROL}GetNode", request)
         current_caller.set(read_caller(dora.tls_material.chain))
         body = json.dumps({"Name": [0] * 200_000}).encode()
         response = await stage.node.gateway.serve(Request("POST", "/services/create", body=body))
         assert isinstance(response, Response)
         assert (response.status, b"150000 values" in response.body) == (400, True)
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 def test_each_message_of_a_reflection_stream_is_checked(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
-        async with foreign.channel(stage, await stage.user("vera", UserRole.VIEWER)) as channel:
+        async with protobuf_client.channel(
+            stage, await stage.user("vera", UserRole.VIEWER)
+        ) as channel:
             stub: Any = ServerReflectionStub(channel)
             stream = stub.ServerReflectionInfo()
             await stream.write(ServerReflectionRequest(list_services="*"))
@@ -134,7 +136,7 @@ def test_each_message_of_a_reflection_stream_is_checked(tmp_path: Path) -> None:
             with pytest.raises(grpc.aio.AioRpcError, match="limit: 131072"):
                 await stream.read()
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 def test_responses_count_only_until_they_are_read(
@@ -169,7 +171,7 @@ def test_quotas_are_checked_before_the_work(
         plan = PlanStackRequest(deploy=deployment("", replicas=10_000))
         assert "--tasks" in await stage.try_call(dora, f"{CONTROL}PlanStack", plan)
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 class SlowTransactions(Sandbox):
@@ -225,9 +227,9 @@ def test_every_entry_point_waits_for_a_user_in_debt(
         # Also for requests that would be denied, or that make no call.
         assert "in debt" in await stage.try_call(vera, f"{CONTROL}DeployStack", deployment("1"))
         assert "in debt" in (await browser.get("/me"))[1]
-        async with foreign.channel(stage, vera) as channel:
+        async with protobuf_client.channel(stage, vera) as channel:
             with pytest.raises(grpc.aio.AioRpcError, match="in debt"):
-                await foreign.call(channel, GET, GetClusterRequest())
+                await protobuf_client.call(channel, GET, GetClusterRequest())
         current_caller.set(read_caller(vera.tls_material.chain))
         response = await stage.node.gateway.serve(Request("GET", "/_ping"))
         assert isinstance(response, Response)

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from skep.api import protobuf_convert
-from skep.api.methods import METHODS
-from skep.domain.base import Struct
-from skep.domain.identity import manager_host
 from skep.domain.messages.calls import METHOD as CALLS
 from skep.domain.messages.calls import Call, CallBatch, CallResponse, ResponseBatch
 from skep.domain.messages.control import (
@@ -25,38 +20,13 @@ from skep.domain.messages.control import (
 )
 from skep.domain.rows.objects import Service
 from skep.domain.rows.users import ListAuditEntriesRequest, UserRole
-from skep.identity.adapters.credentials import Credentials
 from skep.rpc.errors import grpc
 from tests.unit.manager.build import service_spec
-from tests.unit.manager.server.stage import DEADLINE_S, GET, USERS_SERVICE, Stage, running_manager
+from tests.unit.manager.server.protobuf_client import call, channel, run
+from tests.unit.manager.server.stage import DEADLINE_S, GET, USERS_SERVICE, Stage
 
 CREATE = "skep.v1.Control/CreateService"
 WATCH = "skep.v1.Control/Watch"
-
-
-@asynccontextmanager
-async def channel(stage: Stage, who: Credentials) -> AsyncIterator[Any]:
-    """Open a plain gRPC channel with an identity's files, as a client in any language would."""
-    key, chain, roots = who.tls_material
-    credentials = grpc.ssl_channel_credentials(roots, key, chain)
-    host = ("grpc.ssl_target_name_override", manager_host(stage.identities.cluster_id))
-    async with grpc.aio.secure_channel(stage.control, credentials, options=[host]) as grpc_channel:
-        yield grpc_channel
-
-
-async def call(grpc_channel: Any, method: str, request: Struct) -> Any:
-    data = await grpc_channel.unary_unary(f"/{method}")(
-        protobuf_convert.encode(request), timeout=DEADLINE_S
-    )
-    return protobuf_convert.decode(METHODS[method].response, data)
-
-
-def run(tmp_path: Path, test: Callable[[Stage], Awaitable[None]]) -> None:
-    async def body() -> None:
-        async with asyncio.timeout(DEADLINE_S), running_manager(tmp_path) as stage:
-            await test(stage)
-
-    asyncio.run(body())
 
 
 def create_request(id_: str) -> CreateServiceRequest:

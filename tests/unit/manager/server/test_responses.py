@@ -28,7 +28,7 @@ from skep.manager.orchestration.identity import meter
 from skep.manager.orchestration.identity import responses as bounds
 from skep.rpc import protobuf_codec
 from skep.runtime.env import CONCURRENT_RESPONSES
-from tests.unit.manager.server import test_foreign as foreign
+from tests.unit.manager.server import protobuf_client
 from tests.unit.manager.server.stage import Stage
 
 LIST = "skep.v1.Control/ListConfigs"
@@ -72,7 +72,7 @@ def test_pages_show_one_version_and_belong_to_their_caller(
         assert (list_names(first) + list_names(last), last.next_page_token) == (NAMES, "")
         assert "INVALID" in await stage.try_call(vera, LIST, ListConfigsRequest(page_token="x"))
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 def test_the_client_combines_pages_and_starts_over_if_a_cursor_is_lost(
@@ -94,7 +94,7 @@ def test_the_client_combines_pages_and_starts_over_if_a_cursor_is_lost(
         async with connect(context.env, context.service, caller) as cluster:
             assert [view.config.name for view in await cluster.configs.list()] == NAMES
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 def test_a_response_that_is_too_large_is_one_error_that_clients_do_not_retry(
@@ -108,7 +108,7 @@ def test_a_response_that_is_too_large_is_one_error_that_clients_do_not_retry(
         monkeypatch.setattr(responses, "RESPONSE_LIMIT_BYTES", 5000)
         assert "set 'paginate'" in await stage.try_call(vera, LIST, ListConfigsRequest())
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 def test_a_large_response_is_converted_to_protobuf_in_parts(
@@ -119,8 +119,8 @@ def test_a_large_response_is_converted_to_protobuf_in_parts(
     async def test(stage: Stage) -> None:
         vera, pauses = await set_up(stage), list[None]()
         data = await stage.call(vera, LIST, ListConfigsRequest())
-        async with foreign.channel(stage, vera) as channel:
-            response = await foreign.call(channel, LIST, ListConfigsRequest())
+        async with protobuf_client.channel(stage, vera) as channel:
+            response = await protobuf_client.call(channel, LIST, ListConfigsRequest())
         assert response.configs == codec.decode(ListConfigsResponse, data).configs
         assert response.version
 
@@ -130,7 +130,7 @@ def test_a_large_response_is_converted_to_protobuf_in_parts(
         await protobuf_codec.encode_response(LIST, data, pause)
         assert len(pauses) == 3
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 def test_docker_lists_are_streamed_and_a_user_has_only_a_few_in_progress(
@@ -163,7 +163,7 @@ def test_docker_lists_are_streamed_and_a_user_has_only_a_few_in_progress(
             assert await read_names(response) == NAMES
         assert await read_names(await get(stage, vera)) == NAMES
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)
 
 
 def test_nothing_is_built_while_a_user_has_too_many_unread_frames(tmp_path: Path) -> None:
@@ -196,4 +196,4 @@ def test_nothing_is_built_while_a_user_has_too_many_unread_frames(tmp_path: Path
         await asyncio.wait((stalled,))
         assert await service.calls[LIST](codec.encode(ListConfigsRequest()))
 
-    foreign.run(tmp_path, test)
+    protobuf_client.run(tmp_path, test)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import random
 import signal
 import socket
 import struct
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +19,17 @@ from skep.discovery.local import procs
 from skep.errors import Rejected, Retryable
 from skep.netproxy.dns.adapters.client import DnsClient
 from skep.netproxy.dns.core import protocol
-from skep.netproxy.dns.core.protocol import Listen, Welcome
-from skep.netproxy.dns.core.zones import Scope
+from skep.netproxy.dns.core.protocol import Welcome
 from skep.netproxy.ipc.adapters.stream import pack
-from skep.rpc.transport import GrpcTransport
-from skep.runtime.env import Env, LoopClock, LoopSpawn, RandomIds
 from tests.support.suspended import suspend
+from tests.unit.netproxy.dns.clients import (
+    NET,
+    listen_on,
+    make_client,
+    make_env,
+    port_of,
+    temp_state_dir,
+)
 from tests.unit.netproxy.dns.support import (
     DEADLINE_S,
     LOOPBACK,
@@ -42,7 +45,6 @@ from tests.unit.netproxy.support import BOTH_LOOPS, LOOPS
 
 pytestmark = pytest.mark.usefixtures("forked_parts")
 
-NET = zone("net", record("web", "10.0.0.2"), record("db", "10.0.0.3"))
 LATER = zone("net", record("web", "10.0.0.9"), record("api", "10.0.0.4"))
 
 
@@ -61,45 +63,6 @@ def run_on_loop(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any,
 
 
 RunOnLoop = Callable[[Coroutine[Any, Any, None]], None]
-
-
-def make_env(disk: Any = None) -> Env:
-    rng = random.Random(1)
-    return Env(
-        node="n",
-        clock=LoopClock(),
-        rng=rng,
-        ids=RandomIds(rng),
-        tasks=LoopSpawn(),
-        transport=GrpcTransport(),
-        disk=disk,
-    )
-
-
-@contextlib.asynccontextmanager
-async def temp_state_dir() -> AsyncIterator[Path]:
-    """Yield a temporary directory, and stop any DNS process left in it afterward."""
-    with tempfile.TemporaryDirectory() as path:
-        try:
-            yield Path(path)
-        finally:
-            last = make_client(Path(path))
-            await last.start()
-            await last.close(leave=False)
-
-
-def make_client(path: Path) -> DnsClient:
-    (path / "resolv.conf").write_text("")
-    return DnsClient(make_env(), path / "dns.sock", resolv_conf=path / "resolv.conf")
-
-
-def listen_on(scope_: Scope, port: int = 0) -> Listen:
-    return Listen(scope=scope_, address=LOOPBACK, port=port)
-
-
-async def port_of(client: DnsClient, scope_id: str) -> int:
-    status = await client.status()
-    return next(entry.port for entry in status.scopes if entry.scope_id == scope_id)
 
 
 async def eventually(condition: Callable[[], Coroutine[Any, Any, bool]]) -> None:
@@ -172,7 +135,8 @@ def test_process_keeps_serving_after_client_is_killed() -> None:
     """The client's whole process group is sent SIGKILL."""
     script = (
         "import asyncio, sys; from pathlib import Path\n"
-        "from tests.unit.netproxy.dns.test_client import *\n"
+        "from tests.unit.netproxy.dns.clients import NET, listen_on, make_client, port_of\n"
+        "from tests.unit.netproxy.dns.support import scope\n"
         "async def main():\n"
         "    client = make_client(Path(sys.argv[1])); await client.start()\n"
         "    await client.apply([NET], [listen_on(scope('s', 'net'))])\n"

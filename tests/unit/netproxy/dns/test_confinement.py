@@ -19,8 +19,8 @@ from skep.netproxy.dns.core.resolv import find_routable_resolvers
 from skep.netproxy.dns.core.wire import Rcode
 from skep.netproxy.dns.core.zones import Scope
 from tests.support.netns import Lab, lab, needs_namespaces
+from tests.unit.netproxy.dns.clients import NET, make_env, temp_state_dir
 from tests.unit.netproxy.dns.support import DEADLINE_S, LOOPBACK, parse_response, query, resolve
-from tests.unit.netproxy.dns.test_client import NET, make_env, temp_state_dir
 
 TASK_DNS, FIRST, SECOND = "127.0.0.11", "10.200.0.2", "10.200.0.3"
 # Like many VPNs, this firewall exempts root.

@@ -13,7 +13,7 @@ from skep.netproxy.kernel.adapters import connections
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
-from tests.unit.netproxy.kernel.test_plan_core import INGRESS, NETWORKS
+from tests.unit.netproxy.kernel.snapshots import INGRESS, NETWORKS
 
 NODE = NodeEntry(node_id=NodeId("n2"), address="192.0.2.3", ingress_address="10.255.0.3")
 LOST = LostNode(NODE, {INGRESS: frozenset(("10.255.1.12",))})

@@ -26,8 +26,8 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     exchange,
     fetch_response,
 )
-from tests.unit.netproxy.kernel.test_plan_core import APP, HERE, INGRESS, SECRET, WEB, task
-from tests.unit.netproxy.kernel.test_plane import PORT, PUBLISHED, VIP, Node, needs_bpf, request
+from tests.unit.netproxy.kernel.plane_node import PORT, PUBLISHED, VIP, Node, needs_bpf, request
+from tests.unit.netproxy.kernel.snapshots import APP, HERE, INGRESS, SECRET, WEB, task
 
 pytestmark = [pytest.mark.process, needs_namespaces()]
 

@@ -9,17 +9,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
-from skep.domain.messages.endpoints import (
-    Endpoint,
-    NetworkAttachment,
-    NetworkEntry,
-    NodeEntry,
-    ServiceEndpoints,
-)
-from skep.domain.messages.netproxy_errors import (
-    port_error,
-    service_error,
-)
+from skep.domain.messages.endpoints import Endpoint, NodeEntry, ServiceEndpoints
+from skep.domain.messages.netproxy_errors import port_error, service_error
 from skep.domain.rows.objects import Attachment, Vip
 from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Retryable
@@ -30,17 +21,8 @@ from skep.netproxy.kernel.ingress.core.return_routes import SourceRoute
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.links.core.overlays import Peer
 from skep.netproxy.kernel.wireguard.core import Tunnel, TunnelPeer, encode_key
+from tests.unit.netproxy.kernel.snapshots import APP, HERE, NETWORKS, SECRET, THERE, WEB, task
 
-HERE, THERE = NodeId("here"), NodeId("there")
-APP, INGRESS = NetworkId("app"), NetworkId("ingress")
-NETWORKS = {
-    APP: NetworkEntry(
-        network_id=APP, name="app", vni=4098, subnet="10.0.1.0/24", gateway="10.0.1.1"
-    ),
-    INGRESS: NetworkEntry(
-        network_id=INGRESS, name="ingress", vni=4097, subnet="10.255.0.0/16", is_ingress=True
-    ),
-}
 NODES = {
     node_id: NodeEntry(
         node_id=node_id,
@@ -49,39 +31,6 @@ NODES = {
     )
     for number, node_id in ((2, HERE), (3, THERE))
 }
-
-
-SECRET = NetworkEntry(
-    network_id=NetworkId("secret"),
-    name="secret",
-    vni=4099,
-    subnet="10.0.9.0/24",
-    is_encrypted=True,
-)
-
-
-def task(number: int, node_id: NodeId) -> Endpoint:
-    """Return task t<n>, with 10.0.1.<n> on the app network and 10.255.1.<n> on the ingress one."""
-    return Endpoint(
-        task_id=TaskId(f"t{number}"),
-        node_id=node_id,
-        address=f"127.32.16.{number}",
-        attachments=(
-            Attachment(network_id=APP, address=f"10.0.1.{number}"),
-            Attachment(network_id=INGRESS, address=f"10.255.1.{number}"),
-        ),
-        name=f"web.{number}",
-    )
-
-
-WEB = ServiceEndpoints(
-    service_id=ServiceId("web"),
-    name="web",
-    ports=(Port(target=80, published=8080),),
-    endpoints=(task(11, HERE), task(12, THERE)),
-    networks=(NetworkAttachment(network_id=APP),),
-    vips=(Vip(network_id=APP, index=1, address="10.0.1.2"),),
-)
 
 
 def plan(*services: ServiceEndpoints, here: tuple[NetworkId, ...] = (APP,)) -> KernelPlan:

@@ -21,7 +21,7 @@ from skep.netproxy.kernel.wireguard.core import (
     public_key,
     request_of,
 )
-from tests.unit.netproxy.kernel.test_plan_core import APP, INGRESS, NETWORKS, SECRET
+from tests.unit.netproxy.kernel.snapshots import APP, INGRESS, NETWORKS, SECRET
 
 OWN_KEY, FIRST_KEY, SECOND_KEY = (bytes([number]) * 32 for number in (1, 2, 3))
 FIRST, SECOND = TunnelPeer("10.255.0.3", "192.0.2.3"), TunnelPeer("10.255.0.4", "192.0.2.4")

@@ -6,35 +6,19 @@ import asyncio
 from dataclasses import replace
 from typing import cast
 
-from skep.domain.base import NodeId, ServiceId, TaskId
-from skep.domain.messages.endpoints import Endpoint, NodeEntry, ServiceEndpoints
-from skep.domain.rows.objects import Attachment
+from skep.domain.base import NodeId
+from skep.domain.messages.endpoints import NodeEntry
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
 from skep.netproxy.network.core.dead_nodes import PERIOD_S
 from skep.netproxy.network.dead_nodes import PROBE_TIMEOUT_S, DeadNodeProber
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
-from tests.unit.netproxy.network.test_network import APP, BACK
+from tests.unit.netproxy.network.endpoints import ME, N2, N3, WEB
 
-ME, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 NODES = {node_id: NodeEntry(node_id=node_id) for node_id in (ME, N2, N3)}
 
 
-def task(name: str, node_id: NodeId, **addresses: str) -> Endpoint:
-    network_ids = {"app": APP, "back": BACK}
-    attachments = tuple(
-        Attachment(network_id=network_ids[n], address=a) for n, a in addresses.items()
-    )
-    return Endpoint(task_id=TaskId(name), node_id=node_id, address="", attachments=attachments)
-
-
-WEB = ServiceEndpoints(
-    service_id=ServiceId("web"),
-    name="web",
-    endpoints=(task("t1", N2, app="10.0.1.4"), task("t2", N3, app="10.0.1.5")),
-    inactive_endpoints=(task("t3", N2, app="10.0.1.6", back="10.0.2.6"),),
-)
 SNAPSHOT = ClusterSnapshot(1, {WEB.service_id: WEB}, NODES)
 
 

@@ -15,7 +15,7 @@ from skep.netproxy.kernel.adapters.open_connections import list_open
 from skep.netproxy.network.departures import PROBED_LIMIT, DepartureWatcher
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
-from tests.unit.netproxy.network.test_dead_nodes import N2, WEB, task
+from tests.unit.netproxy.network.endpoints import N2, WEB, task
 
 (GONE,) = task("gone", N2, app="10.0.2.1").attachments
 

@@ -7,7 +7,7 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.endpoints import Endpoint
 from skep.netproxy.network.core.departures import Action, decide, find_departed
-from tests.unit.netproxy.network.test_dead_nodes import N2, WEB, task
+from tests.unit.netproxy.network.endpoints import N2, WEB, task
 
 SERVING = task("t1", N2, app="10.0.1.4")
 UNREADY = replace(SERVING, name_rank=1)

@@ -7,15 +7,10 @@ import dataclasses
 from hypothesis import given
 from hypothesis import strategies as st
 
-from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
+from skep.domain.base import NetworkId, NodeId, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.messages.endpoints import (
-    Endpoint,
-    NetworkAttachment,
-    NetworkEntry,
-    ServiceEndpoints,
-)
-from skep.domain.rows.objects import Attachment, Vip
+from skep.domain.messages.endpoints import Endpoint, NetworkAttachment, ServiceEndpoints
+from skep.domain.rows.objects import Attachment
 from skep.domain.spec.service import EndpointMode
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.core.deltamap import DeltaMap
@@ -24,23 +19,9 @@ from skep.netproxy.dns.core.protocol import full_change, network_changes
 from skep.netproxy.dns.core.zones import NetworkZone, Scope
 from skep.netproxy.dns.core.zones import ZoneStore as ZoneNames
 from skep.netproxy.network.core.name_owners import owners
-from skep.netproxy.network.core.names import (
-    ZoneBuilder,
-    lookup,
-    lookup_order,
-    stack_zone,
-)
+from skep.netproxy.network.core.names import ZoneBuilder, lookup, lookup_order, stack_zone
 from skep.netproxy.network.core.own_names import OwnZones
-
-BACK = NetworkEntry(network_id=NetworkId("back"), name="back", vni=4097, subnet="10.0.1.0/24")
-FRONT = NetworkEntry(network_id=NetworkId("front"), name="front", vni=4098, subnet="10.0.1.0/24")
-INGRESS = NetworkEntry(
-    network_id=NetworkId("ingress"),
-    name="ingress",
-    vni=4099,
-    subnet="10.255.0.0/16",
-    is_ingress=True,
-)
+from tests.unit.netproxy.network.snapshots import BACK, FRONT, INGRESS, service, snapshot
 
 
 def task(service: str, number: int, **by_network: str) -> Endpoint:
@@ -53,33 +34,6 @@ def task(service: str, number: int, **by_network: str) -> Endpoint:
             for network, address in by_network.items()
         ),
         name=f"{service}.{number}",
-    )
-
-
-def service(
-    name: str, index: int, *endpoints: Endpoint, **by_network: tuple[str, ...]
-) -> ServiceEndpoints:
-    """Return a service with aliases by network. Its VIP on each is 10.0.1.(100 + index)."""
-    return ServiceEndpoints(
-        service_id=ServiceId(name),
-        name=name,
-        endpoints=endpoints,
-        networks=tuple(
-            NetworkAttachment(network_id=NetworkId(n), aliases=aliases)
-            for n, aliases in by_network.items()
-        ),
-        vips=tuple(
-            Vip(network_id=NetworkId(n), index=index, address=f"10.0.1.{100 + index}")
-            for n in by_network
-        ),
-    )
-
-
-def snapshot(*services: ServiceEndpoints) -> ClusterSnapshot:
-    return ClusterSnapshot(
-        version=1,
-        services={entry.service_id: entry for entry in services},
-        networks={entry.network_id: entry for entry in (BACK, FRONT, INGRESS)},
     )
 
 

@@ -44,8 +44,8 @@ from skep.runtime import quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from tests.support.simulated import in_simulation
+from tests.unit.netproxy.network.endpoints import APP, BACK, INGRESS
 
-APP, BACK, INGRESS = NetworkId("app"), NetworkId("back"), NetworkId("ingress")
 OWN = (ClusterId("c"), NodeId("n1"))
 NETWORKS = {
     APP: NetworkEntry(network_id=APP, name="app", vni=4098, subnet="10.0.1.0/24"),

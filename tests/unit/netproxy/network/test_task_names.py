@@ -7,10 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, StackId, TaskId, replace
-from skep.domain.messages.endpoints import (
-    NetworkAttachment,
-    ServiceEndpoints,
-)
+from skep.domain.messages.endpoints import NetworkAttachment, ServiceEndpoints
 from skep.domain.rows.objects import Attachment, Service, Task, TaskStatus, Vip
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DOCKER, EndpointMode, RunSpec, ServiceSpec, TaskSpec
@@ -20,7 +17,7 @@ from skep.netproxy.dns.core.protocol import full_change
 from skep.netproxy.dns.core.zones import Scope, ZoneStore
 from skep.netproxy.network.core.name_owners import owners
 from skep.netproxy.network.core.names import ZoneBuilder, lookup, lookup_order
-from tests.unit.netproxy.network.test_names_core import BACK, FRONT, service, snapshot
+from tests.unit.netproxy.network.snapshots import BACK, FRONT, service, snapshot
 
 VIP = "10.0.1.100"
 DOWN = NodeId("down")

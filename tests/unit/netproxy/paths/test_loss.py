@@ -15,7 +15,7 @@ from skep.netproxy.paths.core.quality import LOSS_ALLOWANCE_S, RECOVERY_RESPONSE
 from skep.netproxy.paths.core.tracker import PERIOD_S, URGENT_PERIOD_S
 from skep.netproxy.paths.monitor import PathMonitor
 from tests.sim.cluster.overlay import FakeProber, Overlay
-from tests.unit.netproxy.paths.test_tracker import INGRESS, OWN, build_snapshot, key
+from tests.unit.netproxy.paths.snapshots import INGRESS, OWN, build_snapshot, key
 
 PEER = key(1).node_id
 LINKS = (OWN, PEER), (PEER, OWN)

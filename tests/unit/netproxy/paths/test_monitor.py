@@ -10,7 +10,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.paths.core.tracker import FAILED_LIMIT
 from skep.netproxy.paths.monitor import PathMonitor
 from tests.sim.cluster.overlay import FakeProber, Overlay
-from tests.unit.netproxy.paths.test_tracker import INGRESS, OWN, build_snapshot, key
+from tests.unit.netproxy.paths.snapshots import INGRESS, OWN, build_snapshot, key
 
 
 class Mesh:

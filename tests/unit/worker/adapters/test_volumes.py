@@ -25,15 +25,13 @@ from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.adapters.volumes import _SCRIPTS, VolumeOperations
-from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.directories import restore_workspace
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.worker.engine.process.adapters.harness import new_env
+from tests.unit.worker.volume_jobs import LARGE, read_until_exit, volume_job
 
 pytestmark = pytest.mark.process
-# Larger than any pipe or stream buffer.
-LARGE = os.urandom(3 << 20)
 
 
 def run_with_volumes(directory: Path, body: Callable[[VolumeOperations], Awaitable[None]]) -> None:
@@ -46,23 +44,6 @@ def run_with_volumes(directory: Path, body: Callable[[VolumeOperations], Awaitab
     asyncio.run(go())
 
 
-def job(action: VolumeAction, name: str = "data", driver: str = "shared") -> VolumeJob:
-    return VolumeJob(action=action, name=name, driver=driver)
-
-
-async def read_until_exit(work: Execution) -> tuple[bytes, ExecOutput]:
-    """Return all output and the final message, then close the execution."""
-    data = b""
-    try:
-        while True:
-            output = await work.receive()
-            data += output.data
-            if output.exit_code is not None or output.problem:
-                return data, output
-    finally:
-        await work.close()
-
-
 def test_export_and_size_omit_the_workspace_of_a_mount_point(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
@@ -70,11 +51,11 @@ def test_export_and_size_omit_the_workspace_of_a_mount_point(tmp_path: Path) -> 
         for name in (".skep-restore", "a/.skep-restore"):
             (volume / name).mkdir(parents=True)
             (volume / name / "file").write_bytes(LARGE)
-        archive, end = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
+        archive, end = await read_until_exit(await volumes.start(volume_job(VolumeAction.EXPORT)))
         assert end == ExecOutput(exit_code=0)
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
             assert [entry.name for entry in tar if entry.isfile()] == ["./a/.skep-restore/file"]
-        size, _ = await read_until_exit(await volumes.start(job(VolumeAction.MEASURE)))
+        size, _ = await read_until_exit(await volumes.start(volume_job(VolumeAction.MEASURE)))
         assert len(LARGE) <= int(size) < 2 * len(LARGE)
 
     run_with_volumes(tmp_path, body)
@@ -90,7 +71,7 @@ def test_symlink_in_place_of_shared_volume_is_not_followed(tmp_path: Path, repla
         (tmp_path / replaced).rename(tmp_path / "moved")
         (tmp_path / replaced).symlink_to(tmp_path / "host" / replaced)
         for action in (VolumeAction.EXPORT, VolumeAction.MEASURE):
-            work = await volumes.start(job(action))
+            work = await volumes.start(volume_job(action))
             output, end = await read_until_exit(work)
             assert output == b""
             assert "is reached through a symbolic link" in reveal(end.problem)
@@ -153,10 +134,10 @@ def test_volume_commands_cannot_access_devices_or_host_files(
         os.mknod(volume / "device", stat.S_IFCHR | 0o600, os.stat("/dev/null").st_rdev)
         os.mkfifo(volume / "fifo")
         (volume / "link").symlink_to("/etc/debian_version")
-        _, end = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
+        _, end = await read_until_exit(await volumes.start(volume_job(VolumeAction.EXPORT)))
         assert end == ExecOutput(exit_code=0)
         monkeypatch.setitem(_SCRIPTS, VolumeAction.EXPORT, probe)
-        opened, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
+        opened, _ = await read_until_exit(await volumes.start(volume_job(VolumeAction.EXPORT)))
         assert opened == b"file\n"
 
     run_with_volumes(tmp_path, body)
@@ -165,12 +146,12 @@ def test_volume_commands_cannot_access_devices_or_host_files(
 def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
     async def body(volumes: VolumeOperations) -> None:
         with pytest.raises(Rejected, match="not a shared volume"):
-            await volumes.start(job(VolumeAction.DELETE, driver=""))
-        done = await volumes.start(job(VolumeAction.DELETE))
+            await volumes.start(volume_job(VolumeAction.DELETE, driver=""))
+        done = await volumes.start(volume_job(VolumeAction.DELETE))
         assert (await done.receive()).exit_code == 0
         assert not (tmp_path / "volumes/data").exists()
         with pytest.raises(Rejected, match="has no data on this node"):
-            await volumes.start(job(VolumeAction.EXPORT))
+            await volumes.start(volume_job(VolumeAction.EXPORT))
 
     run_with_volumes(tmp_path, body)
 
@@ -196,7 +177,7 @@ def test_request_with_invalid_name_never_reaches_engine(
     async def go() -> None:
         volumes = VolumeOperations(new_env(), Storage(DriverPlaces(str(tmp_path))), docker, "")
         with pytest.raises(Rejected, match="not a valid volume name"):
-            await volumes.start(job(action, "a/../data", driver=""))
+            await volumes.start(volume_job(action, "a/../data", driver=""))
 
     asyncio.run(go())
     assert not docker.mock_calls
@@ -251,6 +232,6 @@ def test_agent_that_cannot_mount_rejects_volume_with_device(
     async def body(volumes: VolumeOperations) -> None:
         for action in (VolumeAction.EXPORT, VolumeAction.MEASURE):
             with pytest.raises(Rejected, match="must be mounted"):
-                await volumes.start(replace(job(action, driver=""), driver_options=options))
+                await volumes.start(replace(volume_job(action, driver=""), driver_options=options))
 
     run_with_volumes(tmp_path, body)

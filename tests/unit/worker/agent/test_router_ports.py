@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from skep.api import codec
-from skep.client.router_spec import Router, router_spec
-from skep.domain.base import replace
 from skep.domain.messages.attach import SetRouterPortsRequest, SetRouterPortsResponse
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.spec.service import PROCESS
@@ -15,14 +13,11 @@ from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.core.events import Call, CallFailed, CallSucceeded, StartCall, TaskEvent
 from skep.worker.engine.adapters.pacing import AgentTime
 from skep.worker.engine.network import TaskNetwork
-from skep.worker.engine.protocol import NodeFacts
 from tests.support.simulated import in_simulation
-from tests.unit.worker.fakes import FakeEngine, FakeMachine, assignment, no_copies
+from tests.unit.worker.agent.router import FACTS, ROUTER, WEB
+from tests.unit.worker.fakes import FakeEngine, FakeMachine, no_copies
 
 ADDRESS = "unix:/run/attach.sock"
-FACTS = NodeFacts(node_id="w1", hostname="w1")
-WEB = assignment()
-ROUTER = replace(WEB, spec=router_spec(Router(PROCESS, "traefik"), shares_machine=False))
 
 
 def test_a_router_starts_when_its_ports_are_free() -> None:

@@ -13,7 +13,7 @@ from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.core.events import Call, CallSucceeded, StartCall, TaskEvent
 from skep.worker.engine.adapters.pacing import AgentTime
 from tests.support.simulated import in_simulation
-from tests.unit.worker.agent.test_router_ports import FACTS, ROUTER
+from tests.unit.worker.agent.router import FACTS, ROUTER
 from tests.unit.worker.fakes import FakeEngine, FakeMachine, no_copies
 
 # Agents recognize this check by its value, so it must not change.

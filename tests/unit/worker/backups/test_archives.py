@@ -6,52 +6,28 @@ import asyncio
 import contextlib
 import io
 import os
-import subprocess
 import tarfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
 
-from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.backups import BackupAction
 from skep.domain.tasktext import reveal
 from skep.errors import Rejected
 from skep.runtime.space import SpaceGuard
 from skep.worker.backups.adapters import tarballs
-from skep.worker.backups.adapters.jobs import BackupJobs
-from skep.worker.backups.adapters.location import VolumeLocator
-from skep.worker.storage.adapters.storage import Storage
-from skep.worker.storage.core.driver import DriverPlaces
-from tests.unit.worker.adapters.test_volumes import LARGE, read_until_exit
-from tests.unit.worker.engine.process.adapters.harness import eventually, new_env
+from tests.unit.worker.engine.process.adapters.harness import eventually
+from tests.unit.worker.volume_jobs import (
+    LARGE,
+    backup_job,
+    create_archive,
+    create_jobs,
+    import_archive,
+    read_until_exit,
+)
 
 pytestmark = pytest.mark.process
-
-
-def create_jobs(directory: Path, launcher: str = "") -> BackupJobs:
-    env, storage = new_env(), Storage(DriverPlaces(str(directory), str(directory)))
-    return BackupJobs(env, VolumeLocator(env, storage, None), {}, launcher)
-
-
-def job(action: BackupAction, retained_id: str = "") -> BackupJob:
-    return BackupJob(
-        action=action, operation_id="op", volume="data", driver="shared", retained_id=retained_id
-    )
-
-
-async def import_archive(directory: Path, archive: bytes, launcher: str = "") -> None:
-    jobs = create_jobs(directory, launcher)
-    staging = await jobs.start(job(BackupAction.STAGE_ARCHIVE))
-    await staging.send(archive)
-    await staging.end_input()
-    assert (await read_until_exit(staging))[1].problem == ""
-    for action in (BackupAction.SWAP, BackupAction.COMMIT):
-        await jobs.run(job(action))
-
-
-def create_archive(directory: Path, *arguments: str) -> bytes:
-    command = ("tar", "-C", str(directory), "-c", *arguments)
-    return subprocess.run(command, capture_output=True, check=True).stdout
 
 
 def extract(directory: Path, chunks: Iterable[bytes]) -> Path:
@@ -71,9 +47,9 @@ def test_import_retains_the_previous_files_which_can_be_exported(tmp_path: Path)
     async def body() -> bytes:
         await import_archive(tmp_path, create_archive(tmp_path, "new"))
         jobs = create_jobs(tmp_path)
-        missing = await jobs.start(job(BackupAction.EXPORT_RETAINED, "other"))
+        missing = await jobs.start(backup_job(BackupAction.EXPORT_RETAINED, "other"))
         assert "no longer exists" in reveal((await read_until_exit(missing))[1].problem)
-        export = await jobs.start(job(BackupAction.EXPORT_RETAINED, "op"))
+        export = await jobs.start(backup_job(BackupAction.EXPORT_RETAINED, "op"))
         archive, end = await read_until_exit(export)
         assert end.exit_code == 0
         return archive
@@ -90,7 +66,7 @@ def test_abandoned_upload_is_not_taken_for_a_whole_archive(tmp_path: Path) -> No
     (tmp_path / "new").touch()
 
     async def body() -> None:
-        staging = await create_jobs(tmp_path).start(job(BackupAction.STAGE_ARCHIVE))
+        staging = await create_jobs(tmp_path).start(backup_job(BackupAction.STAGE_ARCHIVE))
         await staging.send(create_archive(tmp_path, "new") + bytes(1 << 16))
         await staging.receive()
         await eventually(lambda: any(volume.parent.rglob("new")))

@@ -15,7 +15,7 @@ from skep.worker.backups.adapters import incoming, retained
 from skep.worker.backups.adapters.protocol import HelperRequest, Location
 from skep.worker.backups.adapters.staging import Workspace
 from skep.worker.storage.core.driver import MountSource
-from tests.unit.worker.backups.test_archives import create_archive, job
+from tests.unit.worker.volume_jobs import backup_job, create_archive
 
 pytestmark = pytest.mark.process
 
@@ -27,7 +27,9 @@ def stage(volume: Path, archive: Iterator[bytes]) -> None:
         state_directory="",
         reservations_directory="",
     )
-    request = HelperRequest(job=job(BackupAction.STAGE_ARCHIVE), location=location, environment={})
+    request = HelperRequest(
+        job=backup_job(BackupAction.STAGE_ARCHIVE), location=location, environment={}
+    )
     with contextlib.ExitStack() as stack:
         parent = stack.enter_context(open_beneath(volume.parent, ""))
         incoming.stage(request, Workspace(stack, parent, volume.name), archive)

@@ -14,7 +14,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
 from skep.manager.operations.restores.core.scratch import watch_scratch
 from tests.support.tasktext import raises_revealed
-from tests.unit.worker.backups.test_archives import create_jobs, job
+from tests.unit.worker.volume_jobs import backup_job, create_jobs
 
 pytestmark = pytest.mark.process
 
@@ -25,7 +25,7 @@ def test_mount_points_and_other_mounts_are_no_data(tmp_path: Path, path: str) ->
     (uploads / "photo").write_text("photo")
     (uploads.parent / "mount-point").touch()
     check = replace(
-        job(BackupAction.CHECK_LOAD), emptied_paths=(path,), mounted_paths=("pg/uploads",)
+        backup_job(BackupAction.CHECK_LOAD), emptied_paths=(path,), mounted_paths=("pg/uploads",)
     )
     with raises_revealed(Rejected, match="wrote no data"):
         asyncio.run(create_jobs(tmp_path).run(check))

@@ -8,24 +8,22 @@ from unittest import mock
 
 import pytest
 
-from skep.domain.base import VolumeId, replace
+from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.execution import TransferStep, VolumeAction, VolumeJob, VolumeTransfer
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import ExpectedCopy
-from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
 from skep.worker.copies.jobs import CheckedJobs
 from skep.worker.storage.core.copies import ForeignMount
 from tests.support.principals import DEPLOYER_PRINCIPAL
-from tests.unit.worker.copies.test_identity import Node, node, run
+from tests.unit.worker.copies.inventory import REMOVED, Node, node, run
 
 __all__ = ["node"]
 
 IN_USE = "in use by a container that Skep does not manage"
 REPLACING = (BackupAction.STAGE, BackupAction.STAGE_ARCHIVE, BackupAction.SWAP)
-REMOVED = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER, principal=CLUSTER_PRINCIPAL)
 
 
 def test_only_an_admins_recovery_replaces_unknown_files(node: Node) -> None:

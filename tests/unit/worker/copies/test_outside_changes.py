@@ -18,7 +18,7 @@ from skep.explain import copies as explain
 from skep.worker.adapters import copies as stores
 from skep.worker.engine.process.adapters import proc
 from skep.worker.storage.adapters import markers
-from tests.unit.worker.copies.test_identity import TASK, Node, node, replace_directory, run
+from tests.unit.worker.copies.inventory import TASK, Node, node, replace_directory, run
 
 __all__ = ["node"]
 

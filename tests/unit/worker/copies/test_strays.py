@@ -18,8 +18,7 @@ from skep.worker.copies.jobs import CheckedJobs
 from skep.worker.copies.strays import StrayTasks
 from skep.worker.engine.protocol import RunningTask
 from skep.worker.storage.core.copies import ForeignMount, find_foreign_writer
-from tests.unit.worker.copies.test_foreign import REMOVED
-from tests.unit.worker.copies.test_identity import Node, node, run
+from tests.unit.worker.copies.inventory import REMOVED, Node, node, run
 from tests.unit.worker.fakes import assignment
 
 __all__ = ["node"]

@@ -10,7 +10,7 @@ from skep.domain.spec.container import ContainerSpec, PullPolicy
 from skep.worker.core.events import Call, StartCall, TaskEffect
 from skep.worker.core.start_blockers import start_blocker
 from skep.worker.engine.protocol import ExistingState
-from tests.unit.worker.core.test_task import T1, Driver
+from tests.unit.worker.core.drivers import T1, Driver
 from tests.unit.worker.fakes import assignment
 from tests.unit.worker.play import at, existing
 

@@ -4,49 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import replace
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import HealthCheck
 from skep.explain.conditions import describe_status
 from skep.worker.core.checks import EXPIRY_S
-from skep.worker.core.events import Call, CallSucceeded, ScheduleCall, StartCall, TaskEffect
+from skep.worker.core.events import Call, ScheduleCall
 from skep.worker.core.health import kill_delay_s
-from skep.worker.engine.protocol import ExistingTask, Started
-from tests.unit.worker.core.test_task import T1, Driver
-from tests.unit.worker.fakes import HEALTH, assignment
+from tests.unit.worker.core.drivers import T1, Member
+from tests.unit.worker.fakes import HEALTH
 from tests.unit.worker.play import at
-
-READY = HealthCheck(test=("CMD", "ready"), interval_ns=2 * SECOND_NS, retries=2)
-LEADER = HealthCheck(test=("CMD", "leader"), interval_ns=SECOND_NS, retries=1)
-
-
-class Member(Driver):
-    """A started task with a readiness check and a leader check."""
-
-    def __init__(self, health: HealthCheck | None = None, *, job_run: int = 0) -> None:
-        assigned = assignment(health=health, is_published=True)
-        spec = assigned.spec
-        run = replace(spec.task.run, ready=READY, leader=LEADER)
-        spec = replace(spec, task=replace(spec.task, run=run))
-        super().__init__(replace(assigned, spec=spec, task=replace(assigned.task, run=job_run)))
-        self.now = 0.0
-        self.begin()
-        self.done(Call.PREPARE)
-        assert not self.status.is_ready
-        self.started()
-
-    def check(self, call: Call, output: str | None) -> list[TaskEffect]:
-        """Run the next scheduled check, and return the effects of its result."""
-        self.now = max(self.now, self.machine._calls.due[call])
-        check = {Call.PROBE: HEALTH, Call.READY_PROBE: READY, Call.LEADER_PROBE: LEADER}[call]
-        assert self.due(call, self.now) == [StartCall(call, self.machine.assignment, check)]
-        return self._checked(self.machine.step(at(self.now), CallSucceeded(T1, call, output)))
-
-    def restart_agent(self, now: float) -> list[TaskEffect]:
-        self.machine = type(self.machine)(self.machine.assignment, self.status)
-        self.now = now
-        started = Started(pid=101, started_at_ns=at(0.0).wall_ns)
-        return self.begin(now, ExistingTask(task_id=T1, engine="process", started=started))
 
 
 @pytest.mark.parametrize("first", [Call.PROBE, Call.READY_PROBE])

@@ -13,7 +13,7 @@ from skep.domain.spec.service import RestartCondition, RestartPolicy
 from skep.worker.core.events import Call, CallSucceeded
 from skep.worker.core.task import EXIT_POLL_PERIOD_S, TaskMachine
 from skep.worker.engine.protocol import ExistingTask, Exit, Started
-from tests.unit.worker.core.test_task import T1, Driver
+from tests.unit.worker.core.drivers import T1, Driver
 from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import at
 

@@ -14,7 +14,7 @@ from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call, ScheduleCall
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE
 from skep.worker.engine.protocol import ExistingState
-from tests.unit.worker.core.test_task import T1, Driver, transitions
+from tests.unit.worker.core.drivers import T1, Driver, transitions
 from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import at, existing
 

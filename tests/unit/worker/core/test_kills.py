@@ -11,7 +11,7 @@ from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call, CallFailed, ScheduleCall, TaskEffect
 from skep.worker.core.health import kill_delay_s
 from skep.worker.engine.protocol import ExistingTask, Started
-from tests.unit.worker.core.test_task import T1, Driver, running_task
+from tests.unit.worker.core.drivers import T1, Driver, running_task
 from tests.unit.worker.fakes import assignment
 from tests.unit.worker.play import at
 

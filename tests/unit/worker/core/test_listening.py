@@ -4,54 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import replace
 from skep.domain.rows.listening import Listening, ListenPolicy
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RestartCondition, RestartPolicy
 from skep.explain.conditions import describe_status
-from skep.worker.core.events import Call, CallSucceeded, StartCall, TaskEffect
-from skep.worker.core.task import TaskMachine
-from skep.worker.engine.protocol import ExistingTask, Exit, PortState, PortWatch, Started
-from tests.unit.worker.core.test_task import T1, Driver
+from skep.worker.core.events import Call, CallSucceeded
+from skep.worker.engine.protocol import Exit, Started
+from tests.unit.worker.core.drivers import OPTIONAL, T1, Driver, Server, find_watch
 from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import at
 
-OPTIONAL = ListenPolicy(ports=(80,), wait_ns=30 * SECOND_NS)
 REQUIRED = replace(OPTIONAL, is_required=True)
-
-
-def find_watch(effects: list[TaskEffect]) -> PortWatch | None:
-    return next(
-        (item.watch for item in effects if isinstance(item, StartCall) and item.watch), None
-    )
-
-
-class Server(Driver):
-    """A task that was started at time 0."""
-
-    def __init__(self, policy: ListenPolicy) -> None:
-        super().__init__(replace(assignment(is_published=True), listen=policy))
-        self.begin()
-        self.done(Call.PREPARE)
-        self.watch = find_watch(self.started())
-
-    def observe(self, now: float, *, listens: bool, port: int = 80, other: str = "") -> None:
-        state = PortState(ports=(port,), is_listening=listens, unreachable_address=other)
-        effects = self.machine.step(at(now), CallSucceeded(T1, Call.WATCH_PORTS, state))
-        self.watch = find_watch(self._checked(effects))
-
-    def restart_agent(self, now: float) -> None:
-        self.machine = TaskMachine(self.machine.assignment, self.status)
-        started = Started(pid=101, started_at_ns=at(0.0).wall_ns)
-        existing = ExistingTask(task_id=T1, engine="process", started=started)
-        self.watch = find_watch(self.begin(now, existing))
-
-    def reassign(self, now: float, policy: ListenPolicy | None) -> None:
-        latest = replace(self.machine.assignment, listen=policy)
-        self.watch = find_watch(self._checked(self.machine.assign(at(now), latest)))
-
-    def summarize(self) -> tuple[Listening, bool]:
-        return self.status.listening, self.status.is_available
 
 
 def test_task_is_starting_until_it_listens() -> None:

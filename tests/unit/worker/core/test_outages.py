@@ -6,8 +6,7 @@ from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.outages import OutageStage
 from skep.domain.rows.states import TaskState
 from skep.worker.core.outages import OutageTracker, StallDetector
-from tests.unit.worker.core.test_checks import Member
-from tests.unit.worker.core.test_task import T1
+from tests.unit.worker.core.drivers import T1, Member
 
 
 def test_outage_keeps_its_start_and_reason_until_it_ends() -> None:

@@ -7,8 +7,7 @@ from skep.domain.rows.listening import Listening
 from skep.worker.core.events import Call, CallSucceeded
 from skep.worker.core.shared_ports import SEARCH_S
 from skep.worker.engine.protocol import PortState
-from tests.unit.worker.core.test_listening import OPTIONAL, Server, find_watch
-from tests.unit.worker.core.test_task import T1
+from tests.unit.worker.core.drivers import OPTIONAL, T1, Server, find_watch
 from tests.unit.worker.play import at
 
 SHARED = replace(OPTIONAL, ports=(80, 90), is_shared=True)

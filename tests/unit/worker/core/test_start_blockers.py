@@ -11,30 +11,18 @@ from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call
 from skep.worker.engine.protocol import ExistingState
 from tests.unit.worker.fakes import assignment
-from tests.unit.worker.play import AgentDriver, existing, with_desired_state
+from tests.unit.worker.play import (
+    AgentDriver,
+    agent_running,
+    existing,
+    finish_stop,
+    starts,
+    with_desired_state,
+)
 
 OLD = assignment("old", slot=1)
 NEW = assignment("new", slot=1)
 NEW_RELEASE = assignment("new", slot=1, revision=2)
-
-
-def starts(driver: AgentDriver) -> list[str]:
-    """Return the IDs of the tasks that received a START call."""
-    calls = (line.split() for line in driver.lines if line.startswith("    start "))
-    return [call[1] for call in calls if len(call) == 2]
-
-
-def agent_running(*assignments: Assignment) -> AgentDriver:
-    """Return an agent that is running the given tasks."""
-    driver = AgentDriver()
-    driver.quickly_run(*assignments)
-    driver.now = 10.0
-    return driver
-
-
-def finish_stop(driver: AgentDriver, task_id: str) -> None:
-    driver.ended(task_id, 143)
-    driver.done(Call.STOP, task_id)
 
 
 @pytest.mark.parametrize("new", [NEW, NEW_RELEASE])

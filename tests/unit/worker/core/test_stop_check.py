@@ -7,8 +7,7 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.stop_checks import StopCheckRequest, StopCheckResult
 from skep.domain.spec.service import HealthCheck
 from skep.worker.core.events import Call, CallFailed, CallSucceeded, StartCall
-from tests.unit.worker.core.test_checks import Member
-from tests.unit.worker.core.test_task import T1
+from tests.unit.worker.core.drivers import T1, Member
 from tests.unit.worker.play import at
 
 CHECK = HealthCheck(test=("CMD", "safe"), interval_ns=2 * SECOND_NS)

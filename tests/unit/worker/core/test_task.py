@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
-
 import pytest
 
-from skep.domain.base import SECOND_NS, NetworkId, TaskId, replace
+from skep.domain.base import SECOND_NS, NetworkId, replace
 from skep.domain.messages.session import ORPHANED, Assignment
-from skep.domain.rows.objects import Attachment, TaskStatus
+from skep.domain.rows.objects import Attachment
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
 from skep.domain.spec.service import HealthCheck, HttpRoute
@@ -17,107 +15,20 @@ from skep.explain.conditions import describe_status
 from skep.worker.core.calls import MAX_ATTEMPTS
 from skep.worker.core.events import (
     Call,
-    CallDue,
-    CallFailed,
     CallSucceeded,
     DrainProgressed,
     ForgetTask,
     LogTransition,
-    PrepareProgressed,
     ScheduleCall,
     StartCall,
-    TaskEffect,
 )
 from skep.worker.core.final_status import summarize_output
 from skep.worker.core.stopping import DRAIN_DEADLINE_S, DRAIN_WINDOW_S, RECHECK_PERIOD_S
-from skep.worker.core.task import TaskMachine
 from skep.worker.engine.core.causes import describe_timeout
 from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Healthy, Started
+from tests.unit.worker.core.drivers import T1, Driver, S, running_task, transitions
 from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import at, existing
-
-T1 = TaskId("t1")
-S = TaskState
-
-
-class Driver:
-    """A wrapper around a task state machine with one method per event."""
-
-    def __init__(
-        self, assigned: Assignment, state: TaskState = S.ASSIGNED, *, counter: int = 0
-    ) -> None:
-        self.machine = TaskMachine(assigned, TaskStatus(state=state, counter=counter))
-
-    @property
-    def status(self) -> TaskStatus:
-        return self.machine.status
-
-    def begin(self, now: float = 0.0, existing: ExistingTask | None = None) -> list[TaskEffect]:
-        return self._checked(self.machine.start(at(now), existing))
-
-    def done(self, call: Call, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), CallSucceeded(T1, call)))
-
-    def failed(
-        self, call: Call, error: str, now: float = 0.0, *, is_retryable: bool = False
-    ) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), CallFailed(T1, call, error, is_retryable)))
-
-    def reported(self, call: Call, message: str, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), PrepareProgressed(T1, message)))
-
-    def started(self, now: float = 0.0, pid: int = 101) -> list[TaskEffect]:
-        event = CallSucceeded(T1, Call.START, Started(pid=pid, started_at_ns=at(now).wall_ns))
-        return self._checked(self.machine.step(at(now), event))
-
-    def ended(self, code: int, now: float = 0.0, reason: str = "") -> list[TaskEffect]:
-        exit_ = Exit(exit_code=code, finished_at_ns=0, reason=reason)
-        return self._checked(self.machine.step(at(now), CallSucceeded(T1, Call.WAIT, exit_)))
-
-    def record_result(self, failure: str | None, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), CallSucceeded(T1, Call.PROBE, failure)))
-
-    def due(self, call: Call, now: float) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), CallDue(T1, call, now)))
-
-    def want(self, desired: DesiredState, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.set_desired(at(now), desired))
-
-    def drain(self, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.drain(at(now)))
-
-    def drop(self, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.drop(at(now)))
-
-    def acknowledge(self, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.acknowledge(at(now)))
-
-    def call(self, call: Call) -> StartCall:
-        assigned = self.machine.assignment
-        return StartCall(
-            call, assigned, assigned.spec.task.run.health if call is Call.PROBE else None
-        )
-
-    def _checked(self, effects: list[TaskEffect]) -> list[TaskEffect]:
-        self.machine.check_invariants()
-        return effects
-
-
-def transitions(reason: str, *states: TaskState) -> list[TaskEffect]:
-    return [LogTransition(T1, old, new, reason) for old, new in pairwise(states)]
-
-
-def running_task(*, health: HealthCheck | None = None, is_published: bool = False) -> Driver:
-    task = Driver(assignment(health=health, is_published=is_published))
-    task.begin()
-    task.done(Call.PREPARE)
-    task.started()
-    if health is not None:
-        task.due(Call.PROBE, 1.0)
-        task.record_result(None, 1.0)
-    assert task.status.state is S.RUNNING
-    return task
-
 
 # ----------------------------------------------------------------------------------- startup
 

@@ -10,8 +10,8 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.worker.core.events import Call
 from skep.worker.core.stopping import retained_volumes
 from skep.worker.engine.protocol import Prepared
-from tests.unit.worker.core.test_start_blockers import agent_running, finish_stop, starts
 from tests.unit.worker.fakes import assignment
+from tests.unit.worker.play import agent_running, finish_stop, starts
 
 GENERATED = "0123456789abcdef" * 4
 VOLUMES = (("/data", GENERATED),)

@@ -20,7 +20,7 @@ from skep.worker.engine.process.core.records import (
     format_exit,
     parse_exit,
 )
-from tests.unit.worker.engine.docker.core.test_last_output import RECORD
+from tests.unit.worker.engine.docker.containers import RECORD
 
 MISSING = 'OCI runtime create failed: runc create failed: exec: "x": executable file not found'
 

@@ -14,7 +14,7 @@ from skep.domain.spec.imagename import ImageName
 from skep.rpc.registry import RegistryError
 from tests.support.images import make_image
 from tests.support.registry import Registry
-from tests.unit.worker.images.test_pull_cache import LOGIN, Cluster, Node, run
+from tests.unit.worker.images.pull_cache import LOGIN, Cluster, Node, run
 
 IMAGE = make_image({"data": b"copy"})
 

@@ -33,8 +33,9 @@ from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
 from tests.support.images import digest_of, image_of, layer_of
 from tests.support.registry import Registry, serving
-from tests.unit.worker.images import test_transfers
-from tests.unit.worker.images.test_pull_cache import Cluster, run
+from tests.unit.worker.images import flaky_peer
+from tests.unit.worker.images.flaky_peer import BLOB, InstantClock, Node
+from tests.unit.worker.images.pull_cache import Cluster, run
 
 ROOT = Path(__file__).parents[4]
 IMAGE = image_of((layer_of({"marker": b"canary"}),))
@@ -167,26 +168,26 @@ def test_a_blob_that_is_longer_than_declared_is_dropped(tmp_path: Path) -> None:
 
 
 def test_a_blob_that_cannot_fit_is_not_requested(tmp_path: Path) -> None:
-    async def test(transfers: Transfers, node: test_transfers.Node) -> None:
+    async def test(transfers: Transfers, node: Node) -> None:
         with pytest.raises(NoSpace):
             await transfers.fetch(
                 node.scope, node.read, Blob(digest=LAYER.digest, size_bytes=1 << 49)
             )
         assert not node.offsets
 
-    test_transfers.run(tmp_path, test_transfers.Node, test)
+    flaky_peer.run(tmp_path, Node, test)
 
 
 def test_transfer_with_one_byte_per_attempt_is_aborted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def test(transfers: Transfers, node: test_transfers.Node) -> None:
+    async def test(transfers: Transfers, node: Node) -> None:
         with pytest.raises(TooSlow):
-            await transfers.fetch(node.scope, node.read, test_transfers.BLOB)
+            await transfers.fetch(node.scope, node.read, BLOB)
 
-    source = test_transfers.Node(*[1] * 20)
-    monkeypatch.setattr(test_transfers.InstantClock, "now", lambda _: 20.0 * len(source.offsets))
-    test_transfers.run(tmp_path, lambda: source, test)
+    source = Node(*[1] * 20)
+    monkeypatch.setattr(InstantClock, "now", lambda _: 20.0 * len(source.offsets))
+    flaky_peer.run(tmp_path, lambda: source, test)
 
 
 def test_a_stalled_registry_does_not_delay_other_images(

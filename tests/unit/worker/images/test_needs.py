@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,13 +24,13 @@ from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code, Retryable
 from skep.manager.workloads.images.core.needs import image_needs
-from skep.runtime.env import real_env
 from skep.worker.images.adapters import node as node_module
-from skep.worker.images.adapters.node import ImageSettings, NodeImages
+from skep.worker.images.adapters.node import NodeImages
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.manager.api.control.memorystore import MemoryStore
-from tests.unit.manager.workloads.images.test_copies import DIGEST, image, image_node
+from tests.unit.manager.workloads.images.rows import DIGEST, image, image_node
+from tests.unit.worker.images.stores import node_images
 
 IMAGE, NEWER = make_image({"v": b"1"}), make_image({"v": b"2"})
 
@@ -61,18 +59,6 @@ class Managers:
         run = replace(run, image=name, image_digest=digest, container=container)
         spec = replace(spec, task=replace(spec.task, run=run))
         self.store.transact(lambda tx: tx.update(replace(revision, spec=spec)))
-
-
-@contextlib.asynccontextmanager
-async def node_images(managers: Any, directory: Path) -> AsyncIterator[NodeImages]:
-    settings = ImageSettings(directory=str(directory), host="", port=0, engine="")
-    images = NodeImages(real_env("w1", mock.Mock(), mock.Mock()), settings, managers, mock.Mock())
-    images.pull_cache.info = mock.AsyncMock(return_value={})
-    images.store.prepare()
-    try:
-        yield images
-    finally:
-        await images.close()
 
 
 async def may_delete(images: NodeImages, *references: str, include_needed: bool = True) -> bool:

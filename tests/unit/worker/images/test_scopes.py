@@ -21,15 +21,12 @@ from skep.worker.images.adapters import pull_cache, transfers
 from skep.worker.images.adapters.store import BlobStore
 from tests.support.images import Image, image_of, layer_of, list_of
 from tests.support.registry import Registry, serving
-from tests.unit.worker.images import test_transfers
-from tests.unit.worker.images.test_needs import node_images
-from tests.unit.worker.images.test_pull_cache import LOGIN, Cluster, Node, run
+from tests.unit.worker.images import flaky_peer
+from tests.unit.worker.images.flaky_peer import BLOB
+from tests.unit.worker.images.pull_cache import LOGIN, Cluster, Node, run
+from tests.unit.worker.images.stores import CANARY, COPIED, FORGED, node_images, push
 
-CANARY = image_of((layer_of({"canary": b"the bank's canary"}),))
 BLOBS = parse_references(CANARY.manifest).blobs
-# An identical manifest and a modified one, both without the blobs.
-COPIED = replace(CANARY, blobs={})
-FORGED = replace(COPIED, manifest=CANARY.manifest + b" ")
 
 
 @pytest.fixture(autouse=True)
@@ -44,12 +41,6 @@ def private_registry() -> Registry:
 
 def put(registry: Registry, image: Image, repository: str = "shop/web") -> ImageName:
     return parse_image(f"{registry.put(repository, '1', image)}@{image.digest}")
-
-
-def push(store: BlobStore, stack: str, image: Image) -> None:
-    scope = store.for_stack(stack)
-    blobs = tuple(scope.add(data) for data in (image.manifest, *image.blobs.values()))
-    store.add_pushed_image(scope, image.digest, blobs)
 
 
 async def wait_until_stored(cluster: Cluster) -> None:
@@ -149,14 +140,14 @@ def test_anonymous_pulls_are_shared_across_registries_and_logins(tmp_path: Path)
 
 
 def test_another_scope_neither_joins_nor_resumes_a_transfer(tmp_path: Path) -> None:
-    async def test(shared: transfers.Transfers, bank: test_transfers.Node) -> None:
+    async def test(shared: transfers.Transfers, bank: flaky_peer.Node) -> None:
         offsets = []
 
         async def read_nothing(digest: str, offset: int) -> AsyncIterator[bytes]:
             offsets.append(offset)
             yield b""
 
-        store, blob = BlobStore(tmp_path), test_transfers.BLOB
+        store, blob = BlobStore(tmp_path), BLOB
         bank.may_continue.clear()
         reader = shared.read(store.for_login("r.io", "bank@r.io"), bank.read, blob, 0)
         assert await anext(reader)
@@ -166,7 +157,7 @@ def test_another_scope_neither_joins_nor_resumes_a_transfer(tmp_path: Path) -> N
         bank.may_continue.set()
         assert [data async for data in reader]
 
-    test_transfers.run(tmp_path, test_transfers.Node, test)
+    flaky_peer.run(tmp_path, flaky_peer.Node, test)
 
 
 def test_engine_reads_pushed_blob_only_under_its_image_name(tmp_path: Path) -> None:

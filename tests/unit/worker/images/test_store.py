@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -29,12 +28,9 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters.pushes import PushServer
 from skep.worker.images.adapters.scoped import BlobFiles, NoSpace
 from skep.worker.images.adapters.store import BlobStore
+from tests.support.images import digest_of
 
 LAYER, CONFIG = b"a layer", json.dumps({"rootfs": {"diff_ids": ["sha256:plain"]}}).encode()
-
-
-def digest_of(data: bytes) -> str:
-    return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
 def descriptor(data: bytes) -> dict[str, object]:

@@ -15,8 +15,8 @@ from skep.runtime.env import Env
 from skep.worker.engine.adapters.pacing import AgentTime, charge_output
 from skep.worker.requests import exec, logs
 from tests.support.simulated import in_simulation
-from tests.unit.manager.api.logs import test_service as log_tests
-from tests.unit.manager.cluster.nodeproxy.test_exec import M1, Harness, run_scenario
+from tests.unit.manager.api.logs import streaming
+from tests.unit.manager.cluster.nodeproxy.proxying import M1, Harness, run_scenario
 
 DORA, EVE = Principal(user="dora"), Principal(user="eve")
 PREVIEW = replace(DORA, is_preview=True)
@@ -108,7 +108,7 @@ def test_log_bandwidth_is_limited(
     monkeypatch.setattr(logs, "OUTPUT_BYTES_PER_S", node_limits.MIN_READ_BYTES)
     monkeypatch.setattr("skep.manager.api.logs.service.caller_principal", lambda _: principal)
 
-    async def body(harness: log_tests.Harness) -> None:
+    async def body(harness: streaming.Harness) -> None:
         started_at = harness.env.now()
         for _ in range(4):
             lines: list[str] = []
@@ -116,4 +116,4 @@ def test_log_bandwidth_is_limited(
             assert sorted(lines) == ["first of w1", "first of w2"]
         assert (harness.env.now() - started_at > 6) == is_paced
 
-    log_tests.run_scenario(body, range(1))
+    streaming.run_scenario(body, range(1))

@@ -12,6 +12,7 @@ from skep.domain.messages.control import DeployStackRequest, RemoveRequest, Upda
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.errors import CallError, Code
+from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core import permissions
 from tests.unit.manager.api.control.memorystore import MemoryStore
@@ -61,3 +62,12 @@ def remove_request(ref: str) -> RemoveRequest:
 
 def update_request(service: ServiceSpec) -> UpdateServiceRequest:
     return UpdateServiceRequest(request_id="r", ref=service.name, spec=service)
+
+
+def as_anna(world: World, mutation: Callable[..., Any], request: Any) -> None:
+    def run(tx: Transaction) -> None:
+        act_for(tx, "deployer anna")
+        world.call(mutation, tx, request)
+        permissions.check_writes(tx, ANNA)
+
+    world.transact(run)

@@ -44,6 +44,7 @@ from tests.unit.manager.api.control.memorystore import MemoryStore
 
 NODE = NodeId("n1")
 Files = Mapping[str, str | None]
+FIRST = {"a": "1", "b": "1", "sub/c": "1"}
 
 
 def write_files(root: Path, files: Files) -> None:
@@ -220,3 +221,10 @@ class Site:
             return []
         place_of_copy = (data, str(self.node), mount.source, shipment.retained_id)
         return shipped.write(data, shipment, entries, partial(overwritten.retain, *place_of_copy))
+
+
+def deploy_directory(tmp_path: Path, *, is_in_git: bool = True, **extra: str) -> Site:
+    site = Site(tmp_path, is_in_git=is_in_git, web=["./conf:/conf"])
+    site.edit({f"conf/{name}": text for name, text in (FIRST | extra).items()})
+    site.deploy()
+    return site

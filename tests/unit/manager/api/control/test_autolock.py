@@ -12,7 +12,7 @@ from skep.domain.messages.autolock import (
     parse_unlock_key,
 )
 from skep.errors import Rejected
-from tests.unit.manager.api.control.test_control import Setup, with_setup
+from tests.unit.manager.api.control.handlers import Setup, with_setup
 
 
 async def set_autolock(

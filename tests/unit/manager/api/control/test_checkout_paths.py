@@ -25,8 +25,8 @@ from skep.manager.workloads.stacks.core.teardown import take_down
 from skep.stackfile import ParsedStack
 from skep.worker.engine.docker.core.project import as_read_only, as_seed
 from tests.unit.manager.api.control.deployers import World
+from tests.unit.manager.api.control.project_mounts import deploy, mounts, parse, unpack
 from tests.unit.manager.api.control.shipping import Site
-from tests.unit.manager.api.control.test_project_mounts import deploy, mounts, parse, unpack
 
 
 def write(directory: Path, files: dict[str, str]) -> None:

@@ -16,66 +16,24 @@ from skep import stackfile
 from skep.client.adapters.stackfiles import Sources, load, read
 from skep.domain import bundles
 from skep.domain.base import VolumeId, replace
-from skep.domain.messages.control import DeployStackRequest, DeployStackResponse
-from skep.domain.messages.files import CreateSecretRequest
+from skep.domain.messages.control import DeployStackRequest
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
 from skep.domain.partial_deploy import select_services
-from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED, part_name, volume_name
+from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED, volume_name
 from skep.domain.rows.objects import Config, Secret, Volume
 from skep.domain.spec.service import StackSpec
-from skep.domain.spec.storage import (
-    Mount,
-    MountKind,
-    ProjectMount,
-    SecretSpec,
-    content_of,
-)
+from skep.domain.spec.storage import Mount, MountKind, ProjectMount, content_of
 from skep.errors import CallError, Rejected
 from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.workloads.authorization.core.previews.boundary import can_write
 from skep.manager.workloads.resources.core import content_history
-from skep.manager.workloads.resources.core.files import create_secret
 from skep.stackfile import ReadOptions, StackText, stack_values
 from skep.ui.uploads import scan_uploads
 from skep.worker.engine.docker.core.project import as_read_only
 from tests.unit.manager.api.control.deployers import World, deployment, spec, update_request
+from tests.unit.manager.api.control.project_mounts import deploy, mounts, parse, unpack
 from tests.unit.manager.build import node
-
-
-def parse(directory: Path, *volumes: str, name: str = "app", keys: str = "") -> StackSpec:
-    directory.mkdir(exist_ok=True)
-    file = directory / "compose.yaml"
-    service = f"{{image: a, volumes: {list(volumes)}, {keys}}}"
-    file.write_text(f"x-engine: docker\nservices: {{web: {service}}}")
-    sources = Sources([str(file)], name)
-    return read(*load(sources, lambda _: None), sources).spec
-
-
-def deploy(world: World, spec: StackSpec, **fields: Any) -> DeployStackResponse:
-    paths = []
-    for local in spec.local_paths:
-        names = []
-        for number, data in enumerate(bundles.split(local.bundle)):
-            part = SecretSpec(name=part_name(spec.name, local.path, number), data=data)
-            create = CreateSecretRequest(request_id="r", spec=part, stack=spec.name, versioned=True)
-            names.append(world.transact(lambda tx, r=create: world.call(create_secret, tx, r)).name)
-        paths.append(replace(local, bundle=b"", parts=tuple(names)))
-    spec = replace(spec, local_paths=tuple(paths))
-    request = DeployStackRequest(request_id="r", spec=spec, **fields)
-    response: DeployStackResponse = world.transact(lambda tx: world.call(deploy_stack, tx, request))
-    return response
-
-
-def mounts(response: DeployStackResponse) -> tuple[Mount, ...]:
-    return response.stack.spec.services[0].task.run.mounts
-
-
-def unpack(world: World, mount: Mount) -> list[bundles.Entry]:
-    assert mount.project is not None
-    uses = mount.project.content
-    rows = (world.tables.get(Secret, use.id) for use in uses)
-    return bundles.unpack(b"".join(row.spec.data for row in rows if row))
 
 
 def test_read_only_file_is_a_secret_and_only_a_change_updates_the_service(tmp_path: Path) -> None:

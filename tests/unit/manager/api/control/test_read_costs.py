@@ -40,7 +40,7 @@ from tests.support.simulated import in_simulation
 from tests.unit.manager.api.control.deployers import ANNA, remove_request, spec
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, service, task
-from tests.unit.manager.workloads.authorization.test_noninterference import Manager, act_as
+from tests.unit.manager.workloads.authorization.outsider import Manager, act_as
 
 SHOP = Stack(id=StackId("shop"), name="shop", spec=StackSpec(name="shop"))
 Work = Callable[[], object]

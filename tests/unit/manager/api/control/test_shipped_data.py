@@ -10,8 +10,13 @@ import pytest
 
 from skep.errors import CallError
 from tests.unit.manager.api.control.memorystore import MemoryStore
-from tests.unit.manager.api.control.shipping import Site, read_files, write_files
-from tests.unit.manager.api.control.test_shipped_files import FIRST, deploy_directory
+from tests.unit.manager.api.control.shipping import (
+    FIRST,
+    Site,
+    deploy_directory,
+    read_files,
+    write_files,
+)
 
 
 def test_data_that_a_developer_has_copied_remains_data(tmp_path: Path) -> None:

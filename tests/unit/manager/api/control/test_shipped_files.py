@@ -16,16 +16,13 @@ from skep.errors import CallError
 from skep.manager.orchestration.services import revisions
 from skep.worker.backups.adapters import overwritten
 from skep.worker.engine.docker.adapters import shipped_record
-from tests.unit.manager.api.control.shipping import Site, read_files, write_files
-
-FIRST = {"a": "1", "b": "1", "sub/c": "1"}
-
-
-def deploy_directory(tmp_path: Path, *, is_in_git: bool = True, **extra: str) -> Site:
-    site = Site(tmp_path, is_in_git=is_in_git, web=["./conf:/conf"])
-    site.edit({f"conf/{name}": text for name, text in (FIRST | extra).items()})
-    site.deploy()
-    return site
+from tests.unit.manager.api.control.shipping import (
+    FIRST,
+    Site,
+    deploy_directory,
+    read_files,
+    write_files,
+)
 
 
 def remove_stack(site: Site) -> None:

@@ -24,7 +24,7 @@ from skep.manager.api.dockerapi.core.registries import (
 from skep.manager.api.dockerapi.logins import ATTEMPTS_LIMIT, REJECTION_DELAY_S
 from skep.manager.database.store.core.transaction import Transaction
 from tests.support.registry import Registry, serving
-from tests.unit.manager.api.dockerapi.test_service import Harness, with_harness
+from tests.unit.manager.api.dockerapi.harness import Harness, with_harness
 
 LOGIN = {"username": "anna", "password": "pw", "serveraddress": "registry.example.com"}
 

@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from skep.api import codec
-from skep.domain.base import ClusterId, NodeId
+from skep.domain.base import ClusterId
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.execution import ExecMessage, ExecOutput
 from skep.domain.rows.objects import Cluster
@@ -21,22 +21,13 @@ from skep.manager.api.dockerapi.exec import (
     ExecHandlers,
 )
 from skep.manager.api.dockerapi.messages import Request, Response, Upgrade
-from skep.manager.cluster.leader.bootstrap import ManagerConfig
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.database.raft.core.members import Members
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env, Service, Stream
 from tests.support.simulated import in_simulation
+from tests.unit.manager.api.dockerapi.harness import CONFIG
 from tests.unit.manager.build import service, task
 from tests.unit.manager.fake_raft import FakeRaft
-
-CONFIG = ManagerConfig(
-    cluster_id=ClusterId("c1"),
-    node_id=NodeId("n1"),
-    block=1,
-    raft_id=1,
-    initial_members=Members(()),
-)
 
 
 class Client:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator
 from functools import partial
-from typing import Any
 
 import pytest
 
@@ -16,7 +15,6 @@ from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.session import VolumeDeleted
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
-    Cluster,
     Network,
     Object,
     Registry,
@@ -29,73 +27,21 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import ExposedPort, HealthCheck
 from skep.domain.spec.stacklabel import STACK_LABEL
-from skep.errors import CallError, Code
-from skep.manager.api.control.service import Control
 from skep.manager.api.dockerapi import streams
 from skep.manager.api.dockerapi.calls import REMOVAL_TIMEOUT_S
-from skep.manager.api.dockerapi.context import (
-    MAX_STALENESS_S,
-    RETRY_INTERVAL_S,
-    ReadBarrier,
-    create_context,
-)
+from skep.manager.api.dockerapi.context import MAX_STALENESS_S, RETRY_INTERVAL_S, ReadBarrier
 from skep.manager.api.dockerapi.messages import Request, Response
-from skep.manager.api.dockerapi.service import DockerApiRouter
-from skep.manager.cluster.leader.bootstrap import ManagerConfig
-from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.database.raft.core.members import Members
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.nodes import record_volume_deletion
-from skep.runtime.env import Env
-from skep.runtime.env import Service as Served
-from tests.support.simulated import in_simulation
+from tests.unit.manager.api.dockerapi.harness import Harness, with_harness
 from tests.unit.manager.build import node, service, service_spec
-from tests.unit.manager.fake_raft import FakeRaft
 
-CONFIG = ManagerConfig(
-    cluster_id=ClusterId("c1"),
-    node_id=NodeId("n1"),
-    block=1,
-    raft_id=1,
-    initial_members=Members(()),
-    release="1.2.3",
-)
 TASK = {"ContainerSpec": {"Image": "nginx:1", "Env": ["A=1"]}}
 WEB = {
     "Name": "web",
     "TaskTemplate": TASK,
     "Mode": {"Replicated": {"Replicas": 2}},
 }
-
-
-class Harness:
-    """A leader's Docker API. Methods that contain `denied_method` in their name are denied."""
-
-    def __init__(self, env: Env) -> None:
-        self.env = env
-        self.store = Store(env)
-        self.raft = FakeRaft(self.store)
-        self.leader = LeaderClient(env, is_leader=True)
-        self.denied_method = ""
-        handlers = Control(env, self.store, self.leader).handlers()
-        served = Served(calls=handlers, authorize=self._authorize)
-        self.router = DockerApiRouter(create_context(env, self.store, self.leader, CONFIG, served))
-
-    def _authorize(self, method: str, request: bytes = b"") -> None:
-        if self.denied_method and self.denied_method in method:
-            raise CallError(Code.PERMISSION_DENIED, f"{method} is for admins")
-
-    async def request(
-        self, method: str, path: str, body: Any = None, **query: str
-    ) -> tuple[int, Any]:
-        data = b"" if body is None else json.dumps(body).encode()
-        response = await self.router.serve(Request(method, path, query, data))
-        assert isinstance(response, Response)
-        return response.status, json.loads(response.body) if response.body else None
-
-    async def bootstrap(self) -> None:
-        await self.store.update(lambda tx: tx.create(Cluster(id="c1")))
 
 
 def _write(row: Service, tx: Transaction) -> None:
@@ -108,15 +54,6 @@ def _create(row: Object, tx: Transaction) -> None:
 
 def _delete(row: Object, tx: Transaction) -> None:
     tx.remove(type(row), row.id)
-
-
-def with_harness(body: Callable[[Harness], Awaitable[None]]) -> None:
-    async def run(env: Env) -> None:
-        bench = Harness(env)
-        await bench.bootstrap()
-        await body(bench)
-
-    in_simulation(run, range(2))
 
 
 def test_event_stream_ends_when_permission_is_revoked() -> None:

@@ -29,7 +29,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env, Service, Stream
 from tests.support.simulated import in_simulation
-from tests.unit.manager.api.dockerapi.test_programs import CONFIG
+from tests.unit.manager.api.dockerapi.harness import CONFIG
 from tests.unit.manager.build import service, task
 from tests.unit.manager.fake_raft import FakeRaft
 

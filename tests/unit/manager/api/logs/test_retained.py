@@ -24,7 +24,7 @@ from skep.worker.engine.protocol import LogQuery
 from skep.worker.logs import reader as store_reader
 from skep.worker.requests import log_publication
 from tests.sim.environment.log_files import SimLogFiles
-from tests.unit.manager.api.logs.test_service import M1, Harness, run_scenario
+from tests.unit.manager.api.logs.streaming import M1, Harness, run_scenario
 from tests.unit.manager.build import service, task
 from tests.unit.worker.fakes import FakeEngine
 

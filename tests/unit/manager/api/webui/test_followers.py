@@ -18,7 +18,7 @@ from skep.identity.adapters.credentials import Credentials
 from skep.manager.database.store.core.transaction import Transaction
 from skep.ui.adapters.server import SUBPROTOCOL
 from tests.unit.manager.api.control.deployers import spec
-from tests.unit.manager.api.webui.test_page import Browser, visit
+from tests.unit.manager.api.webui.browser import Browser, visit
 from tests.unit.manager.build import task
 from tests.unit.manager.server.stage import DEADLINE_S, USERS_SERVICE
 

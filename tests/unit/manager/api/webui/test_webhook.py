@@ -16,7 +16,7 @@ from skep.manager.api.webui import polls
 from skep.manager.api.webui.adapters import webhook
 from skep.manager.api.webui.adapters.webhook import SIGNATURE, TOKEN
 from tests.support.inprocess.cluster import InProcessCluster
-from tests.unit.manager.api.webui.test_page import Browser, visit
+from tests.unit.manager.api.webui.browser import Browser, visit
 
 SECRET = "secret"
 PAUSED = GitSource(id="shop", spec=GitSpec(url=""), owner="admin admin", paused_by="a rollback")

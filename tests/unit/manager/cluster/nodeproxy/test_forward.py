@@ -10,7 +10,7 @@ from skep.client import connect
 from skep.client.forwarding import Connection
 from skep.runtime.channel_pool import IDLE_LIMIT_S
 from skep.runtime.env import Channel
-from tests.unit.manager.cluster.nodeproxy.test_exec import M2, Harness, run_scenario
+from tests.unit.manager.cluster.nodeproxy.proxying import M2, Harness, run_scenario
 
 
 async def use_and_close(connection: Connection) -> None:

@@ -7,7 +7,7 @@ import pytest
 from skep.errors import CallError, Code
 from skep.manager.cluster.nodeproxy.images import RECONNECT_S, first_connected
 from tests.sim.environment.world import World, simulate
-from tests.unit.manager.workloads.images.test_copies import image_node
+from tests.unit.manager.workloads.images.rows import image_node
 
 NODES = (image_node("n1"), image_node("n2"))
 

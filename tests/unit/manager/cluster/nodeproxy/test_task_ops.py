@@ -5,16 +5,10 @@ from __future__ import annotations
 import pytest
 
 from skep.api import codec
-from skep.domain.messages.execution import (
-    ExecInput,
-    ExecMessage,
-    ExecOutput,
-    TaskAction,
-    TaskJob,
-)
+from skep.domain.messages.execution import ExecInput, ExecMessage, ExecOutput, TaskAction, TaskJob
 from skep.errors import CallError
 from skep.manager.cluster.nodeproxy import exec, task_ops
-from tests.unit.manager.cluster.nodeproxy.test_exec import M1, M2, Harness, run_scenario
+from tests.unit.manager.cluster.nodeproxy.proxying import M1, M2, Harness, run_scenario
 
 
 async def run_operation(

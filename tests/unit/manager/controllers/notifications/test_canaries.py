@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from skep.cli.errors import Exit
 from tests.support.inbox import Inbox
+from tests.support.inprocess.canaries import CANARY, write
 from tests.support.inprocess.shell import Shell
-from tests.unit.cli.test_canary import CANARY, write
 
 
 def test_paused_release_is_notified_and_resumed(shell: Shell, inbox: Inbox) -> None:

@@ -10,7 +10,7 @@ from skep.manager.orchestration.dispatcher.core.datapaths import FaultDebouncer,
 from skep.ui.core import viewmodels
 from tests.support.inbox import Inbox
 from tests.support.inprocess.shell import Shell
-from tests.unit.manager.controllers.notifications.test_events import expect
+from tests.unit.manager.controllers.notifications.expectations import expect
 
 FAULT = PathFault(
     peers=("w2",), peer_count=1, port=4789, direction=PathDirection.INBOUND, is_isolated=True

@@ -19,6 +19,7 @@ from skep.manager.workloads.resources.core import holds
 from tests.support.inbox import Inbox
 from tests.support.inprocess.agents import Behavior, Exit, Hold, Reject
 from tests.support.inprocess.shell import Shell
+from tests.unit.manager.controllers.notifications.expectations import expect
 
 DAY_S = 86_400
 CRASH = Exit(3, after_s=1, error="task: non-zero exit (3): canary", output=["canary"])
@@ -37,16 +38,6 @@ services:
 
 def deploy(shell: Shell, version: str = "v1") -> int:
     return shell.skep(f"stack deploy -c {shell.file(STACK % version)} shop")
-
-
-def expect(shell: Shell, inbox: Inbox, seconds: float, *titles: str) -> str:
-    """Advance the time, check the titles of the new messages, and return their text."""
-    shell.cluster.advance(seconds)
-    text = "\n".join(f"{message.title}\n{message.body}" for message in inbox.messages["webhook"])
-    assert inbox.titles() == list(titles), text
-    assert "canary" not in text
-    inbox.messages.clear()
-    return text
 
 
 def test_lost_node_covers_its_services_and_their_dependents(shell: Shell, inbox: Inbox) -> None:

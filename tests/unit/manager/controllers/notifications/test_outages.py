@@ -16,7 +16,7 @@ from skep.manager.orchestration.dispatcher.core.outages import record_outages
 from skep.ui.core import viewmodels
 from tests.support.inbox import Inbox
 from tests.support.inprocess.shell import Shell
-from tests.unit.manager.controllers.notifications.test_events import expect
+from tests.unit.manager.controllers.notifications.expectations import expect
 
 CREATE = "service create --name web --publish 8080:80 --constraint node.hostname==w1 -- serve"
 

@@ -5,62 +5,21 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from skep.errors import Fatal
-from skep.manager.database.raft.context import Context
 from skep.manager.database.raft.core import snapshot
 from skep.manager.database.raft.core.log import LogEntry
-from skep.manager.database.raft.core.model import Settings, Stats
 from skep.manager.database.raft.storage.journal import DIRECTORY, LABEL, Journal
 from skep.manager.database.raft.storage.keystore import KeyStore
-from skep.manager.database.raft.storage.snapshot_store import SnapshotMissing, SnapshotStore, write
-from tests.support.members import members
-from tests.unit.manager.database.raft.support import FakeEnv, SlowDisk, settle
+from skep.manager.database.raft.storage.snapshot_store import SnapshotMissing, write
+from tests.unit.manager.database.raft.journals import FakeStateMachine, open_node
+from tests.unit.manager.database.raft.support import SlowDisk, settle
 
-SETTINGS = Settings(segment_bytes=1_000)
 # Each byte gets one mask, and its neighbors get others. `make test SUITE=soak` tries all.
 MASKS = (0x01, 0x10, 0x80, 0xFF, 0x02)
 IS_LONG = os.environ.get("SKEP_FUZZ") == "long"
-
-
-class FakeStateMachine:
-    """A state machine with a byte string as its state."""
-
-    def __init__(self) -> None:
-        self.chunks: list[bytes] = []
-        self.loaded = b""
-
-    def apply(self, index: int, command: bytes) -> object:
-        raise AssertionError("nothing is committed here")
-
-    def snapshot(self) -> Iterator[bytes]:
-        return iter([b"all up to ", b"here"])
-
-    def start_loading(self) -> FakeStateMachine:
-        return self
-
-    def add(self, chunk: bytes) -> None:
-        self.chunks.append(chunk)
-
-    def finish(self, index: int) -> None:
-        self.loaded = b"%d:" % index + b"".join(self.chunks)
-
-
-async def open_node(disk: SlowDisk) -> tuple[Journal, FakeStateMachine]:
-    """Open and recover a node's journal and state. Raises `Fatal` if the files are unusable."""
-    env: Any = FakeEnv(disk)
-    tasks: Any = None
-    keys = KeyStore(env.disk, env.rng)
-    context = Context(env, "c", 7, members(7), SETTINGS, Stats(), tasks)
-    journal = Journal(context, keys)
-    state = FakeStateMachine()
-    await journal.open()
-    await SnapshotStore(env, state, keys).recover(journal)
-    return journal, state
 
 
 def durable_state(journal: Journal, state: FakeStateMachine) -> tuple[object, ...]:

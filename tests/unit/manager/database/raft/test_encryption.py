@@ -24,9 +24,8 @@ from skep.manager.database.raft.storage.keystore import (
 )
 from skep.manager.database.raft.storage.snapshot_store import PATH as SNAPSHOT
 from tests.support.members import members
+from tests.unit.manager.database.raft.journals import JournalHarness, open_node
 from tests.unit.manager.database.raft.support import MemoryReader, SlowDisk, settle
-from tests.unit.manager.database.raft.test_damage import open_node
-from tests.unit.manager.database.raft.test_journal import JournalHarness
 
 PLAIN = b"a secret that must not be readable"
 OLD, NEW = (format_unlock_key(bytes((number,)) * 32) for number in (1, 2))

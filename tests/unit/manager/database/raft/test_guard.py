@@ -9,7 +9,7 @@ from skep.manager.database.raft.core.codec import Append, AppendResponse, Entry,
 from skep.manager.database.raft.core.guard import Accept, Mismatch, Present
 from skep.manager.database.raft.core.log import Log, LogEntry
 from tests.support.members import members
-from tests.unit.manager.database.raft.test_log import log_of
+from tests.unit.manager.database.raft.journals import log_of
 
 
 def append(prev: tuple[int, int], *terms: int, commit: int = 0, term: int = 9) -> Append:

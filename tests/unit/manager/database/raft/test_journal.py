@@ -9,68 +9,16 @@ from typing import Any
 
 import pytest
 
-from skep.manager.database.raft.context import Context
 from skep.manager.database.raft.core import records
 from skep.manager.database.raft.core.encryption import OVERHEAD_BYTES
 from skep.manager.database.raft.core.log import MEMBERS, Base, LogEntry
 from skep.manager.database.raft.core.members import encode
-from skep.manager.database.raft.core.model import DiskFailed, Settings, Stats
+from skep.manager.database.raft.core.model import DiskFailed
 from skep.manager.database.raft.core.records import JournalCorrupt
 from skep.manager.database.raft.storage import journal as journal_module
-from skep.manager.database.raft.storage.journal import DIRECTORY, Journal
-from skep.manager.database.raft.storage.keystore import KeyStore
 from tests.support.members import members
-from tests.unit.manager.database.raft.support import FakeEnv, SlowDisk, settle
-
-INITIAL_MEMBERS = members(7, 8, 9)
-
-
-class JournalHarness:
-    """A journal, its writer task, and the acknowledgments sent once entries were durable."""
-
-    def __init__(self, disk: SlowDisk, segment_bytes: int = 1_000_000) -> None:
-        self.disk = disk
-        self.sent: list[int] = []
-        env: Any = FakeEnv(disk)
-        tasks: Any = None
-        settings = Settings(segment_bytes=segment_bytes)
-        self.keys = KeyStore(env.disk, env.rng)
-        context = Context(env, "c", 7, INITIAL_MEMBERS, settings, Stats(), tasks)
-        self.journal = Journal(context, self.keys)
-        self.writer: asyncio.Task[None] | None = None
-
-    def acknowledge(self, index: int) -> None:
-        """Acknowledge the entry at `index` to another node once it is durable."""
-        self.journal.when_durable(lambda: self.sent.append(index))
-
-    async def open(self) -> JournalHarness:
-        await self.journal.open()
-        self.writer = asyncio.create_task(self.journal.run())
-        return self
-
-    def add(self, index: int, term: int) -> None:
-        self.journal.add(LogEntry(b"%d" % index, index, term))
-        self.journal.kick()
-
-    @property
-    def segments(self) -> list[str]:
-        return [path for path in sorted(self.disk.files) if path.startswith(DIRECTORY)]
-
-    def replayed(self) -> records.Replay:
-        replay = records.Replay(
-            records.Opened(records.FORMAT, "c", 7),
-            lambda opened: self.keys.cipher(opened.key, opened.salt),
-        )
-        for path in self.segments:
-            replay.read(self.disk.files[path], is_last=path == self.segments[-1])
-        return replay
-
-    async def write(self, *indexes: int) -> None:
-        """Write entries in term 1, one batch per entry."""
-        for index in indexes:
-            self.add(index, 1)
-            self.disk.gate.release()
-            await settle()
+from tests.unit.manager.database.raft.journals import INITIAL_MEMBERS, JournalHarness
+from tests.unit.manager.database.raft.support import SlowDisk, settle
 
 
 def with_journal(

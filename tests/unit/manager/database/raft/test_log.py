@@ -7,15 +7,7 @@ import pytest
 from skep.manager.database.raft.core.log import MEMBERS, Base, Log, LogEntry
 from skep.manager.database.raft.core.members import Members, encode
 from tests.support.members import members
-
-
-def log_of(*terms: int) -> Log:
-    """Return a log with these terms from index 2 on. Entry 5 in term 2 holds b"5:2"."""
-    log = Log()
-    for index, term in enumerate(terms, start=2):
-        log.add(LogEntry(b"%d:%d" % (index, term), index, term))
-    log.check_invariants()
-    return log
+from tests.unit.manager.database.raft.journals import log_of
 
 
 def test_new_log_has_common_initial_entry() -> None:

@@ -13,42 +13,15 @@ import pytest
 
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object
 from skep.manager.database.reconciler import index as module
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.store.core.command import encode_command
-from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.window import ChangeWindow
 from skep.manager.database.store.store import Store
 from tests.trace.support.instant import InstantClock, InstantStore
 from tests.unit.manager.build import node
-
-
-class NameIndex:
-    """An index of unique node names. `changes` counts the changes applied to it."""
-
-    kinds: tuple[type[Object], ...] = (Node,)
-
-    def __init__(self) -> None:
-        self.names: dict[str, str] = {}
-        self.changes = 0
-
-    def change(self, view: View, old: Object | None, new: Object | None) -> None:
-        self.changes += 1
-        if old is not None:
-            assert self.names.pop(old.id) == cast("Node", old).name
-        if new is not None:
-            name = cast("Node", new).name
-            assert name not in self.names.values()
-            self.names[new.id] = name
-
-    def settle(self, view: View, at_once: int | None = None) -> bool:
-        self.check(view)
-        return True
-
-    def check(self, view: View) -> None:
-        assert self.names == {row.id: row.name for row in view.all(Node)}
+from tests.unit.manager.database.reconciler.name_index import NameIndex
 
 
 def indexed_store(*rows: Node) -> tuple[InstantStore, LiveIndex[NameIndex]]:

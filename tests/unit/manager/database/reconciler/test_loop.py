@@ -23,7 +23,7 @@ from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node
-from tests.unit.manager.database.reconciler.test_index import NameIndex
+from tests.unit.manager.database.reconciler.name_index import NameIndex
 from tests.unit.manager.fake_raft import FakeRaft
 
 

@@ -19,8 +19,7 @@ from skep.manager.database.store.core import features
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env
 from tests.unit.manager.build import service
-from tests.unit.manager.database.store.test_store import add, with_store
-from tests.unit.manager.fake_raft import FakeRaft
+from tests.unit.manager.fake_raft import FakeRaft, add, with_store
 
 
 def test_new_table_waits_for_all_managers(monkeypatch: pytest.MonkeyPatch) -> None:

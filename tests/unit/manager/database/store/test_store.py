@@ -38,24 +38,7 @@ from skep.manager.database.store.store import (
 from skep.runtime.env import Env, real_env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, service, task
-from tests.unit.manager.fake_raft import FakeRaft
-
-
-def with_store(body: Callable[[Env, Store, FakeRaft], Any]) -> None:
-    async def run(env: Env) -> None:
-        store = Store(env)
-        await body(env, store, FakeRaft(store))
-        store.tables.check_invariants()
-
-    in_simulation(run)
-
-
-def add(row: Any) -> Callable[[Transaction], str]:
-    def fn(tx: Transaction) -> str:
-        tx.create(row)
-        return str(row.id)
-
-    return fn
+from tests.unit.manager.fake_raft import FakeRaft, add, with_store
 
 
 def fails(error: BaseException) -> Callable[[Any], Any]:

@@ -28,8 +28,8 @@ from skep.manager.operations.backups.core.sources import RunningTask
 from skep.runtime.env import Env
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.support.simulated import in_simulation
-from tests.unit.manager.cluster.nodeproxy.test_exec import M1, Harness, run_scenario
-from tests.unit.manager.operations.backups.test_scheduler import MOUNT, database, volume
+from tests.unit.manager.cluster.nodeproxy.proxying import M1, Harness, run_scenario
+from tests.unit.manager.operations.backups.leader import MOUNT, database, volume
 
 RUNNING = TaskStatus(state=TaskState.RUNNING)
 

@@ -25,7 +25,7 @@ from skep.manager.orchestration.volumes import restores
 from skep.manager.workloads.resources.core.losses import lose_volumes
 from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.unit.manager.build import node
-from tests.unit.manager.cluster.nodeproxy.test_exec import M1, Echo, Harness, run_scenario
+from tests.unit.manager.cluster.nodeproxy.proxying import M1, Echo, Harness, run_scenario
 
 
 def unusable_reason(harness: Harness, name: str) -> str:

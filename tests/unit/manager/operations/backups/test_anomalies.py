@@ -15,11 +15,15 @@ from skep.manager.controllers.notifications.core.conditions import State
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups import api
 from skep.manager.operations.backups.core import anomalies, catalog
-from tests.unit.manager.operations.backups.test_dumps import BOTH, DUMP, list_saved, part, web
-from tests.unit.manager.operations.backups.test_scheduler import (
+from tests.unit.manager.operations.backups.leader import (
+    BOTH,
+    DUMP,
     Leader,
     database,
+    list_saved,
+    part,
     volume,
+    web,
     with_leader,
 )
 

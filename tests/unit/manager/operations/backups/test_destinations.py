@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import replace
 from skep.domain.checks.destinations import check_endpoint, parse_url
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.destinations import SetBackupDestinationRequest
-from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.rows.backups import (
     SETTINGS_ID,
     Backup,
@@ -29,8 +28,8 @@ from skep.errors import CallError, Rejected
 from skep.manager.operations.backups.core import destinations
 from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.stores import choose_store, why_unavailable
-from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, service, service_spec
+from tests.unit.manager.operations.backups.peers import N1, N2, N3, peer, store_with
 
 MANAGER, WORKER, NEW = (BackupCredentials(user=name, secret=f"canary-{name}") for name in "mwn")
 ENDPOINT = BackupEndpoint(url="s3:https://host/bucket")
@@ -40,13 +39,6 @@ OFFSITE = BackupDestination(
 SFTP = BackupEndpoint(url="sftp://host//srv", host_key=f"ssh-ed25519 {'A' * 68}")
 POLICY = BackupPolicy(destination="offsite")
 LOCATION = RepositoryLocation(destination="offsite", path="volumes/shop/db")
-N1, N2, N3 = map(NodeId, ("n1", "n2", "n3"))
-
-
-def store_with(*rows: Object) -> MemoryStore:
-    store = MemoryStore()
-    store.transact(lambda tx: [tx.create(row) for row in rows])
-    return store
 
 
 def build(existing: BackupDestination = OFFSITE, **fields: Any) -> BackupDestination:
@@ -145,12 +137,6 @@ def test_destination_in_use_cannot_be_removed(user: Object) -> None:
     store.transact(lambda tx: tx.remove(type(user), user.id))
     store.transact(lambda tx: destinations.remove_backup_destination(tx, request))
     assert [row.id for row in destinations.list_destinations(store.tables)] == ["nodes"]
-
-
-def peer(name: str, **changes: Any) -> Node:
-    attributes = ((PEER_PORT_ATTRIBUTE, "7418"),)
-    description = replace(node(name).description, address="10.0.0.1", attributes=attributes)
-    return node(name, description=description, **changes)
 
 
 def test_store_is_stable_and_never_the_volumes_node() -> None:

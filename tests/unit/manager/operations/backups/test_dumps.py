@@ -8,37 +8,25 @@ from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.rows.backups import BackupKind, BackupSeries
 from skep.domain.rows.holds import ServiceHold
-from skep.domain.rows.objects import AnonymousMount, Object
+from skep.domain.rows.objects import AnonymousMount
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.backups import BackupSpec
-from skep.domain.spec.storage import Mount, ProjectMount
+from skep.domain.spec.storage import ProjectMount
 from skep.explain.backup_status import describe_series
 from tests.support.documented_dumps import list_commands, read_commands
-from tests.unit.manager.operations.backups.test_scheduler import (
+from tests.unit.manager.operations.backups.leader import (
+    BOTH,
+    DUMP,
     MOUNT,
     SPEC,
     Leader,
     database,
+    list_saved,
+    part,
     volume,
+    web,
     with_leader,
 )
-
-DUMP = replace(SPEC, dump="dump db", restore="load")
-BOTH = volume(("db", 1, "n1"), ("web", 1, "n1"))
-
-
-def part(path: str) -> Mount:
-    return replace(MOUNT, subpath=path, target=f"/{path}")
-
-
-def web(mount: Mount = MOUNT, backup: BackupSpec | None = None) -> tuple[Object, ...]:
-    return database(backup, "web", mount=mount)
-
-
-def list_saved(leader: Leader) -> list[object]:
-    """Return and forget the commands of dumps, and the emptied and kept paths of files."""
-    jobs, leader.backend.jobs = leader.backend.jobs, []
-    return [job.command or (job.emptied_paths, job.kept_paths) for job in jobs]
 
 
 @with_leader

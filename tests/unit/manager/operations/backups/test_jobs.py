@@ -19,7 +19,7 @@ from skep.worker.backups.adapters.jobs import BackupJobs
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from tests.sim.environment.world import World, simulate
 from tests.unit.manager.build import node
-from tests.unit.manager.cluster.nodeproxy.test_exec import CLUSTER, Echo, Harness
+from tests.unit.manager.cluster.nodeproxy.proxying import CLUSTER, Echo, Harness
 
 JOB = BackupJob(action=BackupAction.SAVE_FILES, operation_id="op", volume="data")
 RESULT = BackupResult(snapshot_id="a" * 64, size_bytes=1)

@@ -16,7 +16,7 @@ from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.errors import CallError, Code
 from skep.manager.operations.backups.store_jobs import authorize_job, run_store_job
 from skep.runtime.env import Stream, real_env
-from tests.unit.manager.operations.backups.test_destinations import N1, N2, peer, store_with
+from tests.unit.manager.operations.backups.peers import N1, N2, peer, store_with
 
 SAVE = BackupJob(
     action=BackupAction.SAVE_FILES,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 
 from skep.domain.base import ClusterId, NodeId, VolumeId, replace
@@ -14,100 +12,58 @@ from skep.domain.rows.backups import (
     Backup,
     BackupCredentials,
     BackupDestination,
-    BackupEndpoint,
-    BackupKind,
     BackupSeries,
     BackupSettings,
-    RepositoryLocation,
 )
 from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.images import Image, ImageCopy
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object, Revision, Service, Volume, VolumeLocation, revision_id
-from skep.domain.rows.operations import (
-    Operation,
-    OperationKind,
-    OperationPhase,
-    WaitReason,
-)
-from skep.domain.rows.recovery import ContinueRecoveryRequest, Recovery, ResumeClusterRequest
+from skep.domain.rows.objects import Object, Revision, Service, Volume, revision_id
+from skep.domain.rows.operations import Operation, OperationKind, OperationPhase, WaitReason
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.jobs import JobStatus, Run, RunState
-from skep.domain.spec.service import RunSpec, ServiceMode, TaskSpec
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.service import ServiceMode
 from skep.errors import CallError
 from skep.explain.copies import advise_pending
-from skep.explain.operations import describe_wait
-from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations import transitions
 from skep.manager.operations.core.claims import list_active
-from skep.manager.operations.core.step import Step, list_states
+from skep.manager.operations.core.step import list_states
 from skep.manager.operations.recovery.core import progress
-from skep.manager.operations.recovery.core.api import (
-    continue_recovery,
-    resume_cluster,
-)
+from skep.manager.operations.recovery.core.api import continue_recovery, resume_cluster
 from skep.manager.operations.recovery.core.database import (
     OPERATION_ID,
     ClusterBackup,
     build_database,
     resolve_destination,
 )
-from skep.manager.orchestration.pause import inherit_labels, is_cluster_paused
+from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.resources.core.find import find
 from tests.support.restores import NODE_ATTRIBUTES
 from tests.unit.manager.build import node, service, service_spec
+from tests.unit.manager.operations.recovery.lost_cluster import (
+    BACKUP,
+    IDS,
+    LOCATION,
+    RESUME,
+    RETRY,
+    S3,
+    SERIES,
+    VOLUME,
+    WEB,
+    advance,
+    describe,
+    get_step,
+    save,
+)
 
-S3 = BackupDestination(id="s3", endpoint=BackupEndpoint(url="s3:https://old/bucket"))
 SETTINGS = BackupSettings(id=SETTINGS_ID, recovery_key="key")
-LOCATION = RepositoryLocation(destination="s3", path="volumes/none/data")
-PLACE = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
-VOLUME = Volume(id=VolumeId("v1"), name="data", locations=(PLACE,))
-SERIES = BackupSeries(id="e1", volume="data", volume_id="v1", service="web", slot=1)
-BACKUP = Backup(
-    id="b1",
-    series_id="e1",
-    kind=BackupKind.FILES,
-    repository=LOCATION,
-    snapshot_id="",
-    taken_at_ns=1,
-)
-MOUNT = Mount(kind=MountKind.VOLUME, source="data", target="/data")
-WEB = service(
-    spec=replace(service_spec(), task=TaskSpec(run=RunSpec(command=("serve",), mounts=(MOUNT,))))
-)
-RETRY, RESUME = ContinueRecoveryRequest(request_id="r"), ResumeClusterRequest(request_id="r")
-IDS = map(str, itertools.count())
-
-
-def save(*rows: Object) -> Database:
-    database = Database()
-    for row in rows:
-        database.tables.put(row)
-    return database
 
 
 def restore(*rows: Object, destination: BackupDestination | None = S3) -> Transaction:
     backup = ClusterBackup(save(*rows), destination, "cluster", 2)
     return Transaction(build_database(backup, ClusterId("new"), 0, 9).tables, 9)
-
-
-def advance(tx: Transaction, *joining: str) -> None:
-    for name in joining:
-        tx.create(inherit_labels(tx, node(name)))
-    for _ in range(4):
-        for operation in list_active(tx):
-            transitions.advance(Step(tx, operation.id, IDS.__next__))
-
-
-def get_step(tx: Transaction) -> Step[Recovery]:
-    return Step(tx, OPERATION_ID, IDS.__next__)
-
-
-def describe(tx: Transaction) -> str:
-    return describe_wait(get_step(tx).operation.waiting_for)
 
 
 @pytest.mark.parametrize("destination", [S3, None])

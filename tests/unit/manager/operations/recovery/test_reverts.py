@@ -27,7 +27,7 @@ from skep.manager.workloads.images.core.peers import may_read_pulled
 from skep.manager.workloads.images.core.registry import may_read
 from skep.manager.workloads.resources.core.find import find
 from tests.unit.manager.build import node, task
-from tests.unit.manager.operations.recovery.test_recovery import RESUME, SERIES, VOLUME, WEB, save
+from tests.unit.manager.operations.recovery.lost_cluster import RESUME, SERIES, VOLUME, WEB, save
 
 HELD = HeldTask(id=TaskId("t"), service_name="web", slot=1, release=release_digest(WEB.spec))
 STATE = NewerState(position=StatePosition(epoch_id="lost"), tasks=(HELD,))

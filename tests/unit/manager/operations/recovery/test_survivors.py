@@ -32,20 +32,28 @@ from skep.manager.orchestration.dispatcher.core.copies import read_report, recor
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import resolve_loss
 from tests.unit.manager.build import node
-from tests.unit.manager.operations.recovery import test_recovery as base
-from tests.unit.manager.operations.recovery.test_recovery import WEB, advance, describe, get_step
+from tests.unit.manager.operations.recovery import lost_cluster
+from tests.unit.manager.operations.recovery.lost_cluster import (
+    PLACE,
+    S3,
+    SERIES,
+    WEB,
+    advance,
+    describe,
+    get_step,
+)
 
 RECORD = RecordedCopy(node_id=NodeId("n1"), engine="process", id="c1", starts=2)
-VOLUME = replace(base.VOLUME, copies=(RECORD,))
-BACKUP = replace(base.BACKUP, snapshot_id="snap", copy_id="c1")
+VOLUME = replace(lost_cluster.VOLUME, copies=(RECORD,))
+BACKUP = replace(lost_cluster.BACKUP, snapshot_id="snap", copy_id="c1")
 WRITER = CopyWriter(service_id=WEB.id, service_name="web", revision=1)
 COPY = LocalCopy(name="data", engine="process", id="c1", last_writer=WRITER, backup_ids=("snap",))
 
 
 def restore(*rows: Object, **changes: Any) -> Transaction:
-    saved = base.save(node(), node("n2"), WEB, VOLUME, base.SERIES, BACKUP, *rows)
+    saved = lost_cluster.save(node(), node("n2"), WEB, VOLUME, SERIES, BACKUP, *rows)
     saved.wall_ns = 5
-    backup = ClusterBackup(saved, base.S3, "cluster", 1)._replace(**changes)
+    backup = ClusterBackup(saved, S3, "cluster", 1)._replace(**changes)
     return Transaction(build_database(backup, ClusterId("new"), 0, 9).tables, 9)
 
 
@@ -60,7 +68,7 @@ def list_nodes(tx: Transaction) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["n1", "renamed"])
-@pytest.mark.parametrize("destination", [base.S3, None])
+@pytest.mark.parametrize("destination", [S3, None])
 def test_the_copy_that_the_backup_came_from_is_used(name: str, destination: object) -> None:
     tx = restore(destination=destination)
     report(tx, name)
@@ -159,7 +167,7 @@ def test_the_late_target_of_a_move_is_reported() -> None:
 
 
 def test_one_survivor_makes_the_recovery_wait_for_other_machines() -> None:
-    place = replace(base.PLACE, node_id=NodeId("n2"))
+    place = replace(PLACE, node_id=NodeId("n2"))
     tx = restore(Volume(id=VolumeId("v2"), name="logs", locations=(place,)))
     report(tx, "n1")
     advance(tx)
@@ -170,7 +178,7 @@ def test_one_survivor_makes_the_recovery_wait_for_other_machines() -> None:
 
 
 def test_bind_mounts_of_removed_stacks_are_only_a_warning() -> None:
-    place = replace(base.PLACE, service_name="gone")
+    place = replace(PLACE, service_name="gone")
     tx = restore(Volume(id=VolumeId("v2"), name="/srv/gone", locations=(place,)))
     report(tx, "n1")
     advance(tx)

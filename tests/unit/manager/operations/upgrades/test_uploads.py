@@ -15,7 +15,7 @@ from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.upgrades import Upgrade, UpgradePackage, UpgradeTarget
 from skep.manager.operations import transitions
 from skep.manager.operations.core.step import Step
-from tests.unit.manager.cluster.nodeproxy.test_exec import M1, M2, Harness, run_scenario
+from tests.unit.manager.cluster.nodeproxy.proxying import M1, M2, Harness, run_scenario
 
 DATA = bytes(range(256)) * 4096
 PACKAGES = {"amd64": DATA}

@@ -18,7 +18,7 @@ from skep.manager.api.control.core.duplicates import accept_duplicate, dismiss_d
 from skep.manager.orchestration.dispatcher.core import machines
 from skep.manager.orchestration.dispatcher.core.duplicates import OVERLAP_S
 from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S
-from tests.unit.manager.orchestration.dispatcher.test_dispatcher import Setup, hello, with_setup
+from tests.unit.manager.orchestration.dispatcher.sessions import Setup, hello, with_setup
 from tests.unit.manager.streams import FakeStream
 
 

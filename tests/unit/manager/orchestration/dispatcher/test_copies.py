@@ -31,7 +31,7 @@ from skep.manager.database.raft.core.model import ProposalUnknown
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
 from tests.unit.manager.build import service, task
-from tests.unit.manager.orchestration.dispatcher.test_dispatcher import Setup, hello, with_setup
+from tests.unit.manager.orchestration.dispatcher.sessions import Setup, hello, with_setup
 from tests.unit.manager.streams import FakeStream
 
 W1, ENGINE = NodeId("w1"), "process"

@@ -25,12 +25,7 @@ from skep.manager.orchestration.services.listening import find_policy, record_li
 from skep.manager.workloads.resources.core.status import service_view
 from skep.ui.core.viewmodels import build_task
 from tests.unit.manager.build import node
-from tests.unit.manager.orchestration.services.test_instances import (
-    RUNNING,
-    STARTING,
-    Instance,
-    build_spec,
-)
+from tests.unit.manager.orchestration.services.groups import RUNNING, STARTING, Instance, build_spec
 
 PORTS = (Port(target=80, published=80), Port(target=90, published=90))
 VPN, APP = build_spec("vpn", ports=PORTS), build_spec("app", "vpn")

@@ -14,7 +14,7 @@ from skep.domain.identity import Role, current_caller
 from skep.domain.rows.users import Quota
 from skep.errors import CallError
 from skep.manager.orchestration.identity import authorizer
-from tests.unit.manager.orchestration.identity.test_permissions import (
+from tests.unit.manager.orchestration.identity.callers import (
     ROWS,
     USERS,
     VALID_CALLERS,

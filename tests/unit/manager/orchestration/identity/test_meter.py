@@ -17,7 +17,7 @@ from skep.manager.orchestration.identity import meter
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.runtime.env import Clock, Env, Monotonic
 from tests.support.simulated import in_simulation
-from tests.unit.manager.orchestration.identity.test_permissions import caller
+from tests.unit.manager.orchestration.identity.callers import caller
 
 METHOD = "skep.v1.Control/GetConfig"
 

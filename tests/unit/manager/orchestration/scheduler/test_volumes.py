@@ -2,57 +2,39 @@
 
 from __future__ import annotations
 
-import itertools
 from typing import Any
 
 import pytest
 
-from skep.domain.base import NodeId, ServiceId, VolumeId, pairs, replace
+from skep.domain.base import NodeId, VolumeId, pairs, replace
 from skep.domain.messages.control import RemoveNodeRequest
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import (
-    LostVolume,
-    Object,
-    Service,
-    Task,
-    TaskStatus,
-    Volume,
-    VolumeLocation,
-)
+from skep.domain.rows.objects import LostVolume, Service, TaskStatus, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.service import Placement, RunSpec, ServiceMode, ServiceSpec, TaskSpec
+from skep.domain.spec.service import Placement, ServiceMode
 from skep.domain.spec.storage import Mount, MountKind, ProjectMount
 from skep.domain.volumes import is_node_local
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.scheduler.actor import place_pending
 from skep.manager.orchestration.scheduler.core.requirements import nodes_for
 from skep.manager.workloads.nodes.core.nodes import remove_node
 from skep.manager.workloads.resources.core.volumes import renew_volume
-from tests.unit.manager.build import node, service, service_spec, task
+from tests.unit.manager.build import service
 from tests.unit.manager.orchestration.scheduler import support
-from tests.unit.manager.orchestration.scheduler.support import usage_of
-
-NODES = tuple(node(f"n{number}") for number in (1, 2, 3))
-
-
-def volume_mount(source: str = "data", **changes: Any) -> Mount:
-    return Mount(kind=MountKind.VOLUME, source=source, target="/data", **changes)
-
-
-def spec_of(*mounts: Mount, name: str = "web", **changes: Any) -> ServiceSpec:
-    run = RunSpec(command=("serve",), mounts=mounts)
-    return replace(service_spec(name), task=TaskSpec(run=run, **changes))
-
-
-def storage_node(name: str, status: str) -> Node:
-    row = node(name)
-    attributes = pairs({"storage.shared": status} if status else {})
-    return replace(row, description=replace(row.description, attributes=attributes))
+from tests.unit.manager.orchestration.scheduler.volumes import (
+    NODES,
+    SchedulerPass,
+    placed_at,
+    spec_of,
+    storage_node,
+    volume_mount,
+    waiting,
+    web,
+)
 
 
 def test_shared_volume_needs_ready_storage_but_does_not_pin_the_task() -> None:
@@ -65,46 +47,6 @@ def test_shared_volume_needs_ready_storage_but_does_not_pin_the_task() -> None:
     assert support.schedule(support.waiting("t1"), nodes[:1], [], spec_of(volume_mount()).task) == {
         "t1": "n1"
     }
-
-
-def placed_at(name: str, *where: tuple[str, int, str]) -> Volume:
-    locations = tuple(
-        VolumeLocation(service_name=s, slot=n, node_id=NodeId(node_id)) for s, n, node_id in where
-    )
-    return Volume(id=VolumeId(f"v-{name}"), name=name, locations=locations)
-
-
-def waiting(id_: str, slot: int = 1, service_name: str = "web") -> Task:
-    pending = task(id_, TaskState.PENDING, slot=slot)
-    return replace(pending, service_id=ServiceId(f"s-{service_name}"), service_name=service_name)
-
-
-class SchedulerPass:
-    """The result of one scheduler pass over a set of rows."""
-
-    def __init__(self, *rows: Object) -> None:
-        self.tables = Tables()
-        for row in rows:
-            self.tables.put(row)
-        tx = Transaction(self.tables, 1)
-        numbers = itertools.count(1)
-        self.placements: dict[str, str] = {
-            placed.task.id: placed.node_id or placed.explanation
-            for placed in place_pending(tx, usage_of(self.tables), lambda: f"v{next(numbers)}")
-        }
-        self.volumes = {
-            volume.name: [(p.service_name, p.slot, p.node_id) for p in volume.locations]
-            for volume in tx.all(Volume)
-        }
-        self.former_nodes = {
-            volume.name: [location.node_id for location in volume.former_locations]
-            for volume in tx.all(Volume)
-        }
-        self.owners = {volume.owner for volume in tx.all(Volume)}
-
-
-def web(*mounts: Mount, mode: ServiceMode = ServiceMode.REPLICATED, **changes: Any) -> Service:
-    return service("s-web", "web", spec=replace(spec_of(*mounts, **changes), mode=mode))
 
 
 def test_a_volume_stays_on_the_first_node_of_its_slot() -> None:

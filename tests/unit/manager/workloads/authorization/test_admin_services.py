@@ -10,13 +10,12 @@ from skep.domain.base import Struct, pairs, replace
 from skep.domain.identity import Role
 from skep.domain.messages.control import RollbackServiceRequest
 from skep.domain.messages.execution import ExecMessage, TaskAction, TaskJob
-from skep.domain.messages.files import CreateSecretRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Task, VolumeLocation
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import HttpRoute, Port, ServiceSpec
-from skep.domain.spec.storage import FileReference, SecretSpec
+from skep.domain.spec.storage import FileReference
 from skep.errors import CallError, Code
 from skep.manager.api.control.core.services import rollback_service, update_service
 from skep.manager.api.control.core.stacks import deploy_stack
@@ -25,18 +24,19 @@ from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.files import create_secret
 from tests.unit.manager.api.control.deployers import ANNA, World, deployment, spec, update_request
 from tests.unit.manager.build import node, task
-from tests.unit.manager.server.test_deployers import BACKUP, SERIES
+from tests.unit.manager.server.bank import BACKUP, SERIES
 from tests.unit.manager.states import make_mount, make_volume
-from tests.unit.manager.workloads.authorization.test_noninterference import (
+from tests.unit.manager.workloads.authorization.outsider import (
+    LENT,
     TASK_ID,
     Manager,
     act_as,
     every_call,
+    lend,
     with_manager,
 )
 
 BIND = pairs({"type": "none", "o": "bind", "device": "/srv/canary"})
-LENT = (FileReference(name="vault_key"),)
 TOP = ExecMessage(job=TaskJob(task=TASK_ID, action=TaskAction.PROCESSES))
 # Every other call that viewers cannot make must be denied. Add a call here only if it neither runs
 # in a service, nor reads from it, nor exposes it.
@@ -51,11 +51,6 @@ ALLOWED = {
 }
 # These depend on what backs the volume. Its deployers could also mount it in another service.
 VOLUME_CALLS = {"RemoveRetainedCopy", "RenewVolume", "measure"}
-
-
-def lend(name: str = "vault_key", data: bytes = b"canary", **fields: Any) -> CreateSecretRequest:
-    secret = SecretSpec(name=name, data=data)
-    return CreateSecretRequest(request_id="lend", spec=secret, stack="vault", **fields)
 
 
 def list_denied(**run: Any) -> tuple[set[str], set[str]]:

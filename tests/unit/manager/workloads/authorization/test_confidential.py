@@ -47,8 +47,8 @@ from skep.manager.workloads.authorization.core.targets import TARGETS
 from tests.support.canaries import plant_everywhere
 from tests.unit.manager.api.control.deployers import ANNA, spec
 from tests.unit.manager.build import task
-from tests.unit.manager.server.test_deployers import OPERATION
-from tests.unit.manager.workloads.authorization.test_noninterference import (
+from tests.unit.manager.server.bank import OPERATION
+from tests.unit.manager.workloads.authorization.outsider import (
     TASK_ID,
     Manager,
     act_as,

@@ -15,14 +15,15 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from tests.support.cdi import gpus, inventory_of, nvidia
 from tests.unit.manager.api.control.deployers import spec
-from tests.unit.manager.workloads.authorization.test_node_costs import (
+from tests.unit.manager.workloads.quotas import (
     PREVIEW,
+    QuotaApi,
     add_task,
     deploy,
     deploy_service,
     set_quota,
+    with_api,
 )
-from tests.unit.manager.workloads.resources.test_quotas import QuotaApi, with_api
 
 DISK = NodeDevice(kind="a.com/disk", id="x", is_admin_only=True)
 

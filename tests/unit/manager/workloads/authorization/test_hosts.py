@@ -22,8 +22,7 @@ from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.previews.boundary import Boundary
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.stacks.core.stack_rollback import fail_update
-from tests.unit.manager.api.control.deployers import ANNA, World, deployment, spec
-from tests.unit.manager.workloads.authorization.test_rollbacks import as_anna
+from tests.unit.manager.api.control.deployers import ANNA, World, as_anna, deployment, spec
 
 HOST, WILDCARD = "Host(`pr1.apps.org`)", "Host(`*.apps.org`)"
 IN_USE = r"the host pr1\.apps\.org, which is (now )?in use by service 'bank_web' of stack 'bank'"

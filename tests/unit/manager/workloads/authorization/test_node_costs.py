@@ -21,7 +21,7 @@ from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.objects import Revision, Service, Task, Volume
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import DesiredState
 from skep.domain.rows.users import Quota, User, UserRole
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.preview import PreviewSpec
@@ -47,20 +47,19 @@ from skep.manager.workloads.images.core.registry import store_image
 from skep.manager.workloads.resources.core.retained import check_retained_quota
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from tests.unit.manager.api.control.deployers import spec
-from tests.unit.manager.build import task
-from tests.unit.manager.workloads.resources.test_quotas import QuotaApi, expect_denied, with_api
+from tests.unit.manager.workloads.quotas import (
+    PREVIEW,
+    QuotaApi,
+    add_task,
+    deploy,
+    deploy_service,
+    expect_denied,
+    set_quota,
+    with_api,
+)
 
 MIB = 1 << 20
 FILE = bundles.Entry(path=b"", mode=stat.S_IFREG | 0o644, data=bytes(MIB))
-PREVIEW = {"preview": PreviewSpec(stack="shop", name="pr1"), "lifetime_ns": 3600 * SECOND_NS}
-
-
-async def set_quota(api: QuotaApi, **limits: int) -> None:
-    def write(tx: Transaction) -> None:
-        for user in tx.all(User):
-            tx.update(replace(user, quota=Quota(**limits)))
-
-    await api.store.update(write)
 
 
 def mounting(stack: str, local: LocalPath, mounts: int, replicas: int = 1) -> StackSpec:
@@ -88,42 +87,12 @@ def with_tmpfs(name: str, options: str) -> ServiceSpec:
     return spec(name, mounts=(tmpfs(options),))
 
 
-async def add_task(api: QuotaApi, name: str, **fields: Any) -> Task:
-    """Store a running task of a service's current revision."""
-    service = api.store.tables.named(Service, name)
-    assert service is not None
-    id_ = f"t{api.store.tables.count(Task)}"
-    row = task(
-        id_,
-        TaskState.RUNNING,
-        service_id=service.id,
-        revision=service.task_revision,
-        node_id="n1",
-        **fields,
-    )
-    await api.store.update(lambda tx: tx.create(row))
-    return row
-
-
 async def upload(api: QuotaApi, user: str, stack: str, *entries: bundles.Entry) -> LocalPath:
     local = bundles.describe("data", entries)
     part = SecretSpec(name=f"{stack}_part", data=local.bundle)
     await api.call(user, "CreateSecret", CreateSecretRequest, spec=part, stack=stack)
     # Only the size in the bundle counts, which nodes enforce.
     return replace(local, parts=(part.name,), expanded_bytes=1)
-
-
-async def deploy(api: QuotaApi, user: str, stack: StackSpec, **fields: Any) -> None:
-    await api.call(user, "DeployStack", DeployStackRequest, spec=stack, **fields)
-
-
-async def deploy_service(
-    api: QuotaApi, user: str, service: ServiceSpec, replicas: int = 1, **fields: Any
-) -> None:
-    services = (replace(service, replicas=replicas),)
-    await deploy(
-        api, user, StackSpec(name=service.name.partition("_")[0], services=services), **fields
-    )
 
 
 def test_project_files_count_per_mount_and_task_across_stacks(

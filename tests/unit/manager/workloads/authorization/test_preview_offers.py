@@ -23,7 +23,7 @@ from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.files import create_secret
 from skep.stackfile import StackText, read
 from tests.unit.manager.api.control.memorystore import MemoryStore
-from tests.unit.manager.workloads.stacks.test_previews import READING, Shop, request_for, stack_file
+from tests.unit.manager.workloads.stacks.previews import READING, Shop, request_for, stack_file
 
 OWNER = User(id="owner", role=UserRole.DEPLOYER, stacks=("shop*",))
 CI = User(id="ci", role=UserRole.DEPLOYER, stacks=("shop-pr-*",))

@@ -23,7 +23,7 @@ from skep.manager.api.dockerapi.messages import Request, Response
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.targets import TARGETS
 from tests.unit.manager.api.control.deployers import spec
-from tests.unit.manager.workloads.authorization.test_noninterference import (
+from tests.unit.manager.workloads.authorization.outsider import (
     BANK,
     TASK_ID,
     Manager,

@@ -24,11 +24,18 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator import actor
 from skep.manager.orchestration.services import canary
-from skep.manager.workloads.authorization.core import data, permissions, writes
+from skep.manager.workloads.authorization.core import data, writes
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.stacks.core.stack_rollback import fail_update
-from tests.trace.test_canary import releasing
-from tests.unit.manager.api.control.deployers import ANNA, World, deployment, spec, update_request
+from tests.trace.support.canaries import releasing
+from tests.unit.manager.api.control.deployers import (
+    ANNA,
+    World,
+    as_anna,
+    deployment,
+    spec,
+    update_request,
+)
 from tests.unit.manager.build import task
 from tests.unit.manager.states import make_mount, make_volume
 
@@ -51,15 +58,6 @@ CASES = {
     ),
 }
 cases = pytest.mark.parametrize("case", CASES)
-
-
-def as_anna(world: World, mutation: Callable[..., Any], request: Any) -> None:
-    def run(tx: Transaction) -> None:
-        act_for(tx, "deployer anna")
-        world.call(mutation, tx, request)
-        permissions.check_writes(tx, ANNA)
-
-    world.transact(run)
 
 
 def rollback(number: int) -> RollbackServiceRequest:

@@ -25,7 +25,7 @@ from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.files import create_secret
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.unit.manager.api.control.deployers import ANNA, World, deployment, spec, update_request
-from tests.unit.manager.workloads.stacks.test_previews import request_for
+from tests.unit.manager.workloads.stacks.previews import request_for
 
 
 def add_secret(world: World, name: str, data: bytes, *, is_template: bool = False) -> None:

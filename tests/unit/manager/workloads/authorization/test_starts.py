@@ -30,7 +30,7 @@ from tests.unit.manager.api.control.deployers import (
     update_request,
 )
 from tests.unit.manager.build import task
-from tests.unit.manager.workloads.authorization.test_admin_services import LENT, lend
+from tests.unit.manager.workloads.authorization.outsider import LENT, lend
 
 NAME = "shop_spy"
 STACK = StackServicesRequest(request_id="r", ref="shop", services=(NAME,))

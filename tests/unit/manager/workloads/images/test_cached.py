@@ -16,11 +16,11 @@ from skep.manager.orchestration.dispatcher.core.nodes import directive_for, node
 from skep.manager.workloads.images.core import cached
 from skep.manager.workloads.images.core.peers import may_read_pulled, pulled_sources
 from tests.unit.manager.api.control.memorystore import MemoryStore
-from tests.unit.manager.workloads.images.test_peers import (
-    DIGEST,
+from tests.unit.manager.workloads.images.rows import (
+    PULLED_DIGEST,
     REPOSITORY,
     cluster,
-    image_node,
+    numbered_node,
     web,
 )
 
@@ -65,13 +65,15 @@ def test_single_replica_has_a_copy_on_its_node_and_on_another() -> None:
     assert status(store) == CachedImageStatus(name=REPOSITORY), "copies in progress are no problem"
     report(store, first, second, "n99")
     assert status(store).nodes == tuple(sorted((first, second)))
-    assert pulled_sources(store.tables, DIGEST, second).preferred == ("10.0.0.5:7",)
-    assert pulled_sources(store.tables, DIGEST, first).fallbacks == (f"10.0.0.{second[1:]}:7",)
+    assert pulled_sources(store.tables, PULLED_DIGEST, second).preferred == ("10.0.0.5:7",)
+    assert pulled_sources(store.tables, PULLED_DIGEST, first).fallbacks == (
+        f"10.0.0.{second[1:]}:7",
+    )
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_service_without_tasks_has_copies_until_it_is_removed(*, is_stopped: bool) -> None:
-    store = MemoryStore(*map(image_node, range(3)))
+    store = MemoryStore(*map(numbered_node, range(3)))
     service = store.create(replace(web(), replicas=int(is_stopped)))
     store.transact(lambda tx: tx.update(replace(service, is_stopped=is_stopped)))
     assert len(sync(store)) == 2
@@ -105,7 +107,7 @@ def test_one_copy_is_a_problem_unless_the_cluster_has_one_node() -> None:
     change(pair, "n1", state=NodeState.DOWN)
     sync(pair)
     assert (status(pair).nodes, status(pair).problem) == (("n0",), "no other node is available")
-    report(pair, "n0", problem=f"cannot download {DIGEST}")
+    report(pair, "n0", problem=f"cannot download {PULLED_DIGEST}")
     assert status(pair).problem == "n0: cannot download sha256:..."
 
 
@@ -117,18 +119,18 @@ def test_failing_registry_does_not_involve_every_node() -> None:
 
 
 def test_private_image_stays_on_the_nodes_where_its_service_could_run() -> None:
-    public, private = (MemoryStore(*map(image_node, range(4)), *rows) for rows in ((), (LOGIN,)))
+    public, private = (MemoryStore(*map(numbered_node, range(4)), *rows) for rows in ((), (LOGIN,)))
     for store in (public, private):
         store.create(only_on("node.id == n2"))
     assert (sync(public)[0], len(sync(public))) == ("n2", 2)
     assert sync(private) == ["n2"]
-    assert may_read_pulled(private.tables, "n2", REPOSITORY, DIGEST, "ghcr.io")
-    assert not may_read_pulled(private.tables, "n2", REPOSITORY, DIGEST, "bank@ghcr.io")
-    assert not may_read_pulled(private.tables, "n1", REPOSITORY, DIGEST, "ghcr.io")
+    assert may_read_pulled(private.tables, "n2", REPOSITORY, PULLED_DIGEST, "ghcr.io")
+    assert not may_read_pulled(private.tables, "n2", REPOSITORY, PULLED_DIGEST, "bank@ghcr.io")
+    assert not may_read_pulled(private.tables, "n1", REPOSITORY, PULLED_DIGEST, "ghcr.io")
 
 
 def test_credentials_are_sent_only_while_a_copy_is_incomplete() -> None:
-    store = MemoryStore(*map(image_node, range(2)), LOGIN)
+    store = MemoryStore(*map(numbered_node, range(2)), LOGIN)
     store.create(web())
     sync(store)
     report(store, "n0")
@@ -143,7 +145,7 @@ def test_credentials_are_sent_only_while_a_copy_is_incomplete() -> None:
 def test_copies_are_extended_for_a_new_architecture() -> None:
     store = cluster(0, nodes=2)
     report(store, *sync(store))
-    arm = image_node(7)
+    arm = numbered_node(7)
     arm = replace(arm, description=replace(arm.description, arch="aarch64"))
     store.transact(lambda tx: tx.create(arm))
     sync(store)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from skep.domain.base import NodeId, pairs, replace
-from skep.domain.rows.images import PORT_ATTRIBUTE, Blob, Image, ImageCopy, image_id
+from skep.domain.base import NodeId, replace
+from skep.domain.rows.images import Blob, Image, ImageCopy
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.spec.service import DOCKER, Placement, RunSpec, ServiceSpec, TaskSpec
 from skep.manager.workloads.images.core.copies import (
@@ -17,27 +15,7 @@ from skep.manager.workloads.images.core.copies import (
     unused_images,
 )
 from tests.unit.manager.build import node, service
-
-DIGEST = f"sha256:{'a' * 64}"
-
-
-def image_node(name: str, **changes: Any) -> Node:
-    row = node(name, **changes)
-    return replace(
-        row, description=replace(row.description, attributes=pairs({PORT_ATTRIBUTE: "7418"}))
-    )
-
-
-def image(name: str = "shop/web", *on: str, digest: str = DIGEST, **changes: Any) -> Image:
-    copies = tuple(ImageCopy(node_id=NodeId(node_id), is_complete=True) for node_id in on)
-    row = Image(
-        id=image_id(name, digest),
-        name=name,
-        digest=digest,
-        blobs=(Blob(digest=digest, size_bytes=1000),),
-        copies=copies,
-    )
-    return replace(row, **changes)
+from tests.unit.manager.workloads.images.rows import DIGEST, image, image_node
 
 
 def planned(row: Image, *nodes: Node, now_ns: int = 0) -> list[str]:

@@ -3,148 +3,35 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
 from typing import Any, cast
 
 import pytest
 
-from skep.api import codec
-from skep.domain.base import NodeId, RegistryId, replace
-from skep.domain.messages.control import (
-    CreateServiceRequest,
-    DeployStackRequest,
-    DeployStackResponse,
-    ResolveImage,
-    RollbackServiceRequest,
-    UpdateServiceRequest,
-)
-from skep.domain.messages.session import ImageRequest, ImageResponse, RegistryCredentials
+from skep.domain.base import RegistryId, replace
+from skep.domain.messages.control import RollbackServiceRequest
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import IdempotencyRecord, Object, Registry, Service
+from skep.domain.rows.objects import IdempotencyRecord, Registry, Service
 from skep.domain.spec.container import ContainerSpec, PullPolicy
-from skep.domain.spec.service import DOCKER, PROCESS, RunSpec, ServiceSpec, StackSpec, TaskSpec
-from skep.errors import CallError, Retryable
+from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.errors import CallError
 from skep.manager.api.control.images import RESOLVE_DEADLINE_S
-from skep.manager.api.control.service import Control
-from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.database.raft.core.model import ProposalUnknown
-from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.database.store.store import Store
 from skep.manager.workloads.images.core.digests import image_of
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
-from tests.unit.manager.build import node
-from tests.unit.manager.fake_raft import FakeRaft
-
-ALWAYS, CHANGED, NEVER = ResolveImage.ALWAYS, ResolveImage.CHANGED, ResolveImage.NEVER
-NOT_FOUND_ERROR = 'image "web:1": registry docker.io has no such image'
-
-
-def web(image: str = "web:1", name: str = "web", engine: str = DOCKER, **run: Any) -> ServiceSpec:
-    return ServiceSpec(name=name, task=TaskSpec(run=RunSpec(image=image, **run), engine=engine))
-
-
-@dataclass
-class Nodes:
-    """A fake dispatcher with connected nodes and registry contents. It records all queries."""
-
-    env: Env
-    connected: set[str] = field(default_factory=lambda: {"n1", "n2"})
-    digests: dict[str, str] = field(default_factory=lambda: {"web:1": "sha256:a"})
-    unresponsive: set[str] = field(default_factory=set)
-    queries: list[tuple[str, str, RegistryCredentials | None]] = field(default_factory=list)
-    latency_s: float = 0.0
-    architectures: tuple[str, ...] = ()
-
-    async def query_image(self, node_id: NodeId, request: ImageRequest) -> ImageResponse:
-        self.queries.append((node_id, request.image, request.credentials))
-        if node_id not in self.connected:
-            raise Retryable("not connected")
-        if node_id in self.unresponsive:
-            await asyncio.Event().wait()
-        await self.env.clock.sleep(self.latency_s)
-        digest = self.digests.get(request.image, "")
-        error = "" if digest else NOT_FOUND_ERROR
-        return ImageResponse(
-            request_id=request.request_id,
-            digest=digest,
-            error=error,
-            platforms=tuple((name, "") for name in self.architectures),
-        )
-
-
-class Setup:
-    """A leader's API, with two nodes that have a Docker engine and one that does not."""
-
-    def __init__(self, env: Env) -> None:
-        self.env = env
-        self.nodes = Nodes(env)
-        self.store = Store(env)
-        self.raft = FakeRaft(self.store)
-        leader = LeaderClient(env, is_leader=True, dispatcher=cast(Any, self.nodes))
-        self.handlers = Control(env, self.store, leader).handlers()
-        self._ids = 0
-
-    async def start(self) -> None:
-        with_docker = replace(node().description, engines=(PROCESS, DOCKER))
-        for row in (
-            node("n1", description=with_docker),
-            node("n2", description=with_docker),
-            node("n3"),
-        ):
-            await self.put(row)
-
-    async def put(self, row: Object) -> None:
-        def write(tx: Transaction) -> None:
-            (tx.update if tx.get(type(row), row.id) else tx.create)(row)
-
-        await self.store.update(write)
-
-    async def call(self, name: str, request_type: Any, response_type: Any, **fields: Any) -> Any:
-        self._ids += 1
-        request = request_type(**{"request_id": f"r{self._ids}", **fields})
-        return codec.decode(
-            response_type, await self.handlers[f"skep.v1.Control/{name}"](codec.encode(request))
-        )
-
-    async def create(self, spec: ServiceSpec, **fields: Any) -> Service:
-        service: Service = await self.call(
-            "CreateService", CreateServiceRequest, Service, spec=spec, **fields
-        )
-        return service
-
-    async def update(self, spec: ServiceSpec, **fields: Any) -> Service:
-        service: Service = await self.call(
-            "UpdateService", UpdateServiceRequest, Service, ref=spec.name, spec=spec, **fields
-        )
-        return service
-
-    async def deploy(self, *specs: ServiceSpec, **fields: Any) -> DeployStackResponse:
-        stack = StackSpec(name="shop", services=specs)
-        response: DeployStackResponse = await self.call(
-            "DeployStack", DeployStackRequest, DeployStackResponse, spec=stack, **fields
-        )
-        return response
-
-    def images(self) -> list[str]:
-        """Return the images that were queried since the last call."""
-        queried = [image for _, image, _ in self.nodes.queries]
-        self.nodes.queries.clear()
-        return queried
-
-
-def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
-    async def run(env: Env) -> None:
-        setup = Setup(env)
-        await setup.start()
-        await body(setup)
-
-    in_simulation(run)
-
-
-def digest(service: Service) -> str:
-    return service.spec.task.run.image_digest
+from tests.unit.manager.workloads.images.resolving import (
+    ALWAYS,
+    CHANGED,
+    DAILY,
+    DAY_S,
+    NEVER,
+    NOT_FOUND_ERROR,
+    Setup,
+    digest,
+    web,
+    with_setup,
+)
 
 
 @pytest.mark.parametrize(
@@ -252,10 +139,6 @@ def test_redeploy_follows_moved_tag_by_default() -> None:
         assert (digest(service), service.task_revision) == ("sha256:b", 2)
 
     with_setup(body)
-
-
-DAY_S = 86_400
-DAILY = ContainerSpec(pull_refresh_ns=DAY_S * 10**9)
 
 
 def test_daily_pull_policy_follows_tag_once_a_day() -> None:

@@ -2,43 +2,15 @@
 
 from __future__ import annotations
 
-from skep.domain.base import NodeId, RegistryId, pairs, replace
+from skep.domain.base import NodeId, RegistryId
 from skep.domain.messages.images import PulledSources
-from skep.domain.rows.images import PORT_ATTRIBUTE
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Registry
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.manager.workloads.images.core.peers import may_read_pulled, pulled_sources
 from tests.unit.manager.api.control.memorystore import MemoryStore
-from tests.unit.manager.build import node, service_spec, task
-
-DIGEST = f"sha256:{'a' * 64}"
-REPOSITORY = "ghcr.io/acme/web"
-
-
-def image_node(number: int) -> Node:
-    row = node(f"n{number}")
-    description = replace(
-        row.description, address=f"10.0.0.{number}", attributes=pairs({PORT_ATTRIBUTE: "7"})
-    )
-    return replace(row, description=description)
-
-
-def web(name: str = "web") -> ServiceSpec:
-    spec = service_spec(name)
-    run = replace(spec.task.run, image=f"{REPOSITORY}:1", image_digest=DIGEST)
-    return replace(spec, task=replace(spec.task, run=run, engine=DOCKER))
-
-
-def cluster(*on: int, nodes: int = 12) -> MemoryStore:
-    """Return a cluster in which the given nodes run the image."""
-    store = MemoryStore(*(image_node(number) for number in range(nodes)))
-    service = store.create(web())
-    for number in on:
-        row = task(f"t{number}", service_id=service.id, node_id=NodeId(f"n{number}"), slot=number)
-        store.transact(lambda tx, row=row: tx.create(row))
-    return store
+from tests.unit.manager.build import node, task
+from tests.unit.manager.workloads.images.rows import PULLED_DIGEST, REPOSITORY, cluster, web
 
 
 def address(row: Node) -> str:
@@ -47,7 +19,7 @@ def address(row: Node) -> str:
 
 def sources(store: MemoryStore) -> dict[str, PulledSources]:
     nodes = store.tables.all(Node)
-    return {address(row): pulled_sources(store.tables, DIGEST, row.id) for row in nodes}
+    return {address(row): pulled_sources(store.tables, PULLED_DIGEST, row.id) for row in nodes}
 
 
 def test_one_node_pulls_from_registry_and_others_form_a_tree() -> None:
@@ -89,9 +61,9 @@ def test_peer_sources_have_no_cycles() -> None:
 
 def test_single_node_has_no_peer_sources() -> None:
     alone = cluster(0, nodes=1)
-    assert pulled_sources(alone.tables, DIGEST, "n0") == PulledSources()
-    assert pulled_sources(cluster(0).tables, DIGEST, "n0").has_fallbacks
-    assert pulled_sources(cluster(0).tables, DIGEST, "n1") == PulledSources()
+    assert pulled_sources(alone.tables, PULLED_DIGEST, "n0") == PulledSources()
+    assert pulled_sources(cluster(0).tables, PULLED_DIGEST, "n0").has_fallbacks
+    assert pulled_sources(cluster(0).tables, PULLED_DIGEST, "n1") == PulledSources()
 
 
 def test_node_can_read_only_with_credentials_of_its_tasks_stack() -> None:
@@ -104,7 +76,7 @@ def test_node_can_read_only_with_credentials_of_its_tasks_stack() -> None:
     row = task(service_id=service.id, node_id=NodeId("n1"), state=TaskState.PREPARING)
     store.transact(lambda tx: tx.create(row))
 
-    def can_read(login: str, node_id: str = "n1", digest: str = DIGEST) -> bool:
+    def can_read(login: str, node_id: str = "n1", digest: str = PULLED_DIGEST) -> bool:
         return may_read_pulled(store.tables, node_id, REPOSITORY, digest, login)
 
     assert can_read("shop@ghcr.io")

@@ -30,16 +30,16 @@ from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.volumes.writer_images import record_image
 from skep.manager.workloads.images.core import promotion
-from tests.unit.manager.workloads.images.test_digests import (
+from tests.unit.manager.workloads.images.resolving import (
     ALWAYS,
     CHANGED,
     DAILY,
     Setup,
     digest,
+    set_architectures,
     web,
     with_setup,
 )
-from tests.unit.manager.workloads.images.test_platforms import set_architectures
 
 DATA = Mount(kind=MountKind.VOLUME, source="data", target="/data")
 NFS = replace(DATA, driver_options=(("device", ":/data"), ("o", "addr=nas"), ("type", "nfs")))

@@ -12,19 +12,13 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
-from skep.domain.spec.service import DOCKER, Platform, ServiceMode, ServiceSpec
+from skep.domain.spec.service import Platform, ServiceMode, ServiceSpec
 from skep.manager.orchestration.scheduler.core.filters import incompatibility
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
-from tests.unit.manager.build import node, task
-from tests.unit.manager.workloads.images.test_digests import Setup, web, with_setup
+from tests.unit.manager.build import task
+from tests.unit.manager.workloads.images.resolving import Setup, set_architectures, web, with_setup
 
 DIGEST = f"sha256:{'1' * 64}"
-
-
-async def set_architectures(setup: Setup, **by_node: str) -> None:
-    for name, arch in by_node.items():
-        description = replace(node().description, engines=(DOCKER,), os="linux", arch=arch)
-        await setup.put(node(name, description=description))
 
 
 def eligible(setup: Setup, spec: ServiceSpec) -> list[str]:

@@ -25,7 +25,7 @@ from skep.manager.workloads.images.core.copies import UNUSED_GRACE_NS
 from skep.manager.workloads.nodes.core.nodes import check_data_loss
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, task
-from tests.unit.manager.workloads.images.test_copies import DIGEST, image, image_node
+from tests.unit.manager.workloads.images.rows import DIGEST, image, image_node
 
 DORA = User(id="dora", role=UserRole.DEPLOYER, stacks=("shop*",))
 

@@ -13,7 +13,7 @@ from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.losses import resolve_loss, restore_database
 from skep.manager.workloads.resources.core.volumes import describe_usage
-from tests.unit.manager.orchestration.scheduler.test_volumes import (
+from tests.unit.manager.orchestration.scheduler.volumes import (
     NODES,
     SchedulerPass,
     placed_at,

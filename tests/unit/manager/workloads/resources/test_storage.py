@@ -68,8 +68,8 @@ from skep.manager.workloads.resources.core.volumes import (
 )
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
+from tests.unit.manager.api.control.handlers import Setup, with_setup
 from tests.unit.manager.api.control.memorystore import MemoryStore
-from tests.unit.manager.api.control.test_control import Setup, with_setup
 from tests.unit.manager.build import node, service_spec
 from tests.unit.manager.streams import FakeStream
 

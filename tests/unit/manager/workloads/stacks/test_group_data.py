@@ -23,7 +23,7 @@ from skep.manager.orchestration.scheduler.core.requirements import RequirementsR
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
 from tests.unit.manager.build import task
-from tests.unit.manager.workloads.stacks.test_adoption import NODES, Cluster, on, service, stack
+from tests.unit.manager.workloads.stacks.existing_volumes import NODES, Cluster, on, service, stack
 
 JOINS = "network_mode: 'service:vpn'"
 SPREAD = "replicas: 3, placement: {max_replicas_per_node: 1}"

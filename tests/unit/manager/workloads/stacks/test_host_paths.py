@@ -11,13 +11,7 @@ import pytest
 from skep.domain.base import ClusterId, NodeId, TaskId, replace
 from skep.domain.identity import Caller, Identity, Role
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.messages.paths import (
-    PROBE_ATTRIBUTE,
-    HostPathState,
-    PathRequest,
-    PathResponse,
-    PathStatus,
-)
+from skep.domain.messages.paths import HostPathState, PathRequest, PathResponse, PathStatus
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.devices import DeviceInventory
@@ -46,17 +40,11 @@ from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.api.control.memorystore import MemoryStore
-from tests.unit.manager.build import node, task
+from tests.unit.manager.build import docker_node, task
 from tests.unit.manager.fake_raft import FakeRaft
 
 CONTENT, EMPTY, VANISHED = HostPathState.CONTENT, HostPathState.EMPTY, HostPathState.VANISHED
 VOLUME = Mount(kind=MountKind.VOLUME, source="shop_files", target="/files")
-
-
-def docker_node(name: str, *, can_probe: bool = True, **changes: Any) -> Node:
-    attributes = ((PROBE_ATTRIBUTE, "supported"),) if can_probe else ()
-    description = replace(node(name).description, engines=(DOCKER,), attributes=attributes)
-    return node(name, description=description, **changes)
 
 
 def bind(source: str, *, is_read_only: bool = False) -> Mount:

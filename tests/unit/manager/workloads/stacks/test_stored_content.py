@@ -16,7 +16,7 @@ from skep.domain.spec.storage import MountKind
 from skep.errors import CallError
 from skep.manager.workloads.stacks.core import stored_content
 from tests.unit.manager.api.control.deployers import ANNA, World
-from tests.unit.manager.api.control.test_project_mounts import deploy, mounts, parse, unpack
+from tests.unit.manager.api.control.project_mounts import deploy, mounts, parse, unpack
 
 GENUINE = bundles.Entry(path=b"", mode=stat.S_IFREG | 0o644, data=b"genuine")
 BUNDLE = bundles.pack([GENUINE])

@@ -28,7 +28,7 @@ from skep.worker.engine.docker.core.devices import (
 )
 from skep.worker.engine.docker.core.hooks import step_body
 from tests.support.cdi import Document, amd, edits, gpus, intel, inventory_of, nvidia, specification
-from tests.unit.worker.engine.docker.core.test_create import IMAGE, body_of, creation
+from tests.unit.worker.engine.docker.containers import IMAGE, body_of, creation
 
 GPU_A = DeviceGrant(name="nvidia.com/gpu=GPU-a", is_reserved=True)
 PAIR = {"a": edits("/dev", "a"), "b": edits("/dev", "b"), "both": edits("/dev", "a", "b")}

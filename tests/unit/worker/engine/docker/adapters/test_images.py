@@ -32,7 +32,7 @@ from tests.support.dockerd import BUSYBOX, ApiError, Dockerd
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.worker.engine.process.adapters.harness import eventually, new_env
-from tests.unit.worker.images.test_scopes import CANARY, FORGED, push
+from tests.unit.worker.images.stores import CANARY, FORGED, push
 
 DEADLINE_S = 60.0
 MISSING, ALWAYS, NEVER = PullPolicy.MISSING, PullPolicy.ALWAYS, PullPolicy.NEVER

@@ -3,66 +3,25 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, NetworkId, ServiceId, TaskId, replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.devices import UNCOUNTED_GPUS
 from skep.domain.messages.attach import AttachResponse
-from skep.domain.messages.session import Assignment
-from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.devices import DeviceGrant
-from skep.domain.rows.objects import Attachment, Task
 from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
-from skep.domain.spec.service import (
-    HealthCheck,
-    LogPolicy,
-    Resources,
-    RunSpec,
-    ServiceSpec,
-    TaskSpec,
-)
+from skep.domain.spec.service import HealthCheck, LogPolicy, Resources, RunSpec
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.errors import Rejected
 from skep.worker.engine.docker.core.capabilities import detect_capabilities
-from skep.worker.engine.docker.core.create import (
-    ContainerInputs,
-    Owner,
-    build_record,
-    create_body,
-)
-from skep.worker.engine.docker.core.image import ImageInfo
+from skep.worker.engine.docker.core.create import ContainerInputs, build_record, create_body
 from skep.worker.engine.docker.core.mounts import FileMount, parse_owner
 from skep.worker.engine.docker.core.records import decode_record
 from skep.worker.engine.docker.core.unsupported import reject_unsupported
+from tests.unit.worker.engine.docker.containers import IMAGE, NAME, TASK, body_of, creation
 
-IMAGE = ImageInfo(id="sha256:1", reference="nginx:1", command=("nginx",))
-NOT_JOINED = AttachResponse()
 JOINED = AttachResponse(namespace="/run/skep/n1/netns/t1", address="0.0.0.0")
-TASK = Task(
-    id=TaskId("t1aaaaaaaaaaaaaaaaaaaaaaa"),
-    service_id=ServiceId("s1"),
-    service_name="web",
-    revision=1,
-    slot=3,
-    attachments=(Attachment(network_id=NetworkId("net"), address="10.0.1.7"),),
-)
-NAME = f"web.3.{TASK.id}"
-
-
-def creation(run: RunSpec, joined: AttachResponse = NOT_JOINED, **task: Any) -> ContainerInputs:
-    run = replace(run, image="nginx:1")
-    spec = ServiceSpec(name="web", task=TaskSpec(run=run, engine="docker", **task))
-    assignment = Assignment(task=TASK, spec=spec, stack="shop", principal=CLUSTER_PRINCIPAL)
-    return ContainerInputs(assignment, run, IMAGE, joined, Owner("n1", "c1"))
-
-
-def body_of(request: ContainerInputs) -> dict[str, Any]:
-    """Return the request body without the record label."""
-    body = create_body(request, build_record(request))
-    del body["Labels"]["io.skep.record"]
-    return body
 
 
 PLAIN = {

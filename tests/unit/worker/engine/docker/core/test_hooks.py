@@ -12,7 +12,7 @@ from skep.worker.engine.docker.core.create import build_record
 from skep.worker.engine.docker.core.hooks import step_body
 from skep.worker.engine.docker.core.image import ImageInfo
 from skep.worker.engine.docker.core.records import is_helper, record_from_listing, step_name
-from tests.unit.worker.engine.docker.core.test_create import IMAGE, NAME, creation
+from tests.unit.worker.engine.docker.containers import IMAGE, NAME, creation
 
 TOOLS = ImageInfo(id="sha256:2", reference="tools:1", command=("sh",))
 RUN = RunSpec(

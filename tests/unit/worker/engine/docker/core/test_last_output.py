@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import TaskId, replace
+from skep.domain.base import replace
 from skep.domain.tasktext import reveal
 from skep.worker.engine.docker.core.errors import explain_output
-from skep.worker.engine.docker.core.records import ContainerRecord
+from tests.unit.worker.engine.docker.containers import RECORD
 
-RECORD = ContainerRecord(format=1, task_id=TaskId("t1"), name="web.1.t1", pids=20)
 ARCHITECTURE = (
     "the executable is built for another architecture, or is a script without a shebang line such "
     "as #!/bin/sh"

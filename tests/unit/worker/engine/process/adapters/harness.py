@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
-from skep.domain.base import SECOND_NS, Pairs, ServiceId, TaskId
+from skep.domain.base import SECOND_NS, Pairs, ServiceId, TaskId, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import LogPolicy, Resources, RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.storage import Mount, MountKind
 from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
 from skep.worker.engine.adapters import procfs
 from skep.worker.engine.process.adapters import files, proc
@@ -174,3 +175,9 @@ async def eventually(condition: Callable[[], bool], within_s: float = DEADLINE_S
     while not condition():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.005)
+
+
+def with_volume(task: Assignment, target: Path, **changes: object) -> Assignment:
+    mount = Mount(kind=MountKind.VOLUME, source="data", target=str(target), driver="shared")
+    run = replace(task.spec.task.run, mounts=(replace(mount, **changes),))
+    return replace(task, spec=replace(task.spec, task=replace(task.spec.task, run=run)))

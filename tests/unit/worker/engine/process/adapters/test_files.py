@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from skep.worker.engine.process.adapters import files
-from tests.unit.worker.engine.process.core.test_records import RECORD
+from tests.unit.worker.engine.process.records import RECORD
 
 # The agent reads records like this for running tasks at startup.
 READERS = """

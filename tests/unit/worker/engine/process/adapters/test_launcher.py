@@ -7,7 +7,6 @@ import contextlib
 import errno
 import os
 import resource
-import select
 import signal
 import socket
 import struct
@@ -20,81 +19,35 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecSpec, VolumeAction
-from skep.domain.rows.objects import TASK_UIDS
-from skep.domain.spec.service import HealthCheck, Resources
+from skep.domain.spec.service import HealthCheck
 from skep.runtime.rejections import LINES_LIMIT
 from skep.worker.adapters.namespace_socket import create_socket_in
 from skep.worker.adapters.volumes import VolumeOperations
 from skep.worker.engine.process.adapters.host import find_tools
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.adapters.programs import Program, start
-from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.support import netns
-from tests.unit.deploy.test_units import read
-from tests.unit.worker.adapters.test_volumes import job, read_until_exit
-from tests.unit.worker.backups.test_archives import import_archive
-from tests.unit.worker.engine.process.adapters.harness import (
-    NODE,
-    Harness,
-    assignment,
-    new_env,
-    run_with_harness,
+from tests.support.deploy_files import read_unit
+from tests.unit.worker.engine.process.adapters.harness import Harness, new_env, run_with_harness
+from tests.unit.worker.engine.process.adapters.launching import (
+    SLEEP,
+    T1,
+    Launcher,
+    ended,
+    life_of_a_task,
 )
-from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
+from tests.unit.worker.volume_jobs import import_archive, read_until_exit, volume_job
 
 pytestmark = pytest.mark.process
-
-T1 = TaskId("t1")
-SLEEP = ("sleep", "1000")
-
-
-class Launcher:
-    """A launcher process and its socket, which outlives it as with systemd socket activation."""
-
-    def __init__(self, directory: Path, prefix: tuple[str, ...] = ()) -> None:
-        self._prefix = prefix
-        self.path = str(directory / "launcher.sock")
-        self._listening = socket.socket(socket.AF_UNIX)
-        self._listening.bind(self.path)
-        self._listening.listen()
-        self.start()
-
-    def start(self, *flags: str) -> None:
-        command = (*self._prefix, sys.executable, "-P", "-m", "skep.worker.launcher", *flags)
-        self._running = subprocess.Popen(command, stdin=self._listening.fileno())
-
-    def stop(self) -> None:
-        self._running.terminate()
-        self._running.wait()
-
-    def await_request(self) -> None:
-        assert select.select([self._listening], [], [], 60)[0]
-
-    def wait(self) -> int:
-        return self._running.wait(60)
-
-    def close(self) -> None:
-        self.stop()
-        self._listening.close()
 
 
 @pytest.fixture
 def launcher(tmp_path: Path) -> Iterator[Launcher]:
     with contextlib.closing(Launcher(tmp_path)) as instance:
         yield instance
-
-
-async def ended(execution: Execution) -> tuple[bytes, int | None]:
-    """Return the command's output and exit code."""
-    output = b""
-    while (part := await execution.receive()).exit_code is None:
-        output += part.data
-    await execution.close()
-    return output, part.exit_code
 
 
 def test_task_does_not_inherit_agent_restrictions(tmp_path: Path, launcher: Launcher) -> None:
@@ -146,39 +99,16 @@ def test_task_survives_launcher_and_agent_restarts(tmp_path: Path, launcher: Lau
     run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
 
 
-def life_of_a_task(directory: Path, volume: Path, launcher: str) -> None:
-    """Run a stack's task through every operation that an agent performs."""
-
-    async def body(harness: Harness) -> None:
-        limits = Resources(memory_bytes=1 << 26)
-        task = assignment("t1", *SLEEP, uid=TASK_UIDS[5], working_dir=str(volume), limits=limits)
-        await harness.engine.prepare(with_volume(task, volume), NODE)
-        started = await harness.engine.start(T1)
-        test = HealthCheck(test=("CMD-SHELL", "id -u >file"))
-        assert await harness.engine.probe(T1, test) is None
-        spec = ExecSpec(argv=("cat", "file"))
-        assert await ended(await harness.engine.exec(T1, spec)) == (f"{TASK_UIDS[5]}\n".encode(), 0)
-        await harness.restart()
-        assert await harness.engine.start(T1) == started
-        await harness.engine.stop(T1)
-        assert (await harness.engine.wait(T1)).exit_code == 143
-        await harness.engine.remove(T1)
-
-    (directory / "volumes").mkdir()
-    storage = Storage(DriverPlaces(str(directory), str(directory)))
-    run_with_harness(directory / "tasks", body, TaskDefaults("nobody", storage, launcher))
-
-
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has capabilities")
 def test_agent_works_with_capabilities_of_systemd_unit(
     tmp_path: Path, world_writable_dir: Path, launcher: Launcher
 ) -> None:
-    names = read("skep-agent")["Service"]["CapabilityBoundingSet"].lower().split()
+    names = read_unit("skep-agent")["Service"]["CapabilityBoundingSet"].lower().split()
     bounds = ",".join(("-all", *(f"+{name.removeprefix('cap_')}" for name in names)))
     script = (
         "from pathlib import Path\n"
         "from sys import argv\n"
-        f"from {__name__} import life_of_a_task\n"
+        f"from {life_of_a_task.__module__} import life_of_a_task\n"
         "life_of_a_task(Path(argv[1]), Path(argv[2]), argv[3])\n"
     )
     restricted = ("setpriv", "--no-new-privs", f"--bounding-set={bounds}", sys.executable)
@@ -196,7 +126,7 @@ def test_restore_preserves_setuid_bit(tmp_path: Path, launcher: Launcher) -> Non
         volumes = VolumeOperations(new_env(), storage, None, launcher.path)
         program.touch()
         program.chmod(0o4755)
-        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.EXPORT)))
+        archive, _ = await read_until_exit(await volumes.start(volume_job(VolumeAction.EXPORT)))
         program.unlink()
         await import_archive(tmp_path, archive, launcher.path)
         assert program.stat().st_mode & 0o7777 == 0o4755

@@ -21,8 +21,8 @@ from tests.unit.worker.engine.process.adapters.harness import (
     Harness,
     assignment,
     run_with_harness,
+    with_volume,
 )
-from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
 
 pytestmark = pytest.mark.process
 

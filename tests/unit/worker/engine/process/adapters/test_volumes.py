@@ -11,11 +11,9 @@ from typing import NoReturn
 
 import pytest
 
-from skep.domain.base import TaskId, replace
-from skep.domain.messages.session import Assignment
+from skep.domain.base import TaskId
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck
-from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
 from skep.worker.engine.process.adapters import host, impersonate, users
 from skep.worker.engine.process.adapters.engine import THREADS, ProcessEngine
@@ -32,18 +30,13 @@ from tests.unit.worker.engine.process.adapters.harness import (
     eventually,
     new_env,
     run_with_harness,
+    with_volume,
 )
 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root"),
 ]
-
-
-def with_volume(task: Assignment, target: Path, **changes: object) -> Assignment:
-    mount = Mount(kind=MountKind.VOLUME, source="data", target=str(target), driver="shared")
-    run = replace(task.spec.task.run, mounts=(replace(mount, **changes),))
-    return replace(task, spec=replace(task.spec, task=replace(task.spec.task, run=run)))
 
 
 def test_volume_is_visible_only_to_its_task(tmp_path: Path, world_writable_dir: Path) -> None:

@@ -4,10 +4,9 @@ import shlex
 
 import pytest
 
-from skep.domain.base import TaskId, decoder, encode, replace
-from skep.domain.options.templates import TemplateValues
+from skep.domain.base import decoder, encode, replace
 from skep.domain.rows.problems import ProblemCode
-from skep.domain.spec.service import LogPolicy, Resources
+from skep.domain.spec.service import Resources
 from skep.worker.engine.core.exits import describe_exit
 from skep.worker.engine.core.procstat import Stat, parse_stat
 from skep.worker.engine.process.core.environment import ENTER
@@ -29,24 +28,13 @@ from skep.worker.engine.process.core.records import (
     parse_exit,
     parse_main,
 )
+from tests.unit.worker.engine.process.records import RECORD
 
 TAIL = "S 7 8 9 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4711 2654208 137"
 TOOLS = Tools(
     setsid="/usr/bin/setsid", setpriv="/usr/bin/setpriv", env="/bin/env", sync="/bin/sync"
 )
 OOM = "killed for using more memory than its limit of 9 bytes (OOM)"
-RECORD = TaskRecord(
-    format=1,
-    task_id=TaskId("t1"),
-    argv=("serve", "it's", "a\nb"),
-    env=(("A", "1"), ("IFS", "x"), ("_skep_code", "2"), ("a.b", "3")),
-    working_dir="/srv",
-    stop_signal=15,
-    stop_grace_ns=0,
-    log=LogPolicy(),
-    limits=Resources(),
-    values=TemplateValues(),
-)
 
 
 @pytest.mark.parametrize("name", ["sh", "a b", ") R 1 2", "(x)", ""])
