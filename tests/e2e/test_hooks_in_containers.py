@@ -18,6 +18,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Retryable
 from skep.worker.engine.protocol import HookRun, LogQuery, LogReader
 from tests.e2e.dockerbench import ADDRESS, NODE, Bench, assignment, eventually, on_bench
+from tests.e2e.dockerbench import docker as docker
 from tests.support.dockerd import Dockerd
 
 pytestmark = pytest.mark.process

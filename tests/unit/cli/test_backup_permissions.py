@@ -11,6 +11,7 @@ from skep.manager.operations.backups.core.coverage import find_tasks
 from skep.manager.operations.backups.core.series import match_copies
 from skep.manager.operations.backups.core.sources import plan_job
 from tests.support.inprocess.restores import Nodes
+from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
 from tests.support.principals import DEPLOYER_PRINCIPAL
 

@@ -35,6 +35,7 @@ from tests.support.inprocess.restores import (
     kill_database_node,
     wait_for,
 )
+from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
 
 OTHER = "other"

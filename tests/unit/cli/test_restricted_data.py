@@ -28,6 +28,7 @@ from skep.manager.operations.restores.core.steps import JobResult
 from skep.restic.errors import Failure
 from tests.support.fake_backups import FakeBackend
 from tests.support.inprocess.restores import Nodes, get_volume
+from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
 
 FILES = """\

@@ -26,6 +26,7 @@ from tests.support.inprocess.restores import (
     queue_restore_without_a_node,
     wait_for,
 )
+from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, succeed
 from tests.support.ui import list_offers, plan_and_apply, read_page
 
