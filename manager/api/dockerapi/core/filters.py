@@ -300,7 +300,8 @@ def _dangling_network_predicate(view: View) -> Predicate:
 
 def _dangling_volume_predicate(view: View) -> Predicate:
     users = VolumeUsers(view)
-    return _bool_predicate(lambda row: is_unused(view, users, row))
+    # Docker would bind-mount a project path, so no cleanup of volumes may select it.
+    return _bool_predicate(lambda row: not row.project_path and is_unused(view, users, row))
 
 
 def _bool_predicate(condition: Callable[[Any], bool]) -> Predicate:

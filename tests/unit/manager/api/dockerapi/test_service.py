@@ -205,8 +205,12 @@ def test_volumes_can_be_created_before_their_services() -> None:
         assert (await bench.request("POST", "/services/create", spec))[0] == 201
         assert (await bench.request("DELETE", "/volumes/shop_db"))[0] == 409
 
+        uploads = Volume(id=VolumeId("uploads"), name="shop_uploads-1", project_path="uploads")
+        await bench.store.update(lambda tx: tx.create(uploads))
+
         # Portainer uses this list to mark volumes as unused.
-        for dangling, names in (("true", {"media", unnamed["Name"]}), ("false", {"shop_db"})):
+        unused, used = {"media", unnamed["Name"]}, {"shop_db", uploads.name}
+        for dangling, names in (("true", unused), ("false", used)):
             filters = json.dumps({"dangling": [dangling]})
             _, listed = await bench.request("GET", "/volumes", filters=filters)
             assert {entry["Name"] for entry in listed["Volumes"]} == names
