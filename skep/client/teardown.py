@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence, Set
 from dataclasses import dataclass
 
 from skep.domain.groups import find_groups
+from skep.domain.members import SLOT
 from skep.domain.messages.control import StackView
 from skep.domain.messages.files import VolumeView
 from skep.domain.options.templates import may_expand_to
+from skep.domain.project import display
 from skep.domain.releases import step_jobs
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.spec.service import ServiceSpec
+
+
+@dataclass(frozen=True)
+class KeptVolume:
+    """A volume that outlives the services that are removed."""
+
+    volume: Volume
+    reason: str
+    """A clause that follows the volume's name, such as "which is external"."""
+    is_removable: bool
+    """Whether it is unused afterward, and does not belong to another stack."""
 
 
 @dataclass(frozen=True)
@@ -19,29 +32,11 @@ class VolumeSelection:
     """The volumes of services that are removed."""
 
     deleted: tuple[Volume, ...]
-    """The volumes that the stack has created, and that no other service uses."""
-    notes: tuple[str, ...]
-    """Why each of the other volumes is kept."""
+    kept: tuple[KeptVolume, ...]
 
 
-@dataclass(frozen=True)
-class FileScope:
-    """The full names of the services in a project's files, whether or not they are deployed."""
-
-    selected: frozenset[str]
-    spared: frozenset[str]
-    """The others, such as those of inactive profiles."""
-    has_orphans: bool
-    """Whether the services that are not in the files are selected too."""
-    is_whole: bool
-    """Whether the command names no services."""
-
-    def covers(self, former_users: Collection[str]) -> bool:
-        """Return whether a volume that no service uses any longer is selected."""
-        if not former_users:
-            return self.is_whole and not self.spared
-        is_selected = self.has_orphans or not self.selected.isdisjoint(former_users)
-        return is_selected and self.spared.isdisjoint(former_users)
+Mounts = Collection[tuple[str, str]]
+"""Pairs of a service's full name and the name of a volume, which may be a template."""
 
 
 def list_names(view: StackView, services: Sequence[str] = ()) -> set[str]:
@@ -61,70 +56,77 @@ def with_dependents(view: StackView, names: Collection[str]) -> set[str]:
     return {*names, *(name for name, owners in members if any(o in names for o in owners))}
 
 
+def list_named_mounts(specs: Iterable[ServiceSpec]) -> Mounts:
+    """Return the sources that the specs mount."""
+    return {(spec.name, mount.source) for spec in specs for mount in spec.task.run.mounts}
+
+
+def list_anonymous_mounts(tasks: Iterable[Task]) -> Mounts:
+    """Return the anonymous volumes of the latest container of each slot."""
+    latest = {
+        (task.service_name, task.slot): task.status.volumes
+        for task in sorted(tasks, key=lambda task: task.created_at_ns)
+        if task.status.volumes or task.healthy_at_ns is not None
+    }
+    return {(service, name) for (service, _), volumes in latest.items() for _, name in volumes}
+
+
 def select_volumes(
     volumes: Iterable[VolumeView],
     stacks: Sequence[StackView],
-    services: Sequence[str] = (),
-    files: FileScope | None = None,
+    removed: Set[str],
+    mounts: Mounts | None = None,
 ) -> VolumeSelection:
-    """Select among the cluster's volumes those to delete with `stacks`, or with their `services`.
+    """Select among the cluster's volumes those to delete with the `removed` services of `stacks`.
 
-    A service that is down still uses the volumes of its spec. With `files`, a volume that has no
-    user left belongs to the services that used it last.
+    Only volumes that the stacks have created, and that no other service uses, are deleted. A
+    service that is down still uses the volumes of its spec. A project path, such as ./uploads, is
+    not a volume to the user, and only goes with a preview.
+
+    Args:
+        volumes: All volumes of the cluster.
+        stacks: The stacks of the services.
+        removed: The full names of the services.
+        mounts: The only volumes that may be deleted, or None if the stacks are removed for good.
     """
     owners = {view.stack.name for view in stacks}
-    removed = {name for view in stacks for name in list_names(view, services)}
-    specs = [spec for view in stacks for spec in view.stack.spec.services]
-    deleted, notes = [], []
-    for view in (view for view in volumes if not view.volume.is_bind):
+    previews = {view.stack.name for view in stacks if view.stack.expires_at_ns is not None}
+    deployed = list_named_mounts(spec for view in stacks for spec in view.stack.spec.services)
+    deleted, kept = [], []
+    for view in volumes:
         volume = view.volume
-        users = {*view.services, *(spec.name for spec in specs if _may_use(spec, volume))}
-        if files is not None and not users and volume.stack in owners:
-            former = _list_former_users(volume)
-            if not files.covers(former):
-                user = ", ".join(sorted(former)) or "a service that is not selected"
-                remedy = f"to delete it: skep volume rm {volume.name}"
-                notes.append(f"kept volume {volume.name}, which may have data of {user}; {remedy}")
-                continue
-        elif users.isdisjoint(removed) and (services or volume.stack not in owners):
+        users = {*view.services, *_find_users(volume, deployed)}
+        if volume.is_bind or (users.isdisjoint(removed) and volume.stack not in owners):
             continue
-        if reason := _find_reason_to_keep(volume, users - removed, owners):
-            notes.append(f"kept volume {volume.name}{reason}")
+        is_foreign = bool(volume.stack) and volume.stack not in owners
+        if users - removed:
+            reason = f"which is used by {', '.join(sorted(users - removed))}"
+        elif is_foreign:
+            reason = f"which belongs to stack {volume.stack}"
+        elif volume.project_path and (mounts is not None or volume.stack not in previews):
+            reason = f"which holds {display(volume.project_path)}"
+        elif volume.is_external or not volume.stack:
+            reason = "which is external, or was not created by the stack"
+        elif not volume.is_stack_owned:
+            reason = "which is not named after the stack"
+        elif mounts is not None and not _find_users(volume, mounts):
+            reason = "which no selected service mounts, or only as an external volume"
+            if volume.anonymous is not None:
+                reason = "which is anonymous, and is not attached to a task being removed"
         else:
             deleted.append(volume)
-    return VolumeSelection(tuple(deleted), tuple(notes))
+            continue
+        kept.append(KeptVolume(volume, reason, not is_foreign and set(view.services) <= removed))
+    return VolumeSelection(tuple(deleted), tuple(kept))
 
 
-def _list_former_users(volume: Volume) -> set[str]:
-    if volume.anonymous is not None:
-        return set(volume.anonymous.services)
-    return {place.service_name for place in (*volume.locations, *volume.former_locations)} - {""}
-
-
-def _may_use(spec: ServiceSpec, volume: Volume) -> bool:
-    if volume.anonymous is not None:
-        return spec.name in volume.anonymous.services
-    return any(
-        mount.source == volume.name
-        or ("{{" in mount.source and _has_slot(spec, volume, mount.source))
-        for mount in spec.task.run.mounts
-    )
-
-
-def _has_slot(spec: ServiceSpec, volume: Volume, template: str) -> bool:
-    """Return whether a template names a volume. Several services can have the same template."""
-    users = {location.service_name for location in volume.locations}
-    return (not users or spec.name in users) and may_expand_to(template, volume.name)
-
-
-def _find_reason_to_keep(volume: Volume, others: Collection[str], owners: Collection[str]) -> str:
-    if others:
-        return f", which is also used by {', '.join(sorted(others))}"
-    if volume.stack and volume.stack not in owners:
-        return f", which belongs to stack {volume.stack}"
-    if volume.stack and volume.is_stack_owned:
-        return ""
-    reason = "its name does not have the stack prefix"
-    if volume.is_external or not volume.stack:
-        reason = "it is external, or the stack did not create it"
-    return f": {reason}; to delete it: skep volume rm {volume.name}"
+def _find_users(volume: Volume, mounts: Mounts) -> set[str]:
+    """Return the services that mount a volume. Several services can have the same template."""
+    users = {service for service, source in mounts if source == volume.name}
+    places = {(at.service_name, at.slot) for at in (*volume.locations, *volume.former_locations)}
+    places |= {(at.service_name, at.slot) for at in volume.lost if at.service_name}
+    for service, source in mounts if volume.anonymous is None else ():
+        slots = [str(slot or SLOT) for name, slot in places or {(service, 0)} if name == service]
+        if any(may_expand_to(source.replace(SLOT, slot), volume.name) for slot in slots):
+            users.add(service)
+    return users

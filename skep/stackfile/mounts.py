@@ -45,6 +45,13 @@ def read_mounts(fields: Fields, volumes: Volumes, paths: ProjectPaths) -> tuple[
     return tuple(paths.split_ancestors(mounts))
 
 
+def list_volume_names(cursor: Cursor, volumes: Volumes) -> set[str]:
+    """Return the full names of the volumes in a service's `volumes:` that the files define."""
+    items = (item for item in cursor.items() if _is_volume(item))
+    names = {mount.source for item in items for mount in _mounts(volumes, ProjectPaths(""), item)}
+    return names & {volume.name for volume in volumes.by_key.values()}
+
+
 def has_only_named_volumes(cursor: Cursor) -> bool:
     """Return whether `volumes:` lists only named volumes, the only type that process services
     support.

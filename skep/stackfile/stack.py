@@ -6,7 +6,7 @@ import dataclasses
 import errno
 import functools
 import posixpath
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems, find_problems
 from skep.domain.checks.service import ports_collide, ports_overlap
 from skep.domain.groups import owners_of
+from skep.domain.members import SLOT
 from skep.domain.options import values
 from skep.domain.releases import step_jobs, with_steps
 from skep.domain.spec.preview import allowance_problem
@@ -38,6 +39,7 @@ from skep.stackfile.files import Origin, ParsedFile, read_configs, read_secrets,
 from skep.stackfile.links import WHOLE_FILE, IncludeResolver, parse_documents
 from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_all
+from skep.stackfile.mounts import list_volume_names
 from skep.stackfile.namespaces import inherit_counts, read_namespaces, share_ipc
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
@@ -177,11 +179,7 @@ def list_profiles(files: Sequence[StackText], options: ReadOptions) -> dict[str,
     Raises:
         StackFileError: The files cannot be parsed or merged.
     """
-    problems = ErrorCollector()
-    environ = {**options.environ, NAME_VARIABLE: name_of(files, options)}
-    source = _make_source(options, environ, problems)
-    variables = Variables(environ, options.decrypt)
-    values = tree_values(_merge_files(files, _trees(files), source, variables))
+    values = tree_values(_merge_unvalidated(files, options).node)
     result = {}
     for key in ("services", "jobs"):
         section = values.get(key) if isinstance(values, dict) else None
@@ -189,6 +187,41 @@ def list_profiles(files: Sequence[StackText], options: ReadOptions) -> dict[str,
             profiles = service.get("profiles") if isinstance(service, dict) else None
             result[name] = tuple(map(str, profiles)) if isinstance(profiles, list) else ()
     return result
+
+
+def list_named_volumes(
+    files: Sequence[StackText], options: ReadOptions, services: Collection[str]
+) -> set[tuple[str, str]]:
+    """Return the volumes that some services mount, except for anonymous and external volumes.
+
+    Each is a pair of full names: the service's and the volume's. The services' other keys are not
+    validated, so the variables and files that only a deploy needs may be missing.
+
+    Raises:
+        StackFileError: The files cannot be merged, or a volume or a mount is invalid.
+    """
+    top, name = _merge_unvalidated(files, options), name_of(files, options)
+    fields = top.fields(keys.TOP)
+    volumes = read_volumes(fields.get("volumes"), name)
+    result = set()
+    for key, service in jobs.list_workloads(fields):
+        entries = {word.text: item for word, item in service.entries() if not item.is_null}
+        if key.text not in services or "volumes" not in entries:
+            continue
+        names = list_volume_names(entries["volumes"], volumes)
+        names -= set(volumes.select_external(names))
+        if "x-members" in entries:
+            names |= {f"{volume}-{SLOT}" for volume in names}
+        result |= {(f"{name}_{key.text}", volume) for volume in names}
+    top.source.problems.check_displayable([file.file for file in files])
+    return result
+
+
+def _merge_unvalidated(files: Sequence[StackText], options: ReadOptions) -> Cursor:
+    environ = {**options.environ, NAME_VARIABLE: name_of(files, options)}
+    source = _make_source(options, environ, ErrorCollector())
+    variables = Variables(environ, options.decrypt)
+    return Cursor(_merge_files(files, _trees(files), source, variables), "", source, DOCKER)
 
 
 def _make_source(

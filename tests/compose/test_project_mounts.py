@@ -39,7 +39,9 @@ services:
     project.skep("rollback", "--force", "-p", "ship")
     assert shell(project, "ship_web", "cat /app.ini").strip() == "hunter2"
     project.skep("stack", "rm", "--volumes", "--force", "ship")
-    assert not [row for row in project.rows("volume", "ls") if "ship_" in str(row)]
+    (kept,) = (row["name"] for row in project.rows("volume", "ls") if "ship_" in str(row))
+    assert kept.startswith("ship_cache-")
+    project.skep("volume", "rm", "--force", kept)
     for node in cluster.nodes:
         assert b"/project " not in node.run("cat", "/proc/mounts").stdout
 

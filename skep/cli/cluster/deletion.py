@@ -7,12 +7,13 @@ import sys
 from collections.abc import Sequence
 
 from skep.cli.cluster.session import POLL_INTERVAL_S
+from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
+from skep.cli.options import ClusterOptions
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.client import Cluster, teardown
 from skep.domain.base import NodeId, replace
-from skep.domain.messages.control import StackView
 from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
@@ -34,17 +35,12 @@ def confirm(question: str, declined: str = "nothing was deleted", *, flag: str =
         raise Failure(declined, Exit.REFUSED)
 
 
-async def select_volumes(
-    cluster: Cluster,
-    stacks: Sequence[StackView],
-    services: Sequence[str] = (),
-    files: teardown.FileScope | None = None,
-) -> tuple[Volume, ...]:
-    """Return the volumes to delete with stacks or their services, and say why others are kept."""
-    selection = teardown.select_volumes(await cluster.volumes.list(), stacks, services, files)
-    for note in selection.notes:
-        output.note(note)
-    return selection.deleted
+def note_kept(selection: teardown.VolumeSelection, options: ClusterOptions) -> None:
+    """Print why each volume is kept, and how to delete it."""
+    for item in selection.kept:
+        name = item.volume.name
+        remedy = f"; to delete it: skep volume rm {name}{contextfile.cluster_flags(options)}"
+        output.note(f"kept volume {name}, {item.reason}{remedy if item.is_removable else ''}")
 
 
 async def describe_volume_data(

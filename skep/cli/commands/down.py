@@ -7,7 +7,13 @@ from collections.abc import Collection, Sequence
 from skep.cli.cluster import deletion, service_wait, session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.project import NO_FILES, Project, find_project, reject_service
+from skep.cli.files.project import (
+    NO_FILES,
+    Project,
+    find_project,
+    read_named_volumes,
+    reject_service,
+)
 from skep.cli.parser.options import TIMEOUT_S
 from skep.cli.parser.updown import DownOptions
 from skep.cli.terminal import output
@@ -37,7 +43,13 @@ async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -
     names = set() if selected == () else teardown.list_names(view, selected or ())
     names = teardown.with_dependents(view, names)
     live = [item.service for item in view.services if item.service.name in names]
-    volumes = await _select_volumes(cluster, project, view, selected, options)
+    tasks = [task for row in live for task in await cluster.tasks.list(service=row.id, all=True)]
+    volumes: Sequence[Volume] = ()
+    if options.volumes:
+        mounts = {*_list_mounts(project, view, options), *teardown.list_anonymous_mounts(tasks)}
+        selection = teardown.select_volumes(await cluster.volumes.list(), [view], names, mounts)
+        deletion.note_kept(selection, options)
+        volumes = selection.deleted
     is_all = len(live) == len(view.services) and not options.services
     is_deployed = bool(view.stack.id) and not (view.stack.is_down and not view.services)
     if not (volumes or live or (is_deployed and is_all)):
@@ -47,7 +59,6 @@ async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -
     _warn_of_dependents(view, names)
     _warn_of_paused_schedules(live)
     await _confirm(cluster, view, [service.name for service in live], volumes, options)
-    tasks = [task for row in live for task in await cluster.tasks.list(service=row.id, all=True)]
     grace_s = sum(service.spec.task.run.stop_grace_ns for service in live) / SECOND_NS
     timeout_s = options.timeout or TIMEOUT_S + grace_s
     if is_deployed and (is_all or selected):
@@ -88,7 +99,7 @@ def _select_services(
     if words:
         return tuple(keys[word] for word in words if word in keys)
     # As in Compose, the services of inactive profiles and of other files stay.
-    has_orphans = _has_orphans(project, options)
+    has_orphans = options.remove_orphans or project.settings.remove_orphans
     enabled = [
         key
         for key in keys
@@ -109,30 +120,14 @@ def _select_services(
     return None if selected == known else tuple(sorted(selected))
 
 
-async def _select_volumes(
-    cluster: Cluster,
-    project: Project,
-    view: StackView,
-    selected: tuple[str, ...] | None,
-    options: DownOptions,
-) -> Sequence[Volume]:
-    """Return the volumes to delete with the `selected` services, or with all of them."""
-    prefix, words = f"{project.name}_", options.services
-    named = tuple(prefix + word for word in words)
-    if not options.volumes or (selected == () and not words):
-        return ()
-    chosen = {prefix + key for key in words or filter(project.is_enabled, project.services)}
-    files = teardown.FileScope(
-        selected=frozenset(chosen),
-        spared=frozenset({prefix + key for key in project.services} - chosen),
-        has_orphans=not words and (project.sources is None or _has_orphans(project, options)),
-        is_whole=not words,
-    )
-    return await deletion.select_volumes(cluster, [view], selected or named, files)
-
-
-def _has_orphans(project: Project, options: DownOptions) -> bool:
-    return options.remove_orphans or project.settings.remove_orphans
+def _list_mounts(project: Project, view: StackView, options: DownOptions) -> teardown.Mounts:
+    """Return the named volumes of the selected services in the files, or else as deployed."""
+    if project.sources is None:
+        names = teardown.list_names(view, options.services)
+        specs = (*view.stack.spec.services, *(item.service.spec for item in view.services))
+        return teardown.list_named_mounts(spec for spec in specs if spec.name in names)
+    keys = options.services or list(filter(project.is_enabled, project.services))
+    return read_named_volumes(project.sources, keys)
 
 
 def _warn_of_dependents(view: StackView, removed: Collection[str]) -> None:

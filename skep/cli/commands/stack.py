@@ -40,7 +40,7 @@ from skep.cli.parser.stack import (
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.cli.views.deploy import Changes, list_failing_routes, url_lines
-from skep.client import Cluster, conflicts
+from skep.client import Cluster, conflicts, teardown
 from skep.client.adapters.git import NO_CHECKOUT, read_checkout
 from skep.domain.base import replace
 from skep.domain.messages.control import (
@@ -354,7 +354,10 @@ async def _volumes_to_remove(cluster: Cluster, options: StackRemoveOptions) -> t
         except client.NotFound:
             if not await cluster.git.status(name):
                 raise
-    volumes = await deletion.select_volumes(cluster, stacks)
+    names = {name for view in stacks for name in teardown.list_names(view)}
+    selection = teardown.select_volumes(await cluster.volumes.list(), stacks, names)
+    deletion.note_kept(selection, options)
+    volumes = selection.deleted
     files = await deletion.describe_volume_data(cluster, volumes)
     if files and not options.force:
         deletion.confirm(f"Delete all data in volumes {'; '.join(files)}?")

@@ -24,7 +24,7 @@ from skep.client.adapters.stackfiles import STDIN, Sources, load, load_variables
 from skep.domain.compose_files import NAMES, OVERRIDES
 from skep.errors import Rejected
 from skep.explain.text import printable
-from skep.stackfile.stack import list_profiles, name_of
+from skep.stackfile.stack import list_named_volumes, list_profiles, name_of
 from skep.stackfile.variables import ALL_PROFILES
 
 NO_FILES = f"no {NAMES[0]} found in this directory or any parent"
@@ -121,6 +121,14 @@ def find_sources(
             if os.path.isfile(path) and not os.path.samefile(path, used):
                 warn(f"{path} is ignored, because {used} takes precedence; merge the two files")
     return sources
+
+
+def read_named_volumes(sources: Sources, services: Collection[str]) -> set[tuple[str, str]]:
+    """Return `list_named_volumes` for some services of a project. Raises Failure."""
+    try:
+        return list_named_volumes(*load(sources, lambda _: None, decrypt=False), services)
+    except Rejected as error:
+        raise Failure(str(error), Exit.USAGE) from None
 
 
 def describe_override_usage(sources: Sources, options: ProjectOptions) -> str:

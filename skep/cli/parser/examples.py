@@ -46,7 +46,7 @@ _EXAMPLES = {
     ),
     "skep down": (
         ("skep down", "remove all services; the next 'skep up' finds their data"),
-        ("skep down --volumes db", "remove the service db, and delete its data"),
+        ("skep down --volumes db", "remove the service db, and delete its volumes"),
     ),
     "skep ps": (("skep ps -a web", "list a service's tasks, including terminated tasks"),),
     "skep scale": (("skep scale web=5 api=2", "scale two services at once"),),

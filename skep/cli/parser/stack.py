@@ -140,7 +140,7 @@ def stack(stack: Subparsers) -> None:
         stack, "rm", "stack.rm", StackRemoveOptions, "remove one or more stacks", target, waiting
     )
     rm.refs("STACK", name="names")
-    rm.switch("-v --volumes", "also remove the stacks' volumes and their data")
+    rm.switch("-v --volumes", "also delete the stacks' named and anonymous volumes")
     rm.switch("-f --force -y --yes", "do not prompt before deleting data")
 
 

@@ -18,7 +18,7 @@ _NOT_FOR_UP = {
     "--scale": "set 'replicas' in the file, or run 'skep scale SERVICE=N' afterward",
     "--pull": "use --resolve-image always, changed or never, or set 'pull_policy'",
     "--no-start": "use --build-only to build, or 'skep plan' to preview",
-    "-V --renew-anon-volumes": "run 'skep down --volumes SERVICE' to delete a service's data",
+    "-V --renew-anon-volumes": "run 'skep down --volumes SERVICE' to delete a service's volumes",
     "-w --watch": "run 'skep up' again after a change",
     "--quiet-pull --quiet-build": "use --quiet",
     "--no-color": "set NO_COLOR=1",
@@ -60,7 +60,7 @@ def down(down: Parser) -> None:
     down.options_type = DownOptions
     project_flags(down, file_flags="-f --file -c")
     down.argument("services", "SERVICE", "only remove these services (default: all)", nargs="*")
-    down.switch("-v --volumes", "also delete their volumes and all data in them; always asks")
+    down.switch("-v --volumes", "also delete the volumes that they mount, but no ./paths; asks")
     down.switch("-y --yes", "do not ask (by default, it asks unless the cluster is a local one)")
     down.switch("--remove-orphans", "also remove the services that are not in the files")
     _add_wait_timeout(down, "the stop grace periods")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 
 import pytest
@@ -12,7 +13,7 @@ from skep.cli.errors import Exit
 from skep.discovery.contexts import Target
 from skep.discovery.resolve import Access
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Network, Secret, Service, Volume
+from skep.domain.rows.objects import LostVolume, Network, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import Shell, Terminal
@@ -139,27 +140,103 @@ def test_volumes_of_a_service_that_is_down_are_not_deleted_with_another(project:
     assert project.skep("down -y db") == 0
     assert "shop_web depends on shop_db, and is not removed with it" in project.err
     assert project.skep("down -y web") == project.skep("down -y -v db") == 0, project.err
-    assert "kept volume shop_media, which is also used by shop_web" in project.err
+    assert "kept volume shop_media, which is used by shop_web" in project.err
     assert names(project, Volume) == ["media"]
     assert project.skep("stack rm shop") == project.skep("down -y -v") == 0, project.err
     assert names(project, Volume) == []
 
 
-def test_an_unused_volume_stays_with_the_service_that_used_it_last(project: Shell) -> None:
-    text = FILE.replace("[tools]", '[tools], volumes: ["dumps:/dumps"]')
-    text = text.replace("volumes: {", "volumes: {dumps: {}, old: {}, ")
-    project.file(
-        text.replace("  db:", '  old: {image: old, volumes: ["old:/old"]}\n  db:'), "a.yml"
-    )
+def deploy(shell: Shell, text: str, flags: str = "") -> None:
+    shell.file(text, "compose.yaml")
+    assert shell.skep(f"up {flags}") == 0, shell.err
+
+
+def delete_kept_volumes(shell: Shell) -> None:
+    for command in re.findall("to delete it: skep (.*)", shell.err):
+        assert shell.skep(f"{command} --force") == 0, shell.err
+    assert names(shell, Volume) == []
+
+
+@pytest.mark.parametrize("line", ["down", "down db web", "down -p shop", "stack rm shop"])
+def test_project_directory_is_kept(project: Shell, line: str) -> None:
+    deploy(project, FILE.replace('"data:/data"', '"data:/data", "./uploads:/uploads"'))
+    flag = f"--managers-address {ADDRESSES[0]}"
+    assert project.skep(f"{line} -v -y {flag}") == 0, project.err
+    (volume,) = project.cluster.all(Volume)
+    assert f"holds ./uploads; to delete it: skep volume rm {volume.name} {flag}\n" in project.err
+    delete_kept_volumes(project)
+
+
+def test_project_directory_of_a_preview_is_deleted_with_it(project: Shell) -> None:
+    deploy(project, "name: shop\nservices: {web: {image: web, volumes: [./a:/a]}}", "--preview pr")
+    assert project.skep("down -p shop-pr -v -y") == 0, project.err
+    assert "which holds ./a" in project.err
+    assert project.skep("stack rm shop-pr -v -y") == 0, project.err
+    assert names(project, Volume) == ["data", "media"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        FILE.replace('"data:/data", ', "").replace("data: {}, ", ""),
+        FILE.replace('"data:/data", ', ""),
+        FILE.replace("data: {}", "data: {external: true, name: shop_data}"),
+        FILE.replace("data: {}", "data: {name: shop_new}"),
+        FILE.replace("  db:", "  #").replace("depends_on: [db], ", ""),
+    ],
+    ids=["undeclared", "unmounted", "external", "renamed", "orphaned"],
+)
+def test_volume_that_has_left_the_file_is_kept(project: Shell, text: str) -> None:
     project.file(text, "compose.yaml")
-    assert project.skep("up -f a.yml --profile tools") == 0, project.err
+    for _ in range(2):
+        assert project.skep("down -y -v --remove-orphans") == 0, project.err
+        assert names(project, Volume) == ["data"]
+    delete_kept_volumes(project)
+
+
+def test_volume_of_a_pruned_service_is_kept_even_if_its_copy_is_missing(project: Shell) -> None:
+    deploy(project, "name: shop\nservices: {web: {image: web}}", "--remove-orphans")
+    volume = next(row for row in project.cluster.all(Volume) if row.name == "shop_data")
+    lost = LostVolume(service_name="shop_db", slot=1, node_name="w1")
+    project.cluster.put(volume, locations=(), lost=(lost,))
+    for flags in ("", "-p shop"):
+        assert project.skep(f"down -y -v {flags}") == 0, project.err
+        assert names(project, Volume) == ["data", "media"]
+    assert project.skep("stack rm shop -v -y") == 0, project.err
+    assert names(project, Volume) == []
+
+
+def test_volume_of_an_inactive_profile_is_kept(project: Shell) -> None:
+    text = FILE.replace("[tools]", '[tools], volumes: ["dumps:/dumps"]')
+    deploy(project, text.replace("volumes: {", "volumes: {dumps: {}, "), "--profile tools")
     assert project.skep("down -y debug") == project.skep("up --remove-orphans") == 0, project.err
-    assert project.skep("down -y -v") == 0, project.err
-    assert "kept volume shop_dumps, which may have data of shop_debug" in project.err
-    assert names(project, Volume) == ["dumps", "old"]
     assert project.skep("down -y -v --remove-orphans") == 0, project.err
     assert names(project, Volume) == ["dumps"]
     assert project.skep("down -y -v debug") == 0, project.err
+    assert names(project, Volume) == []
+
+
+def test_volumes_of_members_are_deleted_but_not_similar_names(project: Shell) -> None:
+    text = """
+name: shop
+services: {kv: {image: kv, x-members: true, scale: 2, volumes: [kv:/a, kv-old:/b]}}
+volumes: {kv: {}, kv-old: {}}
+"""
+    deploy(project, text)
+    project.file(text.replace(", kv-old:/b", ""), "compose.yaml")
+    assert project.skep("down -y -v") == 0, project.err
+    assert names(project, Volume) == ["data", "kv-old-1", "kv-old-2", "media"]
+
+
+def test_only_the_volumes_in_the_file_must_be_valid(
+    project: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project.file(FILE.replace("data: {}", "data: {externl: true}"), "typo.yaml")
+    assert project.skep("down -f typo.yaml -y -v") == Exit.USAGE
+    assert (names(project, Service), names(project, Volume)) == (["db", "web"], ["data", "media"])
+    monkeypatch.delenv("RELEASE")
+    monkeypatch.delenv("TOKEN")
+    assert project.skep("down -y -v") == 0, project.err
     assert names(project, Volume) == []
 
 
