@@ -115,7 +115,7 @@ def test_a_cluster_is_restored_on_fewer_nodes(s3: S3Server, tmp_path: Path) -> N
     with machines(tmp_path, 3) as (old, worker, new):
         for manager in (old, new):
             manager.environ.update(s3.manager.environ)
-        old.skep("init", "--name", old.name, "--advertise-addr", old.address)
+        old.init()
         old.start()
         eventually(lambda: nodes(old) == {old.name: "ready"}, WITHIN_S, "the manager")
         deploy(old, tmp_path, "db", db=writer("db"))

@@ -31,7 +31,7 @@ def test_surviving_copies_win_over_their_backups(tmp_path: Path) -> None:
     with s3_server(tmp_path) as s3, machines(tmp_path, 4) as (old, first, second, new):
         for manager in (old, new):
             manager.environ.update(s3.manager.environ)
-        old.skep("init", "--name", old.name, "--advertise-addr", old.address)
+        old.init()
         old.start()
         eventually(lambda: nodes(old) == {old.name: "ready"}, WITHIN_S, "the manager")
         old.skep("node", "update", "--availability", "drain", old.name)

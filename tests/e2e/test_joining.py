@@ -162,7 +162,7 @@ def test_machines_join_renew_and_leave(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as all_machines:
         first, second, third = all_machines
         expiry_flags = ("--cert-expiry", f"{LIFE_S:g}s")
-        first.skep("init", "--name", first.name, "--advertise-addr", first.address, *expiry_flags)
+        first.init(*expiry_flags)
         first.start()
         eventually(lambda: nodes(first) == {first.name: "ready"}, SOON_S, "the first node")
         assert len(fetch_certificate_chain(first.address, 7410)) >= 4

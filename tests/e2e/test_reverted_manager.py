@@ -34,7 +34,7 @@ def list_pids(manager: Machine) -> set[int]:
 
 def test_workers_are_left_alone_until_the_cluster_is_resumed(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as (manager, worker, late):
-        manager.skep("init", "--name", manager.name, "--advertise-addr", manager.address)
+        manager.init()
         manager.start()
         eventually(lambda: nodes(manager) == {"n1": "ready"}, SOON_S, "the manager")
         join(manager, worker, "worker")

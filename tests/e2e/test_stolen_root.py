@@ -156,7 +156,7 @@ def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path:
             await connection.close()
 
     with machines(tmp_path, 3) as (first, second, third):
-        first.skep("init", "--name", first.name, "--advertise-addr", first.address)
+        first.init()
         first.start()
         eventually(lambda: nodes(first) == {first.name: "ready"}, SOON_S, "the first node")
         for machine in (second, third):

@@ -63,13 +63,13 @@ def check_grown(first: StorageMachine, second: StorageMachine) -> None:
     """Check that new copies receive data written only to the first, which GlusterFS does not
     detect.
     """
-    assert "storage=grown" in (first.directory / "agent.log").read_text()
+    assert "storage=grown" in first.log("agent")
     write = "cd /run/skep-shared/*/volumes; mkdir early; echo new >early/file"
     first.execute("sh", "-c", write)
     missed = second.brick / "early/file"
     missed.write_text("old\n")
     # Simulate the state right after copies were added.
-    growing = first.directory / "root/var/lib/skep-agent/storage/growing"
+    growing = first.files / "var/lib/skep-agent/storage/growing"
     growing.touch()
     os.utime(growing, (0, 0))
     eventually(lambda: missed.read_text() == "new\n", READY_S, "the second copy is complete")
@@ -79,7 +79,7 @@ def check_confined(machine: StorageMachine) -> None:
     """Check that no GlusterFS process can see the host's files or has the node's key."""
     canary = machine.root / "canary"
     machine.execute("touch", str(canary))
-    node_key = (machine.directory / "root/var/lib/skep-agent/identity/key.pem").read_bytes()
+    node_key = (machine.files / "var/lib/skep-agent/identity/key.pem").read_bytes()
     names = set()
     for pid in machine.pids():
         # Short-lived commands come and go.
@@ -120,8 +120,8 @@ def check_daemon_restarts(machine: StorageMachine) -> None:
 def test_an_unconfined_copy_is_sandboxed_when_its_machine_restarts(tmp_path: Path) -> None:
     """The admin opts out of confinement, and later opts in again."""
     with storage_machines(tmp_path, 1) as (machine,):
-        machine.skep("init", "--name", machine.name, "--advertise-addr", machine.address)
-        config = machine.directory / "root/etc/skep/agent.json"
+        machine.init()
+        config = machine.files / "etc/skep/agent.json"
         default = config.read_text()
         config.write_text(json.dumps({**json.loads(default), "confine_storage": False}))
         machine.start("manager", "agent")
@@ -130,8 +130,8 @@ def test_an_unconfined_copy_is_sandboxed_when_its_machine_restarts(tmp_path: Pat
         machine.execute("sh", "-c", "cd /run/skep-shared/*/volumes && echo kept >file")
         copy = machine.find_pid("glusterfsd")
 
-        os.kill(machine.programs["agent"].pid, signal.SIGKILL)
-        eventually(lambda: machine.programs["agent"].pid not in machine.pids(), READY_S)
+        machine.processes["agent"].kill()
+        machine.processes["agent"].wait(READY_S)
         config.write_text(default)
         machine.start("agent")
         eventually(lambda: NEEDS_RESTART in machine.skep("cluster", "status"), READY_S)
@@ -171,9 +171,7 @@ def test_shared_volumes_on_built_in_storage(tmp_path: Path) -> None:
         wait_stored(first, "n1", "n4", "n3")
         assert (fourth.brick.parent / "cold/file").read_text() == "kept\n"
         for machine in (first, third, fourth):
-            has_accused = (
-                "storage=accused places=[1]" in (machine.directory / "agent.log").read_text()
-            )
+            has_accused = "storage=accused places=[1]" in machine.log("agent")
             assert has_accused == (machine is not fourth)
         for note in notes.iterdir():
             acknowledged = set(note.read_text().split())

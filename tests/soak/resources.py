@@ -10,8 +10,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from skep.domain.address import CONTROL_PORT
+from tests.support.booted import CGROUPS
 from tests.support.machines import MODULES
-from tests.support.servers import CGROUPS, Machine
+from tests.support.servers import Machine
 
 Usage = Counter[str]
 """Amounts by the name of the resource."""

@@ -8,6 +8,7 @@ from pathlib import Path
 
 
 def write_package(path: Path, control: str) -> Path:
+    """Write a package with this control file and a placeholder for its data. Return `path`."""
     text, packed = control.encode(), io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:xz") as tar:
         member = tarfile.TarInfo("./control")

@@ -1,4 +1,4 @@
-"""Simulated machines for `skep init` and `skep join`, each a directory and a loopback address.
+"""Simulated machines for `skep init` and `skep join`, each a directory and an address.
 
 There is no systemd, so this module starts and stops their daemons.
 """
@@ -30,13 +30,15 @@ SOON_S = 60.0
 
 
 class Machine(Commands):
-    """A simulated machine. `block` selects the cluster's address range."""
+    """A machine that keeps all of Skep's files in the directory `root`.
 
-    def __init__(self, directory: Path, block: int, number: int) -> None:
-        self.name = f"n{number}"
-        self.root = directory / self.name
-        self.root.mkdir(parents=True)
-        self.address = f"127.{block}.0.{number}"
+    `files` is where the test finds them, if the machine has a mount namespace of its own.
+    """
+
+    def __init__(self, name: str, address: str, root: Path, files: Path | None = None) -> None:
+        self.name, self.address, self.root = name, address, root
+        self.files = files or root
+        self.files.mkdir(parents=True)
         self.processes: dict[str, Program] = {}
         environ = {
             **os.environ,
@@ -49,19 +51,29 @@ class Machine(Commands):
 
     def config(self, program: str) -> Path:
         """Return the path of a daemon's configuration file."""
-        return self.root / f"etc/skep/{program}.json"
+        return self.files / f"etc/skep/{program}.json"
+
+    def configure(self, program: str, **settings: object) -> None:
+        """Change settings in a daemon's configuration file."""
+        path = self.config(program)
+        path.write_text(json.dumps(json.loads(path.read_text()) | settings))
+
+    def init(self, *flags: str) -> None:
+        """Run `skep init` with the machine's name and address. No daemon is started."""
+        self.skep("init", "--name", self.name, "--advertise-addr", self.address, *flags)
 
     def log(self, program: str) -> str:
         """Return the contents of a daemon's log."""
-        return (self.root / f"{program}.log").read_text(errors="replace")
+        return (self.files / f"{program}.log").read_text(errors="replace")
 
     def start(self, *programs: str) -> None:
         """Start the given daemons, or by default all that have a configuration file."""
         for program in programs or tuple(p for p in MODULES if self.config(p).exists()):
             command = (*self._prefix, sys.executable, "-P", "-m", MODULES[program])
-            with (self.root / f"{program}.log").open("ab") as log:
+            config = f"{self.root}/etc/skep/{program}.json"
+            with (self.files / f"{program}.log").open("ab") as log:
                 self.processes[program] = Program(
-                    (*command, "--config", str(self.config(program))), self.environ, self.root, log
+                    (*command, "--config", config), self.environ, self.root, log
                 )
 
     def stop(self) -> None:
@@ -88,12 +100,15 @@ def _kill_leftovers(directory: Path) -> None:
 
 @contextmanager
 def machines(directory: Path, count: int) -> Iterator[tuple[Machine, ...]]:
-    """Create `count` machines at addresses that no other cluster on this host uses."""
+    """Create `count` machines at loopback addresses that no other cluster on this host uses."""
     for block in reversed(core.BLOCKS):
         with home.reserve_block(block) as is_free:
             if not is_free or home.is_listening(block, core.Ports()):
                 continue
-            created = tuple(Machine(directory, block, number) for number in range(1, count + 1))
+            created = tuple(
+                Machine(f"n{n}", f"127.{block}.0.{n}", directory / f"n{n}")
+                for n in range(1, count + 1)
+            )
             try:
                 yield created
             finally:

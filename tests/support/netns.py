@@ -1,14 +1,14 @@
-"""Simulates several nodes on one machine, as network namespaces connected by an underlay.
+"""Simulates networks on one machine, with a network namespace for each switch and host.
 
-A `Lab` has one namespace per node. The bridge that connects them is in a separate namespace, so the
-host and parallel tests cannot see any of it. Namespaces are identified by path. Code runs in them
-either as a function in a dedicated thread or as a process.
+The real host and parallel tests cannot see any of it. A `Lab` is the common case: nodes on one
+switch. Code runs in a namespace either as a function in a dedicated thread or as a process.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import itertools
 import os
 import secrets
 import shutil
@@ -26,6 +26,8 @@ NETNS_DIR = Path("/run/netns")
 UNDERLAY_PREFIX = 24
 CLONE_NEWNET = 0x40000000
 COMMAND_TIMEOUT_S = 30.0
+# The MTU of switch ports, which therefore never limit a path.
+PORT_MTU = 9216
 
 
 def run_in(namespace: Path, work: Callable[..., T], *args: Any) -> T:
@@ -55,6 +57,112 @@ def run_in(namespace: Path, work: Callable[..., T], *args: Any) -> T:
     return results[0]
 
 
+class Namespace:
+    """A network namespace. `prefix` distinguishes it from those of concurrent tests."""
+
+    def __init__(self, prefix: str, name: str) -> None:
+        self.name = name
+        self.path = NETNS_DIR / f"{prefix}-{name}"
+        subprocess.run(("ip", "netns", "add", self.path.name), check=True)
+        self.configure("ip link set lo up")
+
+    def configure(self, script: str, stdin: str = "") -> str:
+        """Run a shell script in the network namespace, and return its output. It must succeed."""
+        result = subprocess.run(
+            ("nsenter", f"--net={self.path}", "sh", "-ec", script),
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_TIMEOUT_S,
+        )
+        assert result.returncode == 0, f"{self.name}: {script}: {result.stderr}"
+        return result.stdout
+
+    def nft(self, ruleset: str) -> None:
+        """Apply nftables commands atomically."""
+        self.configure("nft -f -", ruleset)
+
+    def call(self, work: Callable[[], T]) -> T:
+        """Call a function whose sockets belong to this namespace."""
+        return run_in(self.path, work)
+
+    def remove(self) -> None:
+        subprocess.run(("ip", "netns", "delete", self.path.name), check=True)
+
+
+class Switch(Namespace):
+    """An Ethernet segment, whose frames bypass netfilter. Its ports are p0, p1, and so on."""
+
+    def __init__(self, prefix: str, name: str) -> None:
+        super().__init__(prefix, name)
+        self._ports = itertools.count()
+        self.configure(
+            "ip link add br0 up type bridge mcast_snooping 0\n"
+            "for file in /proc/sys/net/bridge/bridge-nf-call-*; do\n"
+            '    [ ! -e "$file" ] || echo 0 >"$file"\n'
+            "done"
+        )
+
+    def add_port(self, host: Host, interface: str, mtu: int) -> str:
+        """Connect a new interface of `host`, and return the name of the switch's port."""
+        port = f"p{next(self._ports)}"
+        self.configure(
+            f"ip link add {port} mtu {PORT_MTU} master br0 up "
+            f"type veth peer {interface} mtu {mtu} netns {host.path.name}"
+        )
+        return port
+
+
+class Host(Namespace):
+    """A router, a client, or the network side of a machine.
+
+    Attributes:
+        address: The first address of the first interface.
+    """
+
+    def __init__(self, prefix: str, name: str) -> None:
+        super().__init__(prefix, name)
+        self.address = ""
+        self._interfaces = itertools.count()
+
+    def connect(self, switch: Switch, *addresses: str, via: str = "", mtu: int = 1500) -> str:
+        """Add an interface, and return its name: eth0, eth1, and so on.
+
+        Args:
+            switch: The segment to connect to.
+            addresses: IPv4 or IPv6 addresses, with their prefix lengths.
+            via: Default gateways, separated by spaces.
+            mtu: The interface's MTU.
+        """
+        interface = f"eth{next(self._interfaces)}"
+        port = switch.add_port(self, interface, mtu)
+        commands = [
+            f"ip link set {interface} up",
+            *(f"ip address add {ip} dev {interface} {'nodad' * (':' in ip)}" for ip in addresses),
+            *(f"ip route replace default via {gateway}" for gateway in via.split()),
+            # A new link drops packets for up to a second, unless it is queried.
+            f"ip link show {interface}",
+        ]
+        self.configure("\n".join(commands))
+        switch.configure(f"ip link show {port}")
+        self.address = self.address or addresses[0].partition("/")[0]
+        return interface
+
+    def enable_forwarding(self) -> None:
+        self.configure("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")
+
+    def drop(self, match: str, hook: str = "input") -> None:
+        """Silently drop the packets that an nftables expression matches, until `heal`."""
+        self.nft(
+            f"table inet faults {{ chain {hook} {{ "
+            f"type filter hook {hook} priority -310; {match} drop; }}; }}"
+        )
+
+    def heal(self) -> None:
+        """Undo `drop`."""
+        self.nft("table inet faults\ndelete table inet faults")
+
+
 class Lab:
     """Nodes "n1", "n2", ... with the addresses 10.200.0.1, 10.200.0.2, ... on eth0."""
 
@@ -66,24 +174,10 @@ class Lab:
 
     def make(self) -> None:
         """Create the namespaces and the underlay. Call `remove` afterwards, even if this fails."""
-        switch = f"{self.name}-sw"
-        _ip("netns", "add", switch)
-        _ip("-n", switch, "link", "add", "br0", "mtu", str(self._mtu), "type", "bridge")
-        # Otherwise the host firewall would process every bridged frame.
-        run_in(NETNS_DIR / switch, _disable_bridge_netfilter)
-        _ip("-n", switch, "link", "set", "br0", "up")
-        for number, node in enumerate(self.nodes, 1):
-            inside, port, mtu = f"{self.name}-{node}", f"p{number}", str(self._mtu)
-            _ip("netns", "add", inside)
-            _ip(
-                *("-n", switch, "link", "add", port, "mtu", mtu, "master", "br0", "up"),
-                *("type", "veth", "peer", "eth0", "mtu", mtu, "netns", inside),
-            )
+        self._switch = Switch(self.name, "sw")
+        for node in self.nodes:
             address = f"{self.address(node)}/{UNDERLAY_PREFIX}"
-            _ip("-n", inside, "addr", "add", address, "dev", "eth0")
-            _ip("-n", inside, "link", "set", "lo", "up")
-            _ip("-n", inside, "link", "set", "eth0", "up")
-            self._settle(node)
+            Host(self.name, node).connect(self._switch, address, mtu=self._mtu)
 
     def address(self, node: str) -> str:
         """Return a node's address on the underlay."""
@@ -124,19 +218,12 @@ class Lab:
 
     def cut(self, node: str, *, is_cut: bool = True) -> None:
         """Disconnect the node from the underlay, or reconnect it."""
-        port = f"p{self.nodes.index(node) + 1}"
-        _ip("-n", f"{self.name}-sw", "link", "set", port, "down" if is_cut else "up")
+        port = f"p{self.nodes.index(node)}"
+        self._switch.configure(f"ip link set {port} {'down' if is_cut else 'up'}")
         if not is_cut:
-            self._settle(node)
-
-    def _settle(self, node: str) -> None:
-        """Wait until both ends of a node's link pass packets.
-
-        The kernel can take up to a second to activate a link after it is set up, and drops packets
-        until then. Querying the link makes the kernel finish the pending change first.
-        """
-        _ip("-n", f"{self.name}-sw", "link", "show", f"p{self.nodes.index(node) + 1}")
-        _ip("-n", f"{self.name}-{node}", "link", "show", "eth0")
+            # As in `Host.connect`, querying both ends makes the link pass packets at once.
+            self._switch.configure(f"ip link show {port}")
+            self.command(self.path(node), "ip", "link", "show", "eth0")
 
     def remove(self) -> None:
         """Kill the processes from `start` and remove all namespaces. Idempotent."""
@@ -145,7 +232,7 @@ class Lab:
             process.communicate()
         self._processes.clear()
         for path in NETNS_DIR.glob(f"{self.name}-*"):
-            _ip("netns", "delete", path.name)
+            subprocess.run(("ip", "netns", "delete", path.name), check=True)
 
 
 @contextlib.contextmanager
@@ -181,16 +268,6 @@ def needs_namespaces() -> pytest.MarkDecorator:
     """Return a mark for `pytestmark` that skips tests if a `Lab` cannot run."""
     reason = unavailable_reason()
     return pytest.mark.skipif(bool(reason), reason=reason)
-
-
-def _disable_bridge_netfilter() -> None:
-    for path in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
-        path.write_text("0")
-
-
-def _ip(*args: str) -> None:
-    result = _run(["ip", *args])
-    assert result.returncode == 0, f"ip {' '.join(args)}: {result.stderr}"
 
 
 def _run(command: Sequence[str]) -> subprocess.CompletedProcess[str]:

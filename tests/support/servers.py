@@ -10,16 +10,15 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
-import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
 from tests.support import netns
+from tests.support.booted import BootedSystem, remove_cgroups
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.machines import MODULES
 
@@ -27,7 +26,6 @@ T = TypeVar("T")
 
 # Ten times what a boot or a command takes on an idle machine.
 DEADLINE_S = 300.0
-CGROUPS = Path("/sys/fs/cgroup")
 _BOOT = """
 cd "$1"
 mkdir -p upper work root lib srv/home srv/pg
@@ -55,7 +53,7 @@ exec docker-init -- sleep infinity
 
 
 class Machine:
-    """A simulated machine that runs Skep."""
+    """A machine with its own Docker engine and root file system. `install` boots it first."""
 
     def __init__(self, lab: netns.Lab, name: str, directory: Path) -> None:
         self.name = name
@@ -65,8 +63,8 @@ class Machine:
         """A command prefix that selects the machine's network, which outlives its power."""
         self._lab = lab
         self._disk = directory / name
-        self._unshare: subprocess.Popen[bytes] | None = None
-        self._init_pid = 0
+        self._system: BootedSystem
+        self._is_on = False
 
     def install(self, images: bytes = b"") -> None:
         """Boot with an empty disk, and load an archive of images into Docker."""
@@ -86,19 +84,9 @@ class Machine:
     def boot(self) -> None:
         """Start Docker and any configured Skep daemons."""
         self.reconnect()
-        namespaces = ("--mount", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child")
-        script = ("sh", "-ec", _BOOT, "sh", str(self._disk), self.name)
-        self._unshare = subprocess.Popen(
-            (*self.enter_network, "unshare", *namespaces, *script),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            env=self._environ(),
-        )
-        assert self._unshare.stdout is not None
-        line = self._unshare.stdout.readline()
-        assert line == b"booted\n", line.decode()
-        pid = self._unshare.pid
-        self._init_pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+        script = ("sh", "-ec", _BOOT, "sh", self._disk, self.name)
+        self._system = BootedSystem(self._lab.path(self.name), script, self._environ())
+        self._is_on = True
         self._wait_for_docker()
         self.start_skep()
 
@@ -123,15 +111,12 @@ class Machine:
 
     def power_off(self) -> None:
         """Kill all processes at once, silently. Written data survives, even if it is unsynced."""
-        if self._unshare is not None:
+        if self._is_on:
             self.disconnect()
-            os.kill(self._init_pid, signal.SIGKILL)
-            self._unshare.communicate(timeout=DEADLINE_S)
-            self._unshare = None
-            # Closed sockets would retransmit their FINs.
-            subprocess.run((*self.enter_network, "ss", "--kill", "--tcp"), capture_output=True)
+            self._system.kill()
+            self._is_on = False
             # The kernel outlives the machine, but a real machine would boot without its cgroups.
-            _remove_cgroups([f"skep/{node_id}" for node_id in self.node_ids])
+            remove_cgroups([f"skep/{node_id}" for node_id in self.node_ids])
 
     def disconnect(self) -> None:
         """Unplug the network. Everything keeps running."""
@@ -172,19 +157,18 @@ class Machine:
 
     def path(self, path: str) -> Path:
         """Return the host path of a file on this machine."""
-        return Path(f"/proc/{self._init_pid}/root{path}")
+        return self._system.path(path)
 
     def has_process(self, pid: int) -> bool:
         """Return whether a process runs on this machine or in one of its containers."""
-        while pid not in (0, self._init_pid):
+        while pid not in (0, self._system.init_pid):
             pid = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
         return pid != 0
 
     def run(self, *command: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         """Run a command on this machine, with stderr merged into stdout."""
-        namespaces = ("--mount", "--uts", "--ipc", "--pid", "--net")
         return subprocess.run(
-            ("nsenter", f"--target={self._init_pid}", *namespaces, "--", *command),
+            (*self._system.enter, *command),
             input=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -224,12 +208,4 @@ def create_machines(directory: Path, count: int) -> Iterator[list[Machine]]:
             for machine in machines:
                 machine.power_off()
                 shutil.rmtree(directory / machine.name, ignore_errors=True)
-            _remove_cgroups([lab.name])
-
-
-def _remove_cgroups(names: Sequence[str]) -> None:
-    for hierarchy in (CGROUPS, *CGROUPS.iterdir()):
-        for name in names:
-            for path, _, _ in os.walk(hierarchy / name, topdown=False):
-                with contextlib.suppress(OSError):
-                    os.rmdir(path)
+            remove_cgroups([lab.name])

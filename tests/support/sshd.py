@@ -7,14 +7,14 @@ sudo, ...) are replaced by scripts that record their arguments.
 from __future__ import annotations
 
 import asyncio
-import io
 import subprocess
-import tarfile
 import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from tests.support.debs import write_package
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
@@ -145,16 +145,6 @@ class Machine:
 
 
 def package(path: Path, release: str = "0.9", arch: str = "amd64") -> str:
-    """Write a Skep Debian package that contains only a control file, and return its path."""
-    control = f"Package: skep\nVersion: {release}\nArchitecture: {arch}\n".encode()
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:xz") as tar:
-        entry = tarfile.TarInfo("./control")
-        entry.size = len(control)
-        tar.addfile(entry, io.BytesIO(control))
-    data = b"!<arch>\n"
-    for name, content in (("debian-binary", b"2.0\n"), ("control.tar.xz", packed.getvalue())):
-        head = f"{name:<16}{0:<12}{0:<6}{0:<6}{100644:<8}{len(content):<10}`\n"
-        data += head.encode() + content + b"\n" * (len(content) % 2)
-    path.write_bytes(data)
-    return str(path)
+    """Write a Skep Debian package without files, and return its path."""
+    control = f"Package: skep\nVersion: {release}\nArchitecture: {arch}\n"
+    return str(write_package(path, control))

@@ -8,7 +8,6 @@ directories.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -19,10 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support import netns
-from tests.support.commands import Commands
-from tests.support.forked import Fork
 from tests.support.local_cluster import ROOT, eventually
-from tests.support.machines import MODULES
+from tests.support.machines import Machine
 from tests.support.netns import Lab
 
 READY_S = 240.0
@@ -73,58 +70,36 @@ def unavailable_reason() -> str:
     return "" if Path("/dev/fuse").exists() else "/dev/fuse not found"
 
 
-class StorageMachine(Commands):
+class StorageMachine(Machine):
     """A machine with its files in `directory`. `root` is the same path on every machine."""
 
     def __init__(self, lab: Lab, name: str, directory: Path, root: Path) -> None:
-        self.name = name
-        self.address = lab.address(name)
-        self.directory = directory
-        self.root = root
+        super().__init__(name, lab.address(name), root, directory / "root")
         self._lab = lab
-        self.programs: dict[str, Fork] = {}
         for path in GLUSTER_DIRS:
             (directory / path[1:]).parent.mkdir(parents=True, exist_ok=True)
             if path.endswith("/ssl"):
                 shutil.copytree(path, directory / path[1:], symlinks=True)
             else:
                 (directory / path[1:]).mkdir()
-        (directory / "root").mkdir()
-        environ = {
-            **os.environ,
-            "MACHINE": str(directory),
-            "REPOSITORY": str(ROOT),
-            "SKEP_ROOT": str(root),
-            "SKEP_HOME": f"{root}/home",
-            "SKEP_CONFIG": f"{root}/contexts.json",
-            "NO_COLOR": "1",
-        }
+        self.environ |= {"MACHINE": str(directory), "REPOSITORY": str(ROOT)}
         command = ("unshare", "--mount", "--propagation", "private", "sh", "-ec", MAKE_MOUNTS, "sh")
         self._holder = subprocess.Popen(
             ("nsenter", f"--net={lab.path(name)}", *command, *GLUSTER_DIRS),
-            env=environ,
+            env=self.environ,
             stdout=subprocess.PIPE,
             text=True,
         )
         assert self._holder.stdout is not None
         assert self._holder.stdout.readline() == "ready\n"
         target = f"--target={self._holder.pid}"
-        super().__init__(environ, ("nsenter", target, "--mount", "--net", "--"))
+        self._prefix = ("nsenter", target, "--mount", "--net", "--")
 
     def start(self, *programs: str) -> None:
         """Start Skep daemons. Agents run without netproxy."""
-        for program in programs:
-            module = (sys.executable, "-P", "-m", MODULES[program])
-            config = f"{self.root}/etc/skep/{program}.json"
-            if program == "agent":
-                self._disable_netproxy(config)
-            with (self.directory / f"{program}.log").open("ab") as log:
-                command = [*self._prefix, *module, "--config", config]
-                self.programs[program] = Fork(command, self.environ, detached_to=log)
-
-    def _disable_netproxy(self, config: str) -> None:
-        file = self.directory / "root" / Path(config).relative_to(self.root)
-        file.write_text(json.dumps({**json.loads(file.read_text()), "netproxy": "", "plane": ""}))
+        if "agent" in programs:
+            self.configure("agent", netproxy="", plane="")
+        super().start(*programs)
 
     def execute(self, *command: str, within_s: float = 60.0) -> str:
         """Run a command on this machine and return its output."""
@@ -146,7 +121,7 @@ class StorageMachine(Commands):
     @property
     def brick(self) -> Path:
         """The directory with this machine's replica of all volumes."""
-        return self.directory / "root/var/lib/skep-agent/storage/brick/files/volumes"
+        return self.files / "var/lib/skep-agent/storage/brick/files/volumes"
 
     def pids(self) -> list[int]:
         """Return the PIDs of its processes, except the one that holds the mount namespace."""
@@ -178,6 +153,8 @@ class StorageMachine(Commands):
             for pid in pids:
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, 0)
+        for process in self.processes.values():
+            process.wait(READY_S)
 
     def destroy(self) -> None:
         """Kill all processes and release the mount namespace."""
@@ -247,7 +224,7 @@ def storage_cluster(directory: Path, count: int) -> Iterator[tuple[StorageMachin
     with storage_machines(directory, count) as machines:
         first, *workers = machines
         expiry_flags = ("--cert-expiry", f"{CERT_LIFETIME_S}s")
-        first.skep("init", "--name", first.name, "--advertise-addr", first.address, *expiry_flags)
+        first.init(*expiry_flags)
         first.start("manager", "agent")
 
         def enable_storage() -> bool:

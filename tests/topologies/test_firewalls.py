@@ -11,8 +11,8 @@ import textwrap
 import pytest
 
 from tests.support.local_cluster import ROOT, eventually
+from tests.support.netns import Host, Namespace
 from tests.topologies.lab.machine import Machine
-from tests.topologies.lab.network import Host, Namespace
 from tests.topologies.lab.peers import PORT, TARGET, download, peer_service
 from tests.topologies.lab.topology import Topology
 

@@ -14,9 +14,9 @@ from functools import partial
 from tests.pages import text
 from tests.support.dockerd import busybox_files
 from tests.support.local_cluster import ROOT, eventually
+from tests.support.netns import Host
 from tests.support.traefik import install_traefik
 from tests.topologies.lab.machine import Machine
-from tests.topologies.lab.network import Host
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
 

@@ -13,10 +13,10 @@ import pytest
 
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
+from tests.support.netns import Host
 from tests.support.traefik import install_traefik
 from tests.topologies.lab.machine import Machine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
-from tests.topologies.lab.network import Host
 from tests.topologies.lab.peers import PORT, TARGET, TRANSFER_BYTES, download
 from tests.topologies.lab.topology import INTERNET, INTERNET_6, Topology
 

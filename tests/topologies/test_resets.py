@@ -13,9 +13,9 @@ import pytest
 
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
+from tests.support.netns import Host
 from tests.support.traefik import install_traefik
 from tests.topologies.lab.mesh import Task
-from tests.topologies.lab.network import Host
 from tests.topologies.lab.peers import PORT, TARGET, peer_service
 from tests.topologies.lab.topology import Topology
 

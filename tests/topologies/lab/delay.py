@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 
-from tests.topologies.lab.network import Switch
+from tests.support.netns import Switch
 
 _TUNSETIFF, _TAP_WITHOUT_HEADER = 0x400454CA, 0x1002
 _POLL_S = 0.005

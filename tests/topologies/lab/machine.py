@@ -8,19 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
-from tests.topologies.lab.network import Host, Namespace
+from tests.support.booted import BootedSystem, remove_cgroups
+from tests.support.netns import Host, Namespace
 
 _HERE = Path(__file__).resolve().parent
-_CGROUPS = Path("/sys/fs/cgroup")
 COMMAND_S = 120.0
 
 
@@ -30,40 +28,27 @@ class _TaskNamespace(Namespace):
 
 
 class Machine(Host):
-    """A machine, which starts powered off.
+    """A machine whose daemons are supervised like systemd units. It starts powered off.
 
     Attributes:
         disk: The host directory with the machine's files, such as `etc/skep/agent.json`.
-        python: The interpreter of commands and daemons. A change takes effect when they restart.
     """
 
     def __init__(self, prefix: str, name: str, disk: Path) -> None:
         super().__init__(prefix, name)
         self.disk = disk
-        self._unshare: subprocess.Popen[str] | None = None
-        self._init_pid = 0
+        self._system: BootedSystem | None = None
         self._node_ids: set[str] = set()
 
     def power_on(self) -> None:
         """Boot the machine, which starts its enabled daemons."""
-        namespaces = ("--mount", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child")
-        command = ("unshare", *namespaces, _HERE / "boot", self.disk, self.name)
-        self._unshare = subprocess.Popen(
-            ("nsenter", f"--net={self.path}", *command),
-            env=self._environ,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        assert self._unshare.stdout is not None
-        assert self._unshare.stdout.readline() == "booted\n", f"{self.name} did not boot"
-        pid = self._unshare.pid
-        self._init_pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+        init = (_HERE / "boot", self.disk, self.name)
+        self._system = BootedSystem(self.path, init, self._environ)
         self.nft("table inet power\ndelete table inet power")
 
     def power_off(self) -> None:
         """Kill all processes, and drop all packets, in and out. The disk and interfaces remain."""
-        if self._unshare is None:
+        if self._system is None:
             return
         # The kernel closes the sockets of killed processes, and peers must not hear about that.
         chains = (
@@ -72,13 +57,8 @@ class Machine(Host):
         )
         self.nft(f"table inet power {{ {' '.join(chains)} }}")
         self._remember_node_id()
-        # A signal that interrupts the tests also reaches the machines.
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(self._init_pid, signal.SIGKILL)
-        self._unshare.communicate()
-        self._unshare = None
-        # Closed sockets would retransmit their FINs after the next boot.
-        self.configure("ss --kill --tcp")
+        self._system.kill()
+        self._system = None
         for table in re.findall(r"^table \w+ skep\S*", self.configure("nft list tables"), re.M):
             self.nft(f"delete {table}")
         self.configure("for link in skep-ing skep-gw; do ip link delete $link || true; done")
@@ -98,11 +78,10 @@ class Machine(Host):
         self, *command: str, within_s: float = COMMAND_S
     ) -> subprocess.CompletedProcess[str]:
         """Run a command as root, and return the result regardless of the exit code."""
-        assert self._unshare is not None, f"{self.name} is off"
+        assert self._system is not None, f"{self.name} is off"
         self._remember_node_id()
-        namespaces = ("--mount", "--uts", "--ipc", "--pid", "--net")
         return subprocess.run(
-            ("nsenter", f"--target={self._init_pid}", *namespaces, *command),
+            (*self._system.enter, *command),
             env=self._environ,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -145,7 +124,8 @@ class Machine(Host):
 
     def task_namespace(self) -> Namespace:
         """Return the network namespace of the machine's only task."""
-        (path,) = Path(f"/proc/{self._init_pid}/root/run/skep").glob("*/netns/*")
+        assert self._system is not None, f"{self.name} is off"
+        (path,) = self._system.path("/run/skep").glob("*/netns/*")
         return _TaskNamespace(path)
 
     def read_log(self, unit: str) -> str:
@@ -155,12 +135,7 @@ class Machine(Host):
 
     def remove(self) -> None:
         self.power_off()
-        # Cgroups belong to the host, and outlive the machine.
-        for node_id in self._node_ids:
-            for root in (*_CGROUPS.glob(f"skep/{node_id}"), *_CGROUPS.glob(f"*/skep/{node_id}")):
-                for directory, _, _ in os.walk(root, topdown=False):
-                    with contextlib.suppress(OSError):
-                        os.rmdir(directory)
+        remove_cgroups(f"skep/{node_id}" for node_id in self._node_ids)
         super().remove()
 
     @property

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support import netpeer
-from tests.topologies.lab.network import Host
+from tests.support.netns import Host
 
 PORT, TARGET = 8100, 7000
 TRANSFER_BYTES = 200_000

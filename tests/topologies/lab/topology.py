@@ -7,8 +7,9 @@ import secrets
 from pathlib import Path
 from typing import TypeVar
 
+from tests.support.netns import Host, Namespace, Switch
 from tests.topologies.lab.machine import Machine
-from tests.topologies.lab.network import Host, Namespace, Nat, Switch
+from tests.topologies.lab.nat import Nat
 
 N = TypeVar("N", bound=Namespace)
 

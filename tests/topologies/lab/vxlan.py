@@ -6,7 +6,7 @@ import json
 import socket
 import struct
 
-from tests.topologies.lab.network import Host, Namespace
+from tests.support.netns import Host, Namespace
 
 INGRESS_VNI = 1_000_001
 VXLAN_PORT, INNER_PORT = 4789, 7999

@@ -30,12 +30,6 @@ DEADLINE_S = 10.0
 LINGER_RESET = struct.pack("ii", 1, 0)
 
 
-def disable_bridge_netfilter() -> None:
-    """Keep bridged frames from passing through netfilter; see `Lab`."""
-    for path in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
-        path.write_text("0")
-
-
 def enable_strict_rp_filter() -> None:
     """Enable strict reverse path filtering, as many distributions do."""
     for path in Path("/proc/sys/net/ipv4/conf").glob("*/rp_filter"):
