@@ -19,7 +19,7 @@ from skep.domain.mesh import DEFAULT_MTU
 from skep.netproxy.kernel.wireguard import core
 from tests.support import netns
 from tests.support.local_cluster import eventually
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.topology import Topology
 
@@ -76,7 +76,7 @@ def _compare(topology: Topology, effort: Effort) -> Row:
     return with_min_ratio(row, None if effort is Effort.ONCE else MIN_RATIO)
 
 
-def _connect_plain(*machines: Machine) -> str:
+def _connect_plain(*machines: SupervisedMachine) -> str:
     """Connect two machines with the implementation that netproxy prefers, and return its name."""
     keys = [core.clamp(secrets.token_bytes(core.KEY_BYTES)) for _ in machines]
     driver = ""

@@ -28,7 +28,7 @@ from skep.netproxy.paths.monitor import PathMonitor
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import real_env
 from tests.support import netns
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
 
@@ -63,7 +63,9 @@ def measure(effort: Effort) -> Iterable[Row]:
 
 
 @contextlib.contextmanager
-def _start_cluster(names: Sequence[str], *flags: str) -> Iterator[tuple[Topology, list[Machine]]]:
+def _start_cluster(
+    names: Sequence[str], *flags: str
+) -> Iterator[tuple[Topology, list[SupervisedMachine]]]:
     with tempfile.TemporaryDirectory() as directory:
         topology = Topology(Path(directory))
         try:
@@ -76,7 +78,7 @@ def _start_cluster(names: Sequence[str], *flags: str) -> Iterator[tuple[Topology
             topology.remove()
 
 
-def _measure_tunnel(machine: Machine, span_s: float) -> float:
+def _measure_tunnel(machine: SupervisedMachine, span_s: float) -> float:
     """Return the CPU usage of wireguard-go in percent. On an idle node, it carries only probes."""
 
     def read_cpu_s() -> float:
@@ -88,7 +90,7 @@ def _measure_tunnel(machine: Machine, span_s: float) -> float:
     return 100.0 * (read_cpu_s() - started_s) / span_s
 
 
-def _measure_cost(machines: Sequence[Machine], span_s: float) -> float:
+def _measure_cost(machines: Sequence[SupervisedMachine], span_s: float) -> float:
     """Run a second monitor on one node, in a thread that does nothing else.
 
     The thread's CPU time includes the kernel's work at both ends, because veth links deliver
@@ -127,10 +129,12 @@ def _measure_cost(machines: Sequence[Machine], span_s: float) -> float:
     return own.call(lambda: uvloop.run(probe()))
 
 
-def _measure_cut(topology: Topology, machines: Sequence[Machine], hook: str) -> Iterator[Row]:
+def _measure_cut(
+    topology: Topology, machines: Sequence[SupervisedMachine], hook: str
+) -> Iterator[Row]:
     manager, *_, victim = machines
 
-    def serves_from(expected: Sequence[Machine]) -> bool:
+    def serves_from(expected: Sequence[SupervisedMachine]) -> bool:
         """Return whether a full rotation of requests to each other node uses these nodes."""
         try:
             return all(

@@ -113,7 +113,7 @@ def mount_overlay(root: Path) -> Iterator[Path]:
             run("umount", merged)
 
 
-class Machine:
+class NspawnMachine:
     """A Debian system booted with systemd-nspawn."""
 
     def __init__(self, root: Path) -> None:
@@ -246,7 +246,7 @@ def check_system(name: str, package: Path) -> None:
         releases = ("900.1", "900.2")
         for release in releases:
             shutil.copy2(repackage(package, release, Path(work)), root / "root")
-        machine = Machine(root)
+        machine = NspawnMachine(root)
         try:
             check_machine(machine, releases)
         except BaseException:
@@ -262,7 +262,7 @@ def task_pid() -> str:
     return run("pgrep", "-fx", " ".join(TASK), check=False)
 
 
-def check_processes(machine: Machine) -> None:
+def check_processes(machine: NspawnMachine) -> None:
     """Start every kind of resident process, and compare them with their documented privileges."""
     shutil.copy2(install_traefik(), machine.root / "usr/local/bin/traefik")
     server = process_table.SERVER_COMMAND
@@ -288,7 +288,7 @@ def check_processes(machine: Machine) -> None:
     machine("skep", "ingress", "disable")
 
 
-def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
+def check_machine(machine: NspawnMachine, releases: tuple[str, str]) -> None:
     """Run a task, check the processes, upgrade twice, and remove the package."""
     machine.add_address()
     machine("skep", "init", "--name", "n1", "--advertise-addr", ADDRESS)

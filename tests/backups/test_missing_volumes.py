@@ -15,7 +15,7 @@ from tests.support import hubimages
 from tests.support.dockerd import BUSYBOX
 from tests.support.images import archive_of
 from tests.support.local_cluster import eventually
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 
 WITHIN_S = 120.0
 ON_N2 = {"placement": {"constraints": ["node.hostname == n2"]}}
@@ -38,7 +38,7 @@ class Stack:
 
     name: str
     project: Project
-    node: Machine
+    node: DockerMachine
 
     @property
     def directory(self) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.local_cluster import LocalCluster, eventually
-from tests.support.machines import Machine, machines
+from tests.support.machines import DirectoryMachine, machines
 from tests.support.receivers import Receiver, http_receiver, mail_url, smtp_receiver
 
 NOTIFIED_WITHIN_S = 60.0
@@ -17,7 +17,7 @@ SOON_S = 120.0
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Sequence[Machine]]:
+def nodes(tmp_path: Path) -> Iterator[Sequence[DirectoryMachine]]:
     """Three machines that each run a manager and an agent."""
     with machines(tmp_path, 3) as nodes:
         first = nodes[0]
@@ -34,7 +34,7 @@ def nodes(tmp_path: Path) -> Iterator[Sequence[Machine]]:
         yield nodes
 
 
-def kill(machine: Machine, *programs: str) -> None:
+def kill(machine: DirectoryMachine, *programs: str) -> None:
     for program in programs or tuple(machine.processes):
         process = machine.processes.pop(program)
         process.kill()
@@ -51,7 +51,7 @@ def expect(receivers: Sequence[Receiver], title: str) -> str:
     return texts[0]
 
 
-def test_killed_leader_machine_with_services(nodes: Sequence[Machine]) -> None:
+def test_killed_leader_machine_with_services(nodes: Sequence[DirectoryMachine]) -> None:
     with http_receiver() as http, smtp_receiver() as smtp, http_receiver() as monitor:
         servers = (http, smtp)
         status = nodes[0].skep("cluster", "status")

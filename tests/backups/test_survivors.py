@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.backups.recovery import WITHIN_S, deploy, run_in
 from tests.support.local_cluster import eventually, is_alive
-from tests.support.machines import Machine, join, machines, nodes
+from tests.support.machines import DirectoryMachine, join, machines, nodes
 from tests.support.s3 import s3_server
 
 DATA = "/srv/data/file"
@@ -21,7 +21,7 @@ def writer(source: str, release: str = "v1", **keys: Any) -> dict[str, Any]:
     return {"command": command, "volumes": [f"{source}:/srv/data"], **keys}
 
 
-def rejoin(manager: Machine, worker: Machine) -> None:
+def rejoin(manager: DirectoryMachine, worker: DirectoryMachine) -> None:
     worker.stop()
     assert "volumes of processes" in worker.run("leave", "--force").stderr
     join(manager, worker, "worker")

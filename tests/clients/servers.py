@@ -15,7 +15,7 @@ from tests.support.commands import Commands
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd
 from tests.support.local_cluster import LocalCluster, local_cluster
 from tests.support.netcluster import PLANES
-from tests.support.onemachine import Host
+from tests.support.onemachine import SingleNodeCluster
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ def one_node(directory: Path) -> Iterator[Server]:
     """Run Skep on a single machine, with the same kind of engine that `swarm` uses."""
     with netns.lab(1) as lab:
         engine = Dockerd(namespace=lab.path("n1"))
-        host = Host(directory, lab.path("n1"), lab.address("n1"), engine)
+        host = SingleNodeCluster(directory, lab.path("n1"), lab.address("n1"), engine)
         try:
             engine.start()
             engine.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")

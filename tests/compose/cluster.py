@@ -15,7 +15,7 @@ from typing import Any
 
 from tests.support.dockerd import BUSYBOX, busybox_files
 from tests.support.local_cluster import eventually
-from tests.support.servers import DEADLINE_S, Machine, create_machines
+from tests.support.servers import DEADLINE_S, DockerMachine, create_machines
 
 SKEP = (sys.executable, "-P", "-m", "skep.cli.main")
 SERVICE = f"image: {BUSYBOX}, command: sleep 1000, stop_signal: SIGKILL"
@@ -25,7 +25,7 @@ SERVICE = f"image: {BUSYBOX}, command: sleep 1000, stop_signal: SIGKILL"
 class Project:
     """A directory on one machine, in which commands run."""
 
-    machine: Machine
+    machine: DockerMachine
     directory: str
 
     @property
@@ -71,7 +71,7 @@ class Cluster:
     `BUSYBOX` image.
     """
 
-    def __init__(self, machines: Sequence[Machine]) -> None:
+    def __init__(self, machines: Sequence[DockerMachine]) -> None:
         *self.nodes, self.client = machines
         self.manager = self.nodes[0]
 
@@ -103,7 +103,7 @@ class Cluster:
         Project(self.client, "/").skep("context", "import", file)
 
     def project(
-        self, name: str, files: Mapping[str, str] | None = None, *, on: Machine | None = None
+        self, name: str, files: Mapping[str, str] | None = None, *, on: DockerMachine | None = None
     ) -> Project:
         """Create /srv/projects/`name` on a machine, which is the client by default."""
         project = Project(on or self.client, f"/srv/projects/{name}")
@@ -111,13 +111,13 @@ class Cluster:
         project.write(files or {})
         return project
 
-    def _join(self, worker: Machine, token: str) -> None:
+    def _join(self, worker: DockerMachine, token: str) -> None:
         address = ("--advertise-addr", worker.address)
         Project(worker, "/").skep("join", *address, token, self.manager.address)
         worker.start_skep()
 
 
-def _install(machine: Machine) -> None:
+def _install(machine: DockerMachine) -> None:
     machine.install()
     changes = ("--change", 'CMD ["sh"]', "--change", "ENV PATH=/bin")
     machine.execute("docker", "import", *changes, "-", BUSYBOX, stdin=busybox_files())

@@ -14,7 +14,7 @@ import pytest
 from tests.compose.cluster import Cluster, Project
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
-from tests.support.servers import DEADLINE_S, Machine
+from tests.support.servers import DEADLINE_S, DockerMachine
 
 REJECTED = (5,)
 
@@ -39,7 +39,7 @@ def write(project: Project, volumes: Mapping[str, object] = {}, **services: Any)
     project.write({"docker-compose.yml": json.dumps({"services": services, "volumes": top})})
 
 
-def leave_volume(machine: Machine, name: str) -> None:
+def leave_volume(machine: DockerMachine, name: str) -> None:
     machine.execute("docker", "volume", "create", name)
     machine.path(f"/var/lib/docker/volumes/{name}/_data/rows").write_text(f"{machine.name}\n")
 

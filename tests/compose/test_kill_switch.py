@@ -12,7 +12,7 @@ from tests.compose.cluster import Cluster, create_cluster
 from tests.compose.vpn.outside import CANARY, DESTINATION, KINDS, PORT, Outside, create_outside
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 from tests.unit.netproxy.kernel.ingress_lab import fetch_response
 
 PROGRAMS = Path(__file__).with_name("vpn")
@@ -79,11 +79,11 @@ class Scene:
         self.project.write({"compose.yaml": stack})
         self.project.skep("deploy", "-p", "media", "--wait-timeout", f"{DEADLINE_S:g}s")
 
-    def find_owner(self) -> tuple[Machine, str]:
+    def find_owner(self) -> tuple[DockerMachine, str]:
         """Return the machine that runs the owner, and the ID of its main process there."""
         script = 'docker inspect -f "{{.State.Pid}}" $(docker ps -q -f name=media_vpn)'
 
-        def find() -> list[tuple[Machine, str]]:
+        def find() -> list[tuple[DockerMachine, str]]:
             results = ((node, node.run("sh", "-c", script)) for node in self.cluster.nodes[1:])
             pids = [(node, run.stdout.decode().strip()) for node, run in results]
             return [(node, pid) for node, pid in pids if pid.isdecimal()]

@@ -14,7 +14,7 @@ from typing import Any
 from tests.durability.postgres import IMAGE, IMAGE_VOLUME, IMAGE_WITH_VOLUME, Client
 from tests.support.local_cluster import eventually
 from tests.support.s3 import S3Server
-from tests.support.servers import DEADLINE_S, Machine
+from tests.support.servers import DEADLINE_S, DockerMachine
 
 STACK = "shop"
 HOST_PATH = "/srv/pg"
@@ -59,7 +59,7 @@ class Cluster:
 
     def __init__(
         self,
-        machines: Sequence[Machine],
+        machines: Sequence[DockerMachine],
         client: Client,
         images: bytes,
         directory: Path,
@@ -92,7 +92,7 @@ class Cluster:
         self._take_over(self.workers[-1])
         self.verify()
 
-    def _take_over(self, machine: Machine) -> None:
+    def _take_over(self, machine: DockerMachine) -> None:
         """Run the databases with Compose until they have commits, and then deploy the stack."""
         file = self.directory / "docker-compose.yml"
         keys = ("image", "environment", "volumes")
@@ -110,7 +110,7 @@ class Cluster:
         self.shell(machine, *compose, "down")
         self.deploy()
 
-    def shell(self, machine: Machine, *command: str) -> str:
+    def shell(self, machine: DockerMachine, *command: str) -> str:
         """Run a command other than `skep`, which must succeed, and return its output."""
         result = machine.run(*command)
         self.log(f"{machine.name}$ {' '.join(command)}\n{result.stdout.decode()}")
@@ -123,7 +123,7 @@ class Cluster:
         self.manager.start_skep()
         self.wait_for_node(self.manager, "ready")
 
-    def join(self, *workers: Machine) -> None:
+    def join(self, *workers: DockerMachine) -> None:
         """Join workers to the cluster."""
         token = self._run(self.manager, "join-token", "worker", "--quiet")[1].strip()
         for worker in workers:
@@ -133,7 +133,9 @@ class Cluster:
         for worker in workers:
             self.wait_for_node(worker, "ready")
 
-    def skep(self, *words: str, on: Machine | None = None, codes: Collection[int] = (0,)) -> str:
+    def skep(
+        self, *words: str, on: DockerMachine | None = None, codes: Collection[int] = (0,)
+    ) -> str:
         """Run a command, which must exit with one of `codes`, and return its output."""
         machine = on or self.manager
         code, output = self._run(machine, *words)
@@ -154,7 +156,7 @@ class Cluster:
     def deploy(
         self,
         *options: str,
-        avoiding: Mapping[Database, Machine] | None = None,
+        avoiding: Mapping[Database, DockerMachine] | None = None,
         broken: bool = False,
         extra: Mapping[Database, Mapping[str, Any]] | None = None,
         codes: Collection[int] = (0,),
@@ -222,12 +224,12 @@ class Cluster:
         self.skep("ps", "--no-trunc")
         self.skep("volume", "ls")
 
-    def locate(self, database: Database) -> Machine:
+    def locate(self, database: Database) -> DockerMachine:
         """Return the machine on which a database's server runs."""
         (server,) = self.client.servers(database.name)
         return next(worker for worker in self.workers if worker.has_process(server.pid))
 
-    def wait_for_node(self, machine: Machine, status: str) -> None:
+    def wait_for_node(self, machine: DockerMachine, status: str) -> None:
         """Wait until `skep node ls` shows a status for a machine."""
 
         def has_status() -> bool:
@@ -265,7 +267,7 @@ class Cluster:
         return f"{database.name} lost {len(missing)} acknowledged commits" if missing else ""
 
     def _describe(
-        self, database: Database, avoiding: Mapping[Database, Machine] | None = None
+        self, database: Database, avoiding: Mapping[Database, DockerMachine] | None = None
     ) -> dict[str, Any]:
         service: dict[str, Any] = {
             "image": IMAGE if database.mount else IMAGE_WITH_VOLUME,
@@ -292,6 +294,6 @@ class Cluster:
             service["deploy"]["placement"] = {"constraints": [constraint]}
         return service
 
-    def _run(self, machine: Machine, *words: str) -> tuple[int, str]:
+    def _run(self, machine: DockerMachine, *words: str) -> tuple[int, str]:
         result = machine.run(sys.executable, "-P", "-m", "skep.cli.main", *words)
         return result.returncode, result.stdout.decode()

@@ -22,7 +22,7 @@ from tests.durability.cluster import (
     DataLossError,
 )
 from tests.support.local_cluster import eventually
-from tests.support.servers import DEADLINE_S, Machine
+from tests.support.servers import DEADLINE_S, DockerMachine
 
 SLEEPING = {"x-autoscale": {"min": 0, "max": 1, "idle_timeout": "1h"}, "ports": ["5432:5432"]}
 
@@ -54,7 +54,7 @@ def prune_while_sleeping(cluster: Cluster, random: Random) -> None:
     cluster.deploy()
 
 
-def _prune(cluster: Cluster, machine: Machine) -> None:
+def _prune(cluster: Cluster, machine: DockerMachine) -> None:
     """Back up the database's volume, and then let Docker delete it."""
     volume = cluster.find_volume(LOCAL)
     eventually(lambda: not cluster.client.servers(LOCAL.name), DEADLINE_S, "the server exits")
@@ -118,7 +118,7 @@ def move_data_root(cluster: Cluster, _: Random) -> None:
             cluster.shell(machine, "sh", "-c", line)
 
 
-def _find_data_root(cluster: Cluster, machine: Machine) -> str:
+def _find_data_root(cluster: Cluster, machine: DockerMachine) -> str:
     return cluster.shell(machine, "docker", "info", "--format", "{{.DockerRootDir}}").split()[-1]
 
 

@@ -28,7 +28,7 @@ from tests.durability.cluster import (
     Database,
 )
 from tests.support.local_cluster import eventually
-from tests.support.servers import DEADLINE_S, Machine
+from tests.support.servers import DEADLINE_S, DockerMachine
 
 Operation = Callable[[Cluster, Random], None]
 Backup = Mapping[Database, set[int]]
@@ -207,7 +207,7 @@ def plan(random: Random) -> list[Operation]:
     return operations
 
 
-def _await_failover(cluster: Cluster, machine: Machine) -> None:
+def _await_failover(cluster: Cluster, machine: DockerMachine) -> None:
     def runs_elsewhere() -> bool:
         with contextlib.suppress(OSError):
             servers = cluster.client.servers(FENCED.name)
@@ -238,7 +238,7 @@ def _back_up(cluster: Cluster, databases: Sequence[Database]) -> Backup:
     return backup
 
 
-def _restore(cluster: Cluster, database: Database, machine: Machine, backup: Backup) -> None:
+def _restore(cluster: Cluster, database: Database, machine: DockerMachine, backup: Backup) -> None:
     later = cluster.client.acknowledged(database.name) - backup[database]
     cluster.client.forget(database.name, later)
     file = str(cluster.directory / f"{database.name}.tar")

@@ -16,7 +16,7 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.manager.server.adapters import unlocking
 from tests.support.local_cluster import LocalCluster, contents, eventually, local_cluster
-from tests.support.machines import Machine, machines
+from tests.support.machines import DirectoryMachine, machines
 
 pytestmark = pytest.mark.process
 
@@ -192,12 +192,12 @@ def test_new_cluster_can_replace_locked_cluster(tmp_path: Path) -> None:
         assert cluster.has_leader()
 
 
-def can_use(machine: Machine) -> bool:
+def can_use(machine: DirectoryMachine) -> bool:
     """Return whether commands work on the machine without extra options."""
     return machine.run("node", "ls").returncode == 0
 
 
-def is_encrypted(machine: Machine) -> bool:
+def is_encrypted(machine: DirectoryMachine) -> bool:
     """Return whether the private key of the machine's manager is encrypted."""
     return b"ENCRYPTED" in (machine.root / IDENTITY / "key.pem").read_bytes()
 

@@ -17,7 +17,7 @@ from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, unavailable_reason
 from tests.support.local_cluster import eventually
 from tests.support.netns import lab, needs_namespaces
-from tests.support.onemachine import Host
+from tests.support.onemachine import SingleNodeCluster
 
 pytestmark = [
     pytest.mark.process,
@@ -35,11 +35,11 @@ SOON_S = 60.0
 
 
 @pytest.fixture
-def host(tmp_path: Path) -> Iterator[Host]:
+def host(tmp_path: Path) -> Iterator[SingleNodeCluster]:
     with lab(1) as network:
         # Swarm mode is incompatible with live-restore.
         docker = Dockerd(has_live_restore=False, namespace=network.path("n1"))
-        machine = Host(tmp_path, network.path("n1"), network.address("n1"), docker)
+        machine = SingleNodeCluster(tmp_path, network.path("n1"), network.address("n1"), docker)
         try:
             docker.start()
             yield machine
@@ -48,7 +48,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
             docker.remove()
 
 
-def create_swarm(host: Host) -> dict[str, Any]:
+def create_swarm(host: SingleNodeCluster) -> dict[str, Any]:
     """Create a Swarm with the single-service stack "shop", and return the service's spec."""
     docker = host.docker
     docker.make_image(IMAGE, busybox_files(), "ENV PATH=/bin")
@@ -113,7 +113,7 @@ def settings(docker: Dockerd) -> dict[str, Any]:
     }
 
 
-def test_service_migrates_with_its_data_on_shared_engine(host: Host) -> None:
+def test_service_migrates_with_its_data_on_shared_engine(host: SingleNodeCluster) -> None:
     docker, spec = host.docker, create_swarm(host)
     eventually(lambda: len(running(docker)) == 1, SOON_S, "Swarm runs the service")
     before = settings(docker)

@@ -17,7 +17,7 @@ from skep.discovery.local import procs
 from skep.domain.messages.joining import JoinToken, parse_token
 from tests.support.load import Load, Report
 from tests.support.local_cluster import EXAMPLE, eventually
-from tests.support.machines import SOON_S, Machine, join, machines, nodes
+from tests.support.machines import SOON_S, DirectoryMachine, join, machines, nodes
 
 pytestmark = pytest.mark.process
 
@@ -27,7 +27,7 @@ PER_S = 20.0
 LAST_S = "98765"
 
 
-def check_invalid_tokens_are_rejected(manager: Machine, machine: Machine) -> None:
+def check_invalid_tokens_are_rejected(manager: DirectoryMachine, machine: DirectoryMachine) -> None:
     """Check tokens with another cluster's root CA or a wrong secret, and a rotated token."""
     flags = ("--name", machine.name, "--advertise-addr", machine.address)
     old = manager.skep("join-token", "worker", "-q").strip()
@@ -47,20 +47,20 @@ def check_invalid_tokens_are_rejected(manager: Machine, machine: Machine) -> Non
     assert not machine.config("agent").exists()
 
 
-def expiry(machine: Machine) -> int:
+def expiry(machine: DirectoryMachine) -> int:
     """Return the expiry time of a worker's certificate, in nanoseconds."""
     path = machine.root / "var/lib/skep-agent/identity/identity.json"
     return int(json.loads(path.read_text())["expires_at_ns"])
 
 
-def check_certificate_renewal(worker: Machine) -> None:
+def check_certificate_renewal(worker: DirectoryMachine) -> None:
     """Check that the certificate is renewed in time without interrupting the session."""
     before, sessions = expiry(worker), worker.log("agent").count(" session=")
     eventually(lambda: expiry(worker) > before, LIFE_S, "a new certificate")
     assert worker.log("agent").count(" session=") == sessions
 
 
-def rotate_root_ca(manager: Machine) -> None:
+def rotate_root_ca(manager: DirectoryMachine) -> None:
     """Rotate the root CA, and check that all nodes use the new one."""
     before = manager.skep("ca")
     manager.skep("ca", "--rotate")
@@ -68,7 +68,7 @@ def rotate_root_ca(manager: Machine) -> None:
     assert "in use by all nodes" in manager.skep("ca")
 
 
-def sleep_past_expiry(everybody: tuple[Machine, ...]) -> None:
+def sleep_past_expiry(everybody: tuple[DirectoryMachine, ...]) -> None:
     """Stop all nodes until their certificates expire, and check that they recover automatically."""
     for machine in everybody:
         machine.stop()
@@ -80,7 +80,7 @@ def sleep_past_expiry(everybody: tuple[Machine, ...]) -> None:
     eventually(lambda: nodes(everybody[0]) == ready, SOON_S, "the cluster is back")
 
 
-def change_roles(manager: Machine, worker: Machine) -> None:
+def change_roles(manager: DirectoryMachine, worker: DirectoryMachine) -> None:
     """Promote and demote a worker, and check that its agent keeps running."""
     agent = worker.processes["agent"]
     manager.skep("node", "promote", "--detach", worker.name)
@@ -98,7 +98,7 @@ def change_roles(manager: Machine, worker: Machine) -> None:
     assert agent.poll() is None
 
 
-def check_no_request_is_lost(first: Machine, second: Machine) -> None:
+def check_no_request_is_lost(first: DirectoryMachine, second: DirectoryMachine) -> None:
     """Change tokens, the root CA and roles while both machines serve and forward requests."""
     first.skep("stack", "deploy", "--compose-file", str(EXAMPLE), "demo")
 
@@ -122,7 +122,7 @@ def _is_running(argument: str) -> bool:
     return any(arguments[-1:] == (argument,) for _, arguments in procs.command_lines())
 
 
-def check_node_removal(manager: Machine, worker: Machine) -> None:
+def check_node_removal(manager: DirectoryMachine, worker: DirectoryMachine) -> None:
     """Check that a removed node stops its tasks, and is notified immediately and on every
     restart.
     """
@@ -140,7 +140,7 @@ def check_node_removal(manager: Machine, worker: Machine) -> None:
 
 
 def check_leave_protects_only_volume_copy(
-    manager: Machine, worker: Machine, directory: str
+    manager: DirectoryMachine, worker: DirectoryMachine, directory: str
 ) -> None:
     """Check that a node with the only copy of a volume cannot leave without --force."""
     flags = (

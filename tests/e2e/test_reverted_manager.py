@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.local_cluster import eventually, is_alive
-from tests.support.machines import SOON_S, Machine, join, machines, nodes
+from tests.support.machines import SOON_S, DirectoryMachine, join, machines, nodes
 
 pytestmark = pytest.mark.process
 
 
-def deploy(manager: Machine, directory: Path, *flags: str, **releases: str) -> None:
+def deploy(manager: DirectoryMachine, directory: Path, *flags: str, **releases: str) -> None:
     placement = {"placement": {"constraints": ["node.role==worker"]}}
     services = {
         name: {
@@ -27,7 +27,7 @@ def deploy(manager: Machine, directory: Path, *flags: str, **releases: str) -> N
     manager.skep("stack", "deploy", *flags, "-c", str(directory / "stack.yml"), "shop")
 
 
-def list_pids(manager: Machine) -> set[int]:
+def list_pids(manager: DirectoryMachine) -> set[int]:
     rows = manager.rows("stack", "ps", "shop")
     return {row["pid"] for row in rows if row["pid"] and is_alive(row["pid"])}
 

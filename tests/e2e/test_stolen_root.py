@@ -28,7 +28,7 @@ from skep.identity.certificates import KeyPair, Lifetime
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Channel, Stream
 from tests.support.local_cluster import eventually
-from tests.support.machines import SOON_S, Machine, join, machines, nodes
+from tests.support.machines import SOON_S, DirectoryMachine, join, machines, nodes
 
 pytestmark = pytest.mark.process
 
@@ -36,7 +36,7 @@ CALL_S = 20.0
 GET, WATCH = "skep.v1.Control/GetCluster", "skep.v1.Control/Watch"
 
 
-def steal_root_ca(manager: Machine, folder: Path) -> Authority:
+def steal_root_ca(manager: DirectoryMachine, folder: Path) -> Authority:
     """Return the CA and its key, extracted from a backup."""
     file = folder / "stolen.skep"
     manager.skep("cluster", "export", "--unencrypted", str(file))
@@ -58,11 +58,13 @@ def forge_certificate(authority: Authority, role: Role, name: str) -> FixedCrede
     return FixedCredentials(TlsMaterial(key, certificate, authority.roots))
 
 
-def channel(manager: Machine, who: Credentials | FixedCredentials) -> Channel:
+def channel(manager: DirectoryMachine, who: Credentials | FixedCredentials) -> Channel:
     return GrpcTransport((), who).channel(f"{manager.address}:7410")
 
 
-async def call_error(manager: Machine, who: FixedCredentials, method: str, request: Struct) -> str:
+async def call_error(
+    manager: DirectoryMachine, who: FixedCredentials, method: str, request: Struct
+) -> str:
     """Make a call and return its error, or "" if it succeeds."""
     open_ = channel(manager, who)
     try:
@@ -75,7 +77,7 @@ async def call_error(manager: Machine, who: FixedCredentials, method: str, reque
 
 
 async def forged_call_errors(
-    manager: Machine, authority: Authority, ids: dict[str, str]
+    manager: DirectoryMachine, authority: Authority, ids: dict[str, str]
 ) -> list[str]:
     """Return the error for each kind of forged caller: existing and unknown nodes and users."""
     join_request = JoinRequest(public_key=b"", name="ghost", address="127.0.0.1")
@@ -107,7 +109,7 @@ async def until(stream: Stream, text: bytes) -> None:
         pass
 
 
-def create_admin(manager: Machine, name: str, folder: Path) -> Credentials:
+def create_admin(manager: DirectoryMachine, name: str, folder: Path) -> Credentials:
     """Create an admin, and return the credentials from the user's file."""
     file = folder / f"{name}.skep"
     manager.skep("user", "create", name, "--role", "admin", "--file", str(file))
@@ -116,7 +118,9 @@ def create_admin(manager: Machine, name: str, folder: Path) -> Credentials:
 
 
 def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path: Path) -> None:
-    async def test(first: Machine, second: Machine, third: Machine) -> None:
+    async def test(
+        first: DirectoryMachine, second: DirectoryMachine, third: DirectoryMachine
+    ) -> None:
         async def skep(*words: str) -> str:
             return await asyncio.to_thread(first.skep, *words)
 

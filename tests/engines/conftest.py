@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import pytest_runtest_makereport as pytest_runtest_makereport
-from tests.engines.machines import Machines
+from tests.engines.machines import MixedCluster
 from tests.support.dockerd import Dockerd, dockerd
 from tests.support.engines import KINDS, EngineKind
 from tests.support.imageshop import cluster_on, remove_containers, use_engines
@@ -23,7 +23,7 @@ def pytest_ignore_collect() -> bool | None:
 
 
 @pytest.fixture(scope="session")
-def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MixedCluster]:
     """A cluster with one node per kind of engine, plus a last node for the engine that builds."""
     if reason := unavailable_reason("containers"):
         pytest.fail(reason)
@@ -35,11 +35,11 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         }
         size = ("--managers", "1", "--workers", str(len(KINDS) + 1))
         cluster = stack.enter_context(cluster_on(engines, directory / "skep", *size))
-        yield Machines(cluster, engines, directory)
+        yield MixedCluster(cluster, engines, directory)
 
 
 @pytest.fixture(scope="session", params=KINDS, ids=lambda kind: kind.name)
-def source(request: pytest.FixtureRequest, machines: Machines) -> Iterator[Dockerd]:
+def source(request: pytest.FixtureRequest, machines: MixedCluster) -> Iterator[Dockerd]:
     """The engine that builds images and runs on the last node, parametrized by kind."""
     kind: EngineKind = request.param
     with dockerd(kind=kind) as engine:

@@ -30,7 +30,7 @@ WITHIN_S = 240.0
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-class Machines:
+class MixedCluster:
     """A cluster with mixed engines. `engines` covers every node except the last."""
 
     def __init__(

@@ -11,7 +11,7 @@ from itertools import count
 import pytest
 
 from skep.localcluster.namespaces import HOST_NUMBER
-from tests.engines.machines import WITHIN_S, Machines
+from tests.engines.machines import WITHIN_S, MixedCluster
 from tests.support.dockerd import Dockerd
 from tests.support.engines import KINDS
 from tests.support.images import make_image
@@ -21,14 +21,14 @@ pytestmark = pytest.mark.parametrize("target", [kind.name for kind in KINDS])
 releases = count(1)
 
 
-def test_built_image_runs(machines: Machines, source: Dockerd, target: str) -> None:
+def test_built_image_runs(machines: MixedCluster, source: Dockerd, target: str) -> None:
     node, page = machines.node(target), f"release {next(releases)}"
     assert machines.release(page, source, node) == page
     assert {row["node"] for row in machines.cluster.running("shop_web")} == {node}
 
 
 def test_registry_image_is_shared_between_nodes(
-    machines: Machines, source: Dockerd, target: str
+    machines: MixedCluster, source: Dockerd, target: str
 ) -> None:
     cluster, node = machines.cluster, machines.node(target)
     network, _, _ = cluster.nodes()[0]["address"].rpartition(".")

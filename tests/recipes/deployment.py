@@ -23,7 +23,7 @@ from tests.recipes.writer import ClientError, Writer, run_writer
 from tests.support.dockerd import BUSYBOX
 from tests.support.images import Image, archive_of
 from tests.support.local_cluster import ROOT, eventually
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 
 EXAMPLES = ROOT / "examples/clustered"
 # A rolling update of RabbitMQ takes more than two minutes on a busy machine.
@@ -86,13 +86,13 @@ class Deployment:
         }
         self.project.write({"compose.override.yaml": json.dumps({"services": services})})
 
-    def set_availability(self, node: Machine, availability: str, *options: str) -> str:
+    def set_availability(self, node: DockerMachine, availability: str, *options: str) -> str:
         """Run `skep node update`, and return its output."""
         words = ("node", "update", "--availability", availability, *options, node.name)
         return self.project.skep(*words)
 
     @contextlib.contextmanager
-    def lose(self, *nodes: Machine) -> Iterator[None]:
+    def lose(self, *nodes: DockerMachine) -> Iterator[None]:
         """Cut the power of nodes until the context exits."""
         # A machine's network namespace outlives its processes, and would reset connections.
         for node in nodes:
@@ -103,11 +103,11 @@ class Deployment:
             yield
         finally:
             with ThreadPoolExecutor() as pool:
-                list(pool.map(Machine.boot, nodes))
+                list(pool.map(DockerMachine.boot, nodes))
 
     # Observations
 
-    def list_containers(self, *nodes: Machine) -> dict[str, str]:
+    def list_containers(self, *nodes: DockerMachine) -> dict[str, str]:
         """Return the hostnames of the running containers by ID, on all member nodes by default."""
         return {
             container["Id"]: container["Config"]["Hostname"]
@@ -115,7 +115,7 @@ class Deployment:
             for container in _inspect_containers(node)
         }
 
-    def find_leader_node(self) -> Machine:
+    def find_leader_node(self) -> DockerMachine:
         """Return the node of the member that the application reports as its leader."""
         find_leader = self.recipe.find_leader
         leader = find_leader(self) if find_leader else self.ask("find_leader")
@@ -153,7 +153,7 @@ class Deployment:
         target = len(self.writer.list_acknowledged()) + count
         eventually(lambda: len(self.writer.list_acknowledged()) >= target, DEADLINE_S, "writes")
 
-    def wait_for_status(self, node: Machine, status: str) -> None:
+    def wait_for_status(self, node: DockerMachine, status: str) -> None:
         """Wait until `skep node ls` shows a status for a node."""
 
         def has_status() -> bool:
@@ -259,7 +259,7 @@ def _start_idle_task(deployment: Deployment) -> int:
     return pid
 
 
-def _inspect_containers(node: Machine) -> list[dict[str, Any]]:
+def _inspect_containers(node: DockerMachine) -> list[dict[str, Any]]:
     ids = node.run("docker", "ps", "--quiet").stdout.decode().split()
     output = node.run("docker", "inspect", *ids).stdout.decode() if ids else "[]"
     # An error about a container that was just removed can precede or follow the array.

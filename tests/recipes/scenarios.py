@@ -15,7 +15,7 @@ import pytest
 
 from tests.recipes.deployment import DEADLINE_S, IS_FULL_SUITE, Deployment
 from tests.support.local_cluster import eventually
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 
 # Several seconds of writes, during which a stop that was wrongly allowed would take effect.
 BLOCKED_WRITES = 30
@@ -108,7 +108,7 @@ class ScenariosWithPowerCut(Scenarios):
         deployment.check_recovered()
 
 
-def _wait_until_blocked(deployment: Deployment, lost: Machine) -> None:
+def _wait_until_blocked(deployment: Deployment, lost: DockerMachine) -> None:
     """Wait until the first service's status names the member on the lost node as the obstacle."""
     service = deployment.services[0]
     rows = deployment.project.rows("service", "ps", service)

@@ -13,7 +13,7 @@ from tests.pages import text
 from tests.recipes.images import SUITE
 from tests.support import dockerd, netns
 from tests.support.local_cluster import ROOT, eventually
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 from tests.support.suite import suite_root, with_suite
 
 DEADLINE_S = 90.0
@@ -28,7 +28,7 @@ def find_block(content: str) -> str:
     return block
 
 
-def start_rsyslog(machine: Machine, config: str) -> None:
+def start_rsyslog(machine: DockerMachine, config: str) -> None:
     """Start Debian's rsyslog with this configuration, and wait until it listens."""
     machine.path("/etc/skep-rsyslog.conf").write_text(config)
     # The package creates this directory.

@@ -70,7 +70,7 @@ def test_front_page_instructions_create_cluster(
             )
             player.play([step for step in steps if isinstance(step, text.Command)])
             assert not player.problems, player.problems
-            machine = check.Machine(root)
+            machine = check.NspawnMachine(root)
             shell = Shell(machine.command_prefix, directory=RELEASE_DIR)
             player = Player(Scene(), shell, lambda step: step.startswith(("apt-get", "file 1")))
             player.play(steps)

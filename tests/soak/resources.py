@@ -12,7 +12,7 @@ from pathlib import Path
 from skep.domain.address import CONTROL_PORT
 from tests.support.booted import CGROUPS
 from tests.support.machines import MODULES
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 
 Usage = Counter[str]
 """Amounts by the name of the resource."""
@@ -29,7 +29,7 @@ MANAGER_KIB_PER_ENTRY = 8
 AGENT_HEAP_KIB = 18 * 1024
 
 
-def measure(node: Machine) -> Usage:
+def measure(node: DockerMachine) -> Usage:
     """Return what a node's daemons use, and the kernel objects and files that tasks need."""
     usage = measure_daemons(node)
     usage["API connections"] = len(list_connections(node, f"sport = {CONTROL_PORT}"))
@@ -49,7 +49,7 @@ def measure(node: Machine) -> Usage:
     return usage
 
 
-def measure_daemons(node: Machine) -> Usage:
+def measure_daemons(node: DockerMachine) -> Usage:
     """Return the memory, descriptors and threads of each daemon.
 
     Memory is the anonymous RSS, which does not depend on other processes or the page cache.
@@ -63,19 +63,19 @@ def measure_daemons(node: Machine) -> Usage:
     return usage
 
 
-def list_connections(node: Machine, expression: str) -> list[str]:
+def list_connections(node: DockerMachine, expression: str) -> list[str]:
     """Return the established TCP connections that match a filter of `ss`."""
     result = node.run("ss", "-Htn", "state", "established", expression)
     assert result.returncode == 0, result.stdout.decode()
     return result.stdout.decode().splitlines()
 
 
-def list_pids(node: Machine) -> dict[str, str]:
+def list_pids(node: DockerMachine) -> dict[str, str]:
     """Return the process ID of each daemon."""
     return {name: process.name for name, process in _list_daemons(node)}
 
 
-def _list_daemons(node: Machine) -> Iterator[tuple[str, Path]]:
+def _list_daemons(node: DockerMachine) -> Iterator[tuple[str, Path]]:
     # A child has its parent's command line until it calls exec, but does not lead a session.
     for process in node.path("/proc").glob("[0-9]*"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):

@@ -24,7 +24,7 @@ from tests.support.load import Load, RequestResult
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.pythonimage import PYTHON, python_files
 from tests.support.s3 import S3Server
-from tests.support.servers import DEADLINE_S, Machine
+from tests.support.servers import DEADLINE_S, DockerMachine
 
 WEB, DB, VOLUME = "shop_web", "shop_db", "shop_data"
 PORT = 8080
@@ -160,17 +160,17 @@ class Site:
         arguments = ("-c", "compose.yaml", "--resolve-image=never", *options)
         self.skep("stack", "deploy", *arguments, codes=codes)
 
-    def find_leader(self) -> Machine | None:
+    def find_leader(self) -> DockerMachine | None:
         """Return the leader, or None during an election."""
         names = [node["name"] for node in self.query("node", "ls") if node["leader"]]
         return next((node for node in self.nodes if node.name in names), None)
 
-    def make_leader(self, node: Machine) -> None:
+    def make_leader(self, node: DockerMachine) -> None:
         """Transfer leadership to a node, unless it is the leader."""
         if self.find_leader() is not node:
             self.skep("cluster", "transfer-leader", node.name)
 
-    def wait_until_down(self, node: Machine) -> None:
+    def wait_until_down(self, node: DockerMachine) -> None:
         """Wait until the managers have noticed that a node sends no heartbeats."""
 
         def is_down() -> bool:
@@ -193,12 +193,12 @@ class Site:
 
     # The machines
 
-    def locate_database(self) -> Machine:
+    def locate_database(self) -> DockerMachine:
         """Return the node on which the database server runs."""
         (server,) = self.writer.servers()
         return next(node for node in self.nodes if node.has_process(server.pid))
 
-    def list_containers(self, node: Machine, *options: str) -> dict[str, str]:
+    def list_containers(self, node: DockerMachine, *options: str) -> dict[str, str]:
         """Return the names of the containers that `docker ps` lists, by ID."""
         result = node.run("docker", "ps", "--no-trunc", "--format={{.ID}} {{.Names}}", *options)
         assert result.returncode == 0, result.stdout.decode()
@@ -232,7 +232,7 @@ class Site:
 
     # Checks
 
-    def allow_failures(self, nodes: Sequence[Machine], within_s: float) -> Outage:
+    def allow_failures(self, nodes: Sequence[DockerMachine], within_s: float) -> Outage:
         """Allow requests to nodes to fail for `within_s`, but not after the next `verify`."""
         now = datetime.now(UTC)
         self._outages.append(Outage(_list_addresses(nodes), now, now + timedelta(seconds=within_s)))
@@ -367,5 +367,5 @@ class Site:
         }
 
 
-def _list_addresses(nodes: Sequence[Machine]) -> list[str]:
+def _list_addresses(nodes: Sequence[DockerMachine]) -> list[str]:
     return [f"{node.address}:{PORT}" for node in nodes]

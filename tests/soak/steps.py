@@ -12,7 +12,7 @@ from tests.durability.cluster import ROLLED_BACK
 from tests.soak.resources import list_connections
 from tests.soak.site import BAD_VERSION, DB, PSQL, VOLUME, WEB, Site
 from tests.support.local_cluster import eventually
-from tests.support.servers import DEADLINE_S, Machine
+from tests.support.servers import DEADLINE_S, DockerMachine
 
 Step = Callable[[Site, Random], None]
 
@@ -95,7 +95,7 @@ def drain(site: Site, random: Random) -> None:
 
 
 @contextlib.contextmanager
-def drained(site: Site, node: Machine) -> Iterator[None]:
+def drained(site: Site, node: DockerMachine) -> Iterator[None]:
     """Keep a node free of tasks during the block."""
     options = ("--move-volumes", "--overwrite", "--no-retain", "--wait")
     site.skep("node", "update", "--availability", "drain", *options, node.name)
@@ -138,7 +138,7 @@ def _maybe_start_release(site: Site, random: Random) -> None:
         site.deploy("--detach")
 
 
-def _kill(site: Site, node: Machine, program: str) -> None:
+def _kill(site: Site, node: DockerMachine, program: str) -> None:
     site.log(f"killing {program} on {node.name}")
     node.kill_daemon(program)
 
@@ -179,7 +179,9 @@ def cut_power(site: Site, random: Random) -> None:
     _lose(site, node, node.power_off, node.boot)
 
 
-def _lose(site: Site, node: Machine, fail: Callable[[], None], repair: Callable[[], None]) -> None:
+def _lose(
+    site: Site, node: DockerMachine, fail: Callable[[], None], repair: Callable[[], None]
+) -> None:
     survivors = [other for other in site.nodes if other is not node]
     failover = site.allow_failures(survivors, FAILOVER_S)
     absence = site.allow_failures([node], 3 * DEADLINE_S)

@@ -23,7 +23,7 @@ from tests.soak.site import BACKUP_PERIOD_MINUTES, VOLUME, Site, Writer
 from tests.support import dockerd, netns
 from tests.support.local_cluster import eventually
 from tests.support.s3 import s3_server
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 
 MINUTES = float(os.environ.get("SKEP_TEST_SOAK") or 0)
 # For the setup, both measurements, and a first round that takes longer than MINUTES.
@@ -104,7 +104,7 @@ class Run:
                 self._site.log(f"{node.name} has {stopped} stopped containers")
         return usage
 
-    def _wait_for_release(self, node: Machine, baseline: resources.Usage) -> None:
+    def _wait_for_release(self, node: DockerMachine, baseline: resources.Usage) -> None:
         def is_released() -> bool:
             return not resources.find_leaks(baseline, resources.measure(node), self.log_entries)
 

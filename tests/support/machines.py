@@ -29,7 +29,7 @@ STOP_S = 20.0
 SOON_S = 60.0
 
 
-class Machine(Commands):
+class DirectoryMachine(Commands):
     """A machine that keeps all of Skep's files in the directory `root`.
 
     `files` is where the test finds them, if the machine has a mount namespace of its own.
@@ -99,14 +99,14 @@ def _kill_leftovers(directory: Path) -> None:
 
 
 @contextmanager
-def machines(directory: Path, count: int) -> Iterator[tuple[Machine, ...]]:
+def machines(directory: Path, count: int) -> Iterator[tuple[DirectoryMachine, ...]]:
     """Create `count` machines at loopback addresses that no other cluster on this host uses."""
     for block in reversed(core.BLOCKS):
         with home.reserve_block(block) as is_free:
             if not is_free or home.is_listening(block, core.Ports()):
                 continue
             created = tuple(
-                Machine(f"n{n}", f"127.{block}.0.{n}", directory / f"n{n}")
+                DirectoryMachine(f"n{n}", f"127.{block}.0.{n}", directory / f"n{n}")
                 for n in range(1, count + 1)
             )
             try:
@@ -119,13 +119,13 @@ def machines(directory: Path, count: int) -> Iterator[tuple[Machine, ...]]:
     raise AssertionError("no free block of loopback addresses")
 
 
-def nodes(manager: Machine) -> dict[str, str]:
+def nodes(manager: DirectoryMachine) -> dict[str, str]:
     """Return the node states by name, or {} while no manager responds."""
     result = manager.run("node", "ls", "--format", "json")
     return {row["name"]: row["status"] for row in json.loads(result.stdout or "[]")}
 
 
-def join(manager: Machine, machine: Machine, role: str) -> None:
+def join(manager: DirectoryMachine, machine: DirectoryMachine, role: str) -> None:
     """Join a machine to the cluster, and wait until it is ready."""
     token = manager.skep("join-token", role, "-q").strip()
     flags = ("--name", machine.name, "--advertise-addr", machine.address)

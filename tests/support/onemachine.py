@@ -11,14 +11,14 @@ from pathlib import Path
 from skep.worker.engine.docker.adapters.files import RUN_DIR, unmount_tmpfs
 from tests.support.dockerd import Dockerd
 from tests.support.local_cluster import eventually
-from tests.support.machines import MODULES, Machine, nodes
+from tests.support.machines import MODULES, DirectoryMachine, nodes
 
 # Swarm also names its node after the hostname.
 NAME = socket.gethostname().partition(".")[0]
 READY_S = 60.0
 
 
-class Host(Machine):
+class SingleNodeCluster(DirectoryMachine):
     """A machine in a network namespace, which it may share with a swarm."""
 
     def __init__(self, directory: Path, namespace: Path, address: str, docker: Dockerd) -> None:

@@ -52,7 +52,7 @@ exec docker-init -- sleep infinity
 """
 
 
-class Machine:
+class DockerMachine:
     """A machine with its own Docker engine and root file system. `install` boots it first."""
 
     def __init__(self, lab: netns.Lab, name: str, directory: Path) -> None:
@@ -197,11 +197,11 @@ class Machine:
 
 
 @contextlib.contextmanager
-def create_machines(directory: Path, count: int) -> Iterator[list[Machine]]:
+def create_machines(directory: Path, count: int) -> Iterator[list[DockerMachine]]:
     """Provide machines n1, n2 and so on, not yet installed. Their logs stay in `directory`."""
     (directory / "shared/volumes").mkdir(parents=True, mode=0o700)
     with netns.lab(count) as lab:
-        machines = [Machine(lab, name, directory) for name in lab.nodes]
+        machines = [DockerMachine(lab, name, directory) for name in lab.nodes]
         try:
             yield machines
         finally:

@@ -59,8 +59,8 @@ def new_key() -> asyncssh.SSHKey:
     return asyncssh.generate_private_key("ssh-ed25519")
 
 
-class Machine:
-    """A simulated machine. `commands` lists the commands that it has received."""
+class SshServer:
+    """The server and its machine. `commands` lists the commands that it has received."""
 
     def __init__(self, root: Path) -> None:
         self.root = root

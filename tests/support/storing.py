@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tests.support import netns
 from tests.support.local_cluster import ROOT, eventually
-from tests.support.machines import Machine
+from tests.support.machines import DirectoryMachine
 from tests.support.netns import Lab
 
 READY_S = 240.0
@@ -70,7 +70,7 @@ def unavailable_reason() -> str:
     return "" if Path("/dev/fuse").exists() else "/dev/fuse not found"
 
 
-class StorageMachine(Machine):
+class StorageMachine(DirectoryMachine):
     """A machine with its files in `directory`. `root` is the same path on every machine."""
 
     def __init__(self, lab: Lab, name: str, directory: Path, root: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 
 REFUSED = 5
 STATE = (
@@ -14,7 +14,7 @@ STATE = (
 )
 
 
-def check_rejected(machine: Machine, *words: str, saying: str) -> str:
+def check_rejected(machine: SupervisedMachine, *words: str, saying: str) -> str:
     """Check that a command is rejected without changing the machine, and return its message."""
     before = machine.shell(STATE)
     result = machine.run(*words)
@@ -23,19 +23,21 @@ def check_rejected(machine: Machine, *words: str, saying: str) -> str:
     return result.stderr
 
 
-def check_succeeds(machine: Machine, *words: str) -> str:
+def check_succeeds(machine: SupervisedMachine, *words: str) -> str:
     """Run a command that must succeed, and return its warnings."""
     result = machine.run(*words)
     assert result.returncode == 0, result.stderr
     return result.stderr
 
 
-def join_words(manager: Machine, role: str = "worker", address: str = "") -> tuple[str, ...]:
+def join_words(
+    manager: SupervisedMachine, role: str = "worker", address: str = ""
+) -> tuple[str, ...]:
     return ("join", manager.skep("join-token", role, "-q").strip(), address or manager.address)
 
 
 @contextlib.contextmanager
-def dropping(machine: Machine, match: str, hook: str = "input") -> Iterator[None]:
+def dropping(machine: SupervisedMachine, match: str, hook: str = "input") -> Iterator[None]:
     machine.drop(match, hook)
     yield
     machine.heal()

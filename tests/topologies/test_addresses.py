@@ -14,7 +14,7 @@ import pytest
 from tests.support.images import archive_of, make_image
 from tests.support.local_cluster import eventually
 from tests.topologies.joining import check_rejected, check_succeeds, dropping, join_words
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.peers import TARGET, download, peer_service
 from tests.topologies.lab.topology import INTERNET, Topology
@@ -49,7 +49,7 @@ CONFLICTS = {
 }
 
 
-def add_servers(topology: Topology, *names: str) -> list[Machine]:
+def add_servers(topology: Topology, *names: str) -> list[SupervisedMachine]:
     """Boot machines that do not use the host's name servers."""
     machines = [topology.add_server(name) for name in names]
     for machine in machines:
@@ -57,7 +57,7 @@ def add_servers(topology: Topology, *names: str) -> list[Machine]:
     return machines
 
 
-def take_advice(machine: Machine, message: str) -> str:
+def take_advice(machine: SupervisedMachine, message: str) -> str:
     """Run the `skep cluster update` command in a message, and return everything that it prints."""
     (command,) = re.findall(r"'skep (cluster update [^']*)'", message)
     result = machine.run(*shlex.split(command))
@@ -65,11 +65,11 @@ def take_advice(machine: Machine, message: str) -> str:
     return result.stderr + result.stdout
 
 
-def read_ingress_address(machine: Machine) -> IPv4Address:
+def read_ingress_address(machine: SupervisedMachine) -> IPv4Address:
     return IPv4Address(interface_of(machine, "skep-ing")[0])
 
 
-def list_task_ids(manager: Machine) -> list[str]:
+def list_task_ids(manager: SupervisedMachine) -> list[str]:
     return sorted(row["id"] for row in manager.rows("service", "ps", "app_web"))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from tests.support.local_cluster import eventually
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import INTERNET, Topology
 from tests.topologies.lab.vxlan import INGRESS_VNI, encapsulate, is_delivered
@@ -13,13 +13,13 @@ from tests.topologies.lab.vxlan import INGRESS_VNI, encapsulate, is_delivered
 WITHIN_S = 45.0
 
 
-def reaches_both(topology: Topology, machine: Machine) -> bool:
+def reaches_both(topology: Topology, machine: SupervisedMachine) -> bool:
     with contextlib.suppress(OSError):
         return len({download(topology.client, machine.address, timeout_s=3) for _ in range(4)}) == 2
     return False
 
 
-def send_from(machine: Machine, address: str) -> None:
+def send_from(machine: SupervisedMachine, address: str) -> None:
     """Rewrite the source address of the machine's VXLAN packets, as a router might."""
     machine.nft(
         "table ip source\ndelete table ip source\n"

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.netns import Host, Namespace
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import PORT, TARGET, download, peer_service
 from tests.topologies.lab.topology import Topology
 
@@ -43,7 +43,7 @@ def can_connect(source: Namespace, address: str, port: int) -> bool:
     return False
 
 
-def has_egress(machine: Machine, server: Host) -> bool:
+def has_egress(machine: SupervisedMachine, server: Host) -> bool:
     with server.call(lambda: socket.create_server((server.address, 0))) as listener:
         return can_connect(machine.task_namespace(), *listener.getsockname())
 
@@ -60,7 +60,7 @@ def test_procedure(topology: Topology, firewall: str) -> None:
     ports = [f"{PORT}:{TARGET}", f"{PRIVATE_PORT}:{TARGET}"]
     m1.deploy("app", {"services": {"web": peer_service(ports=ports)}})
 
-    def serves(machine: Machine, *nodes: str) -> bool:
+    def serves(machine: SupervisedMachine, *nodes: str) -> bool:
         with contextlib.suppress(OSError):
             return {download(client, machine.address, timeout_s=3) for _ in range(4)} == {*nodes}
         return False

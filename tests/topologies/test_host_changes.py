@@ -7,7 +7,7 @@ import json
 from ipaddress import IPv4Address, IPv4Network
 
 from tests.support.local_cluster import eventually
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
 from tests.topologies.lab.vxlan import interface_of
@@ -28,7 +28,7 @@ CHANGES = {
 }
 
 
-def doctor(machine: Machine) -> tuple[int, str]:
+def doctor(machine: SupervisedMachine) -> tuple[int, str]:
     result = machine.run("network", "doctor")
     return result.returncode, result.stdout
 

@@ -16,7 +16,7 @@ from tests.support.dockerd import busybox_files
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.netns import Host
 from tests.support.traefik import install_traefik
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
 
@@ -39,17 +39,17 @@ def words(command: str) -> list[str]:
     return shlex.split(command)[1:]
 
 
-def describe(manager: Machine) -> dict[str, str]:
+def describe(manager: SupervisedMachine) -> dict[str, str]:
     rows = manager.rows("node", "ls")
     return {row["name"]: f"{row['status']} {row['availability']}" for row in rows}
 
 
-def list_routers(manager: Machine) -> set[str]:
+def list_routers(manager: SupervisedMachine) -> set[str]:
     rows = manager.rows("service", "ps", "ingress")
     return {row["node"] for row in rows if row["state"] == "running"}
 
 
-def is_awaiting_unlock(manager: Machine) -> bool:
+def is_awaiting_unlock(manager: SupervisedMachine) -> bool:
     return "skep unlock" in manager.run("operation", "ls").stdout
 
 

@@ -15,7 +15,7 @@ from tests.support import netpeer
 from tests.support.local_cluster import eventually
 from tests.support.netns import Host
 from tests.support.traefik import install_traefik
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.peers import PORT, TARGET, TRANSFER_BYTES, download
 from tests.topologies.lab.topology import INTERNET, INTERNET_6, Topology
@@ -26,7 +26,9 @@ SILENCE_S = 150.0
 PATIENT = ("--node-timeout", "2m")
 
 
-def start_pair(topology: Topology, *flags: str) -> tuple[Mesh, Machine, Machine]:
+def start_pair(
+    topology: Topology, *flags: str
+) -> tuple[Mesh, SupervisedMachine, SupervisedMachine]:
     """Return a working mesh of a public manager and a worker behind NAT."""
     m1, w1 = topology.add_server("m1"), topology.add_home_server("w1")
     mesh = Mesh(topology, m1, *flags)
@@ -123,7 +125,7 @@ def test_managers_behind_one_to_one_nats_without_hairpin(topology: Topology) -> 
     eventually(lambda: count_running(m2, "next") == 2, CONVERGE_S)
 
 
-def count_running(manager: Machine, service: str) -> int:
+def count_running(manager: SupervisedMachine, service: str) -> int:
     return sum(row["state"] == "running" for row in manager.rows("service", "ps", service))
 
 
@@ -334,7 +336,7 @@ def test_routers_reach_tasks_on_both_sides_of_a_nat(topology: Topology) -> None:
     }
     m1.deploy("shop", {"services": {"web": service}})
 
-    def serves(machine: Machine, *nodes: str) -> bool:
+    def serves(machine: SupervisedMachine, *nodes: str) -> bool:
         client = topology.routers.get(machine, topology.client)
         curl = f"curl --noproxy '*' -s -m 3 -H 'Host: shop.example.org' {machine.address}/file"
         bodies = (client.configure(f"{curl} || true") for _ in range(4))

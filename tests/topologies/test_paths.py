@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
 from tests.topologies.lab.delay import SlowLink
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import PORT, download, peer_service
 from tests.topologies.lab.topology import INTERNET, Topology
 
@@ -18,7 +18,9 @@ from tests.topologies.lab.topology import INTERNET, Topology
 WITHIN_S = 60.0
 
 
-def start_cluster(topology: Topology, **stack: object) -> tuple[Machine, Machine, Machine]:
+def start_cluster(
+    topology: Topology, **stack: object
+) -> tuple[SupervisedMachine, SupervisedMachine, SupervisedMachine]:
     m1, w1, w2 = (topology.add_server(name) for name in ("m1", "w1", "w2"))
     m1.skep("init")
     w1.join(m1)
@@ -27,7 +29,7 @@ def start_cluster(topology: Topology, **stack: object) -> tuple[Machine, Machine
     return m1, w1, w2
 
 
-def list_backends(topology: Topology, entries: Iterable[Machine]) -> set[str]:
+def list_backends(topology: Topology, entries: Iterable[SupervisedMachine]) -> set[str]:
     """Return the nodes that serve requests through some entry nodes, or {""} if one fails."""
     try:
         addresses = [entry.address for entry in entries for _ in range(6)]
@@ -36,11 +38,11 @@ def list_backends(topology: Topology, entries: Iterable[Machine]) -> set[str]:
         return {""}
 
 
-def explain(manager: Machine, service: str = "app_web") -> str:
+def explain(manager: SupervisedMachine, service: str = "app_web") -> str:
     return manager.run("why", service).stdout
 
 
-def list_tasks(manager: Machine) -> set[str]:
+def list_tasks(manager: SupervisedMachine) -> set[str]:
     return set(manager.skep("service", "ps", "--quiet", "app_web").split())
 
 

@@ -9,19 +9,21 @@ from collections.abc import Iterator
 
 from tests.support.local_cluster import eventually
 from tests.topologies.joining import STATE, check_rejected, check_succeeds, dropping, join_words
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import download, peer_service
 from tests.topologies.lab.topology import Topology
 
 SOON_S = 90.0
 
 
-def node_names(manager: Machine) -> list[str]:
+def node_names(manager: SupervisedMachine) -> list[str]:
     return sorted(row["name"] for row in manager.rows("node", "ls"))
 
 
 @contextlib.contextmanager
-def holding(machine: Machine, port: int, kind: int = socket.SOCK_STREAM) -> Iterator[None]:
+def holding(
+    machine: SupervisedMachine, port: int, kind: int = socket.SOCK_STREAM
+) -> Iterator[None]:
     with machine.call(lambda: socket.socket(type=kind)) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
         sock.bind(("", port))
@@ -149,7 +151,7 @@ def test_mesh_rejects_nodes_that_it_cannot_serve(topology: Topology) -> None:
     check_rejected(m1, "node", "promote", "home", saying="use the machine as a worker")
 
 
-def connect_vpn(one: Machine, other: Machine) -> None:
+def connect_vpn(one: SupervisedMachine, other: SupervisedMachine) -> None:
     """Connect two machines as 100.64.0.1 and 100.64.0.2, with WireGuard on its usual port."""
     keys = [one.shell("wg genkey").strip() for _ in range(2)]
     for number, machine, peer in ((0, one, other), (1, other, one)):
@@ -177,7 +179,7 @@ def test_own_vpn_works_and_its_port_conflict_is_named(topology: Topology) -> Non
     create = ("network", "create", "--opt", "encrypted", "secure")
     assert conflict in m1.run(*create).stderr
 
-    def apply_remedy(machine: Machine) -> None:
+    def apply_remedy(machine: SupervisedMachine) -> None:
         path = machine.disk / "etc/skep/netproxy.json"
         config = json.dumps({**json.loads(path.read_text()), "wireguard-port": 51821})
         machine.shell(f"echo '{config}' >/etc/skep/netproxy.json; systemctl restart skep-netproxy")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.local_cluster import eventually
 from tests.support.traefik import install_traefik
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.topology import Topology
 from tests.topologies.website import NAME, SERVICE, TIMEOUT, WITHIN_S
 
@@ -27,12 +27,12 @@ NETPROXY_PID = "$(cat /run/units/skep-netproxy.pid)"
 
 
 @pytest.fixture
-def node(topology: Topology) -> Machine:
+def node(topology: Topology) -> SupervisedMachine:
     """A node that serves a site through its router."""
     return serve_site(topology, topology.add_server("m1"))
 
 
-def serve_site(topology: Topology, node: Machine) -> Machine:
+def serve_site(topology: Topology, node: SupervisedMachine) -> SupervisedMachine:
     """Create a cluster on the node, and wait until its router serves a site."""
     node.skep("init")
     wrapper = node.disk / HOME[1:] / "router"
@@ -47,14 +47,16 @@ def serve_site(topology: Topology, node: Machine) -> Machine:
     return node
 
 
-def request(topology: Topology, node: Machine, timeout_s: int = 2) -> int:
+def request(topology: Topology, node: SupervisedMachine, timeout_s: int = 2) -> int:
     """Request the site, and return curl's exit code."""
     curl = f"curl --noproxy '*' -fs -o /dev/null -m {timeout_s} -H 'Host: {NAME}' {node.address}"
     return int(topology.client.configure(f"{curl} && echo 0 || echo $?"))
 
 
 @pytest.mark.parametrize("signal", ["CONT", "KILL"])
-def test_connections_wait_for_the_routes(topology: Topology, node: Machine, signal: str) -> None:
+def test_connections_wait_for_the_routes(
+    topology: Topology, node: SupervisedMachine, signal: str
+) -> None:
     """netproxy is stopped while the router starts, and then continues or is restarted."""
     node.shell(f"touch {HOME}/pause; kill -KILL {ROUTER_PID}")
     eventually((node.disk / HOME[1:] / "paused").exists, WITHIN_S, "a new router")
@@ -68,7 +70,9 @@ def test_connections_wait_for_the_routes(topology: Topology, node: Machine, sign
     assert "routes=unconfirmed" not in node.read_log("skep-netproxy")
 
 
-def test_hung_router_is_detected_by_the_builtin_probe(topology: Topology, node: Machine) -> None:
+def test_hung_router_is_detected_by_the_builtin_probe(
+    topology: Topology, node: SupervisedMachine
+) -> None:
     assert "healthcheck" not in node.shell(f"cat {HOME}/invocations")
     node.shell(f"kill -STOP {ROUTER_PID}")
     eventually(lambda: request(topology, node) == 0, 2 * WITHIN_S, "a new router")

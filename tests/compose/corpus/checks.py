@@ -19,7 +19,7 @@ from tests.compose.corpus.applications import PROBE_PORT, Service, Stack
 from tests.compose.corpus.containers import Container, list_containers
 from tests.compose.corpus.standins import is_writable, marker
 from tests.support.local_cluster import eventually
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 
 # Ten times what a stand-in takes to start, or a node to learn about a task.
 SETTLE_S = 10.0
@@ -253,13 +253,13 @@ def _fetch(address: tuple[str, int]) -> str:
             return ""
 
 
-def _responds(source: Machine, address: tuple[str, int], identities: set[str]) -> bool:
+def _responds(source: DockerMachine, address: tuple[str, int], identities: set[str]) -> bool:
     with contextlib.suppress(AssertionError):
         return eventually(lambda: source.call(_fetch, address) in identities, SETTLE_S)
     return False
 
 
-def _delivers(source: Machine, address: tuple[str, int], containers: list[Container]) -> bool:
+def _delivers(source: DockerMachine, address: tuple[str, int], containers: list[Container]) -> bool:
     """Return whether datagrams arrive. BusyBox has no UDP server, so the kernel counts them."""
 
     def count() -> int:

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from tests.compose.cluster import Cluster
 from tests.support.dockerd import UnixConnection
-from tests.support.servers import Machine
+from tests.support.servers import DockerMachine
 
 # Runs a command, and prints its first argument if the command fails. A task that has just started
 # may be unknown to other nodes for a moment, so `reaches` tries more than once.
@@ -30,7 +30,7 @@ not() { ! "$@"; }
 class Container:
     """A container, and the response to `docker inspect`."""
 
-    node: Machine
+    node: DockerMachine
     details: Mapping[str, Any]
 
     @property
@@ -72,7 +72,7 @@ def list_containers(cluster: Cluster, stack: str) -> list[Container]:
     return containers
 
 
-def _call(node: Machine, path: str, body: object = None) -> str:
+def _call(node: DockerMachine, path: str, body: object = None) -> str:
     with contextlib.closing(UnixConnection(str(node.path("/run/docker.sock")))) as connection:
         if body is None:
             connection.request("GET", path)

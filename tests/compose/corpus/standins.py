@@ -22,7 +22,7 @@ from tests.compose.cluster import Cluster
 from tests.compose.corpus.applications import PROBE_PORT, Service, Stack, list_urls
 from tests.support.images import Image, archive_of, image_of
 from tests.support.local_cluster import eventually
-from tests.support.servers import DEADLINE_S, Machine
+from tests.support.servers import DEADLINE_S, DockerMachine
 
 BASE = "skep-test/standin:1"
 MAIN = ".standin/main"
@@ -64,7 +64,7 @@ def _build_image(layer: bytes, name: str, ports: set[int]) -> Image:
     return image_of((layer,), Entrypoint=[f"/{MAIN}"], Env=environment)
 
 
-def _load(node: Machine, archive: bytes, pinned: Mapping[str, Image]) -> None:
+def _load(node: DockerMachine, archive: bytes, pinned: Mapping[str, Image]) -> None:
     node.execute("docker", "load", stdin=archive)
     if not pinned:
         return

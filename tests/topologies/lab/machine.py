@@ -27,7 +27,7 @@ class _TaskNamespace(Namespace):
         self.name, self.path = path.name, path
 
 
-class Machine(Host):
+class SupervisedMachine(Host):
     """A machine whose daemons are supervised like systemd units. It starts powered off.
 
     Attributes:
@@ -106,7 +106,9 @@ class Machine(Host):
         rows: list[dict[str, Any]] = json.loads(self.skep(*words, "--format", "json"))
         return rows
 
-    def join(self, manager: Machine, *flags: str, role: str = "worker", address: str = "") -> str:
+    def join(
+        self, manager: SupervisedMachine, *flags: str, role: str = "worker", address: str = ""
+    ) -> str:
         """Join the cluster of a manager, which is reachable at `address` if it is behind NAT."""
         token = manager.skep("join-token", role, "--quiet").strip()
         return self.skep("join", token, address or manager.address, *flags)

@@ -12,7 +12,7 @@ from typing import Any
 from tests.support import netpeer
 from tests.support.images import archive_of, make_image
 from tests.support.local_cluster import eventually
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.peers import PORT, TARGET, TRANSFER_BYTES, download, peer_service
 from tests.topologies.lab.topology import Topology
 
@@ -30,7 +30,7 @@ class Mesh:
     """
 
     def __init__(
-        self, topology: Topology, manager: Machine, *flags: str, has_docker: bool = True
+        self, topology: Topology, manager: SupervisedMachine, *flags: str, has_docker: bool = True
     ) -> None:
         self.topology = topology
         self.manager = manager
@@ -42,7 +42,9 @@ class Mesh:
             manager.start_docker()
         manager.skep("init", "--mesh", *flags)
 
-    def join(self, machine: Machine, *flags: str, role: str = "worker", address: str = "") -> None:
+    def join(
+        self, machine: SupervisedMachine, *flags: str, role: str = "worker", address: str = ""
+    ) -> None:
         if self.has_docker:
             machine.start_docker()
         machine.join(self.manager, *flags, role=role, address=address or self.address)
@@ -74,7 +76,7 @@ class Mesh:
         rows = self.manager.rows("service", "ps", "app_web", "--no-trunc")
         return {row["node"]: row["id"] for row in rows if row["state"] == "running"}
 
-    def download(self, machine: Machine, timeout_s: float = 10.0) -> str:
+    def download(self, machine: SupervisedMachine, timeout_s: float = 10.0) -> str:
         """Download from a machine's published port, and return the name of the task's node."""
         client = self.topology.routers.get(machine, self.topology.client)
         return download(client, machine.address, timeout_s=timeout_s)
@@ -126,7 +128,7 @@ class Mesh:
         }
 
     @contextlib.contextmanager
-    def command_task(self, machine: Machine) -> Iterator[Task]:
+    def command_task(self, machine: SupervisedMachine) -> Iterator[Task]:
         """Connect to the task on a machine, through that machine's own published port."""
         client = self.topology.routers.get(machine, self.topology.client)
         for _ in range(4 * len(self.machines)):

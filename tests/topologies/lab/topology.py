@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.support.netns import Host, Namespace, Switch
-from tests.topologies.lab.machine import Machine
+from tests.topologies.lab.machine import SupervisedMachine
 from tests.topologies.lab.nat import Nat
 
 N = TypeVar("N", bound=Namespace)
@@ -32,7 +32,7 @@ class Topology:
         self._prefix = f"skt-{secrets.token_hex(4)}"
         self._namespaces: list[Namespace] = []
         self._public_numbers = itertools.count(10)
-        self.routers: dict[Machine, Nat] = {}
+        self.routers: dict[SupervisedMachine, Nat] = {}
         self.internet = self.add_switch("internet")
         self.client = self.add_host("client")
         self.client.connect(self.internet, f"{INTERNET}.1/24", f"{INTERNET_6}:1/64")
@@ -44,13 +44,13 @@ class Topology:
         """Add a router or client without interfaces."""
         return self._add(Host(self._prefix, name))
 
-    def add_machine(self, name: str) -> Machine:
+    def add_machine(self, name: str) -> SupervisedMachine:
         """Boot a machine without interfaces."""
-        machine = self._add(Machine(self._prefix, name, self._directory / name))
+        machine = self._add(SupervisedMachine(self._prefix, name, self._directory / name))
         machine.power_on()
         return machine
 
-    def add_server(self, name: str) -> Machine:
+    def add_server(self, name: str) -> SupervisedMachine:
         """Boot a machine with a public address."""
         machine = self.add_machine(name)
         self.connect_to_internet(machine)
@@ -71,14 +71,16 @@ class Topology:
         nat.start(is_random=is_random)
         return nat
 
-    def add_home_server(self, name: str, nat: Nat | None = None, mtu: int = 1500) -> Machine:
+    def add_home_server(
+        self, name: str, nat: Nat | None = None, mtu: int = 1500
+    ) -> SupervisedMachine:
         """Boot a machine behind a NAT, by default a new one. The first address is 192.168.1.10."""
         machine = self.add_machine(name)
         self.routers[machine] = nat or self.add_nat(f"{name}-nat")
         self.routers[machine].attach(machine, mtu)
         return machine
 
-    def add_cloud_server(self, name: str) -> tuple[Machine, str]:
+    def add_cloud_server(self, name: str) -> tuple[SupervisedMachine, str]:
         """Boot a machine behind a 1:1 NAT without hairpin. Return it and its public address."""
         nat = self.add_nat(f"{name}-nat")
         machine = self.add_home_server(name, nat)
@@ -90,7 +92,7 @@ class Topology:
         return "\n".join(
             f"{machine.name} {unit}: {line}"
             for machine in self._namespaces
-            if isinstance(machine, Machine)
+            if isinstance(machine, SupervisedMachine)
             for unit in UNITS
             for line in machine.read_log(unit).splitlines()[-LOG_LINES:]
         )

@@ -17,17 +17,17 @@ from skep.domain.messages.managers import ListManagersResponse, ManagerRole
 from skep.domain.rows.nodes import NodeRole
 from skep.machine.remote import facts
 from tests.support.inprocess.shell import Shell
-from tests.support.sshd import PASSWORD, USER, Machine, new_key, package
+from tests.support.sshd import PASSWORD, USER, SshServer, new_key, package
 
 TOKEN = "SKEP-1-" + "x" * 86
 
 
 @pytest.fixture
-def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SshServer]:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     (tmp_path / "machine").mkdir()
-    fake_machine = Machine(tmp_path / "machine")
+    fake_machine = SshServer(tmp_path / "machine")
 
     def token(request: j.GetJoinTokenRequest) -> j.GetJoinTokenResponse:
         # The SSH server's own port is the only one that is certain to accept connections.
@@ -51,7 +51,7 @@ def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 def add_machine(
-    shell: Shell, machine: Machine, *args: str, user: str = "root", use_key: bool = True
+    shell: Shell, machine: SshServer, *args: str, user: str = "root", use_key: bool = True
 ) -> int:
     key = ("--identity-file", str(machine.key)) if use_key else ()
     port = str(machine.port)
@@ -59,7 +59,7 @@ def add_machine(
 
 
 def test_add_installs_and_joins_a_machine_and_is_idempotent(
-    shell: Shell, machine: Machine, tmp_path: Path
+    shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     deb = package(tmp_path / "skep.deb")
     assert add_machine(shell, machine, "--package", deb, "--name", "w1", "--yes") == 0, shell.err
@@ -83,7 +83,7 @@ def test_add_installs_and_joins_a_machine_and_is_idempotent(
     assert not (machine.root / "skep.deb").exists()
 
 
-def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: Machine) -> None:
+def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: SshServer) -> None:
     machine.write("release", "0.9")
     assert add_machine(shell, machine, "--yes") == 0, shell.err
     assert add_machine(shell, machine, "--role", "manager") == 0, shell.err
@@ -92,7 +92,7 @@ def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: Machine)
 
 
 def test_passwords_go_to_ssh_and_sudo_but_not_to_command_input(
-    shell: Shell, machine: Machine, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, machine: SshServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.write("release", "0.9")
     machine.write("uid", "1000")
@@ -116,7 +116,7 @@ def test_passwords_go_to_ssh_and_sudo_but_not_to_command_input(
 
 
 def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
-    shell: Shell, machine: Machine, tmp_path: Path
+    shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     assert add_machine(shell, machine) == 5
     assert machine.host_key.get_fingerprint() in shell.err
@@ -135,7 +135,7 @@ def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
 
 
 def test_all_preflight_failures_are_reported_before_any_change(
-    shell: Shell, machine: Machine, tmp_path: Path
+    shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     (machine.root / "run/systemd/system").rmdir()
     machine.write("arch", "arm64")
@@ -150,7 +150,7 @@ def test_all_preflight_failures_are_reported_before_any_change(
 
 
 def test_conflicting_route_is_reported_before_the_installation(
-    shell: Shell, machine: Machine, tmp_path: Path
+    shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     routes = [
         {"dst": "default", "gateway": "192.168.1.1", "dev": "eth0"},
@@ -165,7 +165,7 @@ def test_conflicting_route_is_reported_before_the_installation(
     assert "--ingress-subnet 172.16." in shell.err
 
 
-def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: Machine) -> None:
+def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: SshServer) -> None:
     machine.write("release", "0.9")
     (machine.root / "etc/skep").mkdir(parents=True)
     machine.write("etc/skep/agent.json", '{"name": "x7", "node_id": "elsewhere"}')
@@ -175,7 +175,7 @@ def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: Machine)
 
 
 def test_invalid_arguments_and_unreachable_host(
-    shell: Shell, machine: Machine, tmp_path: Path
+    shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     assert shell.skep("node add root@127.0.0.1:22") == 2
     assert "specify the port separately: root@127.0.0.1 --port 22" in shell.err
@@ -195,7 +195,7 @@ def test_clock_skew_excludes_the_round_trip_time(clock_s: int, ahead_s: int) -> 
 
 
 def test_cloud_init_script_joins_the_cluster(
-    shell: Shell, machine: Machine, tmp_path: Path
+    shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     url = "https://example.org/skep.deb#sha256=" + "0" * 64
     assert shell.skep(f"join-token manager --format cloud-init --package {url}") == 0, shell.err

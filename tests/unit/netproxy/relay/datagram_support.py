@@ -116,7 +116,7 @@ def bind_udp(host: str, port: int = 0) -> socket.socket:
 class Task:
     """A task that replies to each datagram with its name and the payload."""
 
-    def __init__(self, lab: Lab, name: str, host: str, port: int = TARGET) -> None:
+    def __init__(self, lab: DatagramHarness, name: str, host: str, port: int = TARGET) -> None:
         self.name = name
         self.host = host
         self.seen: list[bytes] = []
@@ -140,7 +140,7 @@ class Task:
 
 
 class Client:
-    def __init__(self, lab: Lab, to: tuple[str, int], host: str | None = None) -> None:
+    def __init__(self, lab: DatagramHarness, to: tuple[str, int], host: str | None = None) -> None:
         self._loop = lab.loop
         self.socket = bind_udp(host or ("::1" if ":" in to[0] else "127.0.0.1"))
         self.to = to
@@ -204,7 +204,7 @@ class Node:
 
     def __init__(
         self,
-        lab: Lab,
+        lab: DatagramHarness,
         host: str | None = None,
         listen: str | None = None,
         flow_limit: int = 64,
@@ -247,7 +247,7 @@ class Node:
         return total
 
 
-class Lab:
+class DatagramHarness:
     """A loop with its nodes, tasks and clients."""
 
     def __init__(self) -> None:
@@ -279,9 +279,9 @@ def candidate_for(task: Task) -> Candidate:
 
 
 @contextlib.contextmanager
-def lab() -> Iterator[Lab]:
+def lab() -> Iterator[DatagramHarness]:
     """Yield a lab, and check afterward that no socket, flow or active timer is left."""
-    new_lab = Lab()
+    new_lab = DatagramHarness()
     yield new_lab
     new_lab.loop.settle()
     for node in new_lab.nodes:

@@ -21,7 +21,7 @@ from skep.netproxy.relay.core.protocol import Candidate
 from tests.unit.netproxy.relay import datagram_support
 from tests.unit.netproxy.relay.datagram_support import (
     WEB,
-    Lab,
+    DatagramHarness,
     Task,
     candidate_for,
     fresh_host,
@@ -29,7 +29,7 @@ from tests.unit.netproxy.relay.datagram_support import (
 
 
 @pytest.fixture
-def lab() -> Iterator[Lab]:
+def lab() -> Iterator[DatagramHarness]:
     with datagram_support.lab() as new_lab:
         yield new_lab
 
@@ -44,7 +44,7 @@ def has_ipv6() -> bool:
 needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="the loopback interface has no IPv6")
 
 
-def test_response_is_relayed_and_client_sticks_to_its_task(lab: Lab) -> None:
+def test_response_is_relayed_and_client_sticks_to_its_task(lab: DatagramHarness) -> None:
     node, task1, task2 = lab.node(), lab.task("t1"), lab.task("t2")
     node.serve(candidate_for(task1), candidate_for(task2))
     clients = [lab.client(node.ingress) for _ in range(2)]
@@ -62,14 +62,14 @@ def test_response_is_relayed_and_client_sticks_to_its_task(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 1400, 60_000, 65_504])
-def test_datagrams_of_every_size(lab: Lab, size: int) -> None:
+def test_datagrams_of_every_size(lab: DatagramHarness, size: int) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(candidate_for(task))
     data = bytes(range(256)) * (size // 256 + 1)
     assert lab.client(node.ingress).request(data[:size]) == b"t1:" + data[:size]
 
 
-def test_task_can_send_any_number_of_responses(lab: Lab) -> None:
+def test_task_can_send_any_number_of_responses(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(candidate_for(task))
     client = lab.client(node.ingress)
@@ -79,7 +79,7 @@ def test_task_can_send_any_number_of_responses(lab: Lab) -> None:
     assert [client.receive() for _ in range(200)] == [b"%d" % n for n in range(200)]
 
 
-def test_flood_of_datagrams_is_forwarded_completely(lab: Lab) -> None:
+def test_flood_of_datagrams_is_forwarded_completely(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(candidate_for(task))
     client = lab.client(node.ingress)
@@ -89,7 +89,7 @@ def test_flood_of_datagrams_is_forwarded_completely(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("listen", ["::1", "::", "0.0.0.0"])
-def test_listeners_of_every_kind(lab: Lab, listen: str) -> None:
+def test_listeners_of_every_kind(lab: DatagramHarness, listen: str) -> None:
     if ":" in listen and not has_ipv6():
         pytest.skip("the loopback interface has no IPv6")
     node, task = lab.node(listen=listen), lab.task("t1")
@@ -103,7 +103,7 @@ def test_listeners_of_every_kind(lab: Lab, listen: str) -> None:
 
 
 @needs_ipv6
-def test_ipv4_client_of_a_dual_stack_listener(lab: Lab) -> None:
+def test_ipv4_client_of_a_dual_stack_listener(lab: DatagramHarness) -> None:
     node, task = lab.node(listen="::"), lab.task("t1")
     node.serve(candidate_for(task))
     host = fresh_host()
@@ -113,7 +113,7 @@ def test_ipv4_client_of_a_dual_stack_listener(lab: Lab) -> None:
 # ------------------------------------------------------------------------------ flow termination
 
 
-def test_removed_candidate_gets_no_datagrams_but_its_response_arrives(lab: Lab) -> None:
+def test_removed_candidate_gets_no_datagrams_but_its_response_arrives(lab: DatagramHarness) -> None:
     node, old, new = lab.node(), lab.task("old"), lab.task("new")
     old.is_silent = True
     node.serve(candidate_for(old))
@@ -128,7 +128,7 @@ def test_removed_candidate_gets_no_datagrams_but_its_response_arrives(lab: Lab) 
     assert client.request(b"again") == b"new:again"
 
 
-def test_clients_of_a_remaining_candidate_are_not_moved(lab: Lab) -> None:
+def test_clients_of_a_remaining_candidate_are_not_moved(lab: DatagramHarness) -> None:
     node, task1, task2 = lab.node(), lab.task("t1"), lab.task("t2")
     node.serve(candidate_for(task1), candidate_for(task2))
     first, second = lab.client(node.ingress), lab.client(node.ingress)
@@ -138,7 +138,7 @@ def test_clients_of_a_remaining_candidate_are_not_moved(lab: Lab) -> None:
     assert second.request(b"y") == b"t2:y"
 
 
-def test_service_without_tasks_drops_and_counts(lab: Lab) -> None:
+def test_service_without_tasks_drops_and_counts(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     client = lab.client(node.ingress)
     node.serve()
@@ -149,7 +149,7 @@ def test_service_without_tasks_drops_and_counts(lab: Lab) -> None:
     assert client.request(b"z") == b"t1:z"
 
 
-def test_datagram_refused_by_a_dead_task_goes_to_the_next(lab: Lab) -> None:
+def test_datagram_refused_by_a_dead_task_goes_to_the_next(lab: DatagramHarness) -> None:
     node, dead, alive = lab.node(), lab.task("t1"), lab.task("t2")
     dead.close()
     node.serve(candidate_for(dead), candidate_for(alive))
@@ -163,7 +163,7 @@ def test_datagram_refused_by_a_dead_task_goes_to_the_next(lab: Lab) -> None:
     assert alive.seen == [b"first", b"x", b"second"]
 
 
-def test_clients_of_a_dying_task_move_to_another(lab: Lab) -> None:
+def test_clients_of_a_dying_task_move_to_another(lab: DatagramHarness) -> None:
     node, task1, task2 = lab.node(), lab.task("t1"), lab.task("t2")
     node.serve(candidate_for(task1), candidate_for(task2))
     client = lab.client(node.ingress)
@@ -175,7 +175,7 @@ def test_clients_of_a_dying_task_move_to_another(lab: Lab) -> None:
     assert [client.receive(), client.receive()] == [b"t2:2", b"t2:3"]
 
 
-def test_only_one_other_task_is_tried(lab: Lab) -> None:
+def test_only_one_other_task_is_tried(lab: DatagramHarness) -> None:
     node, alive = lab.node(), lab.task("t3")
     dead = [lab.task("t1"), lab.task("t2")]
     for task in dead:
@@ -190,7 +190,7 @@ def test_only_one_other_task_is_tried(lab: Lab) -> None:
     assert client.request(b"found") == b"t3:found"
 
 
-def test_task_is_used_again_after_all_tasks_refused(lab: Lab) -> None:
+def test_task_is_used_again_after_all_tasks_refused(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     task.close()
     node.serve(candidate_for(task))
@@ -203,7 +203,7 @@ def test_task_is_used_again_after_all_tasks_refused(lab: Lab) -> None:
     assert client.request(b"y") == b"t1:y"
 
 
-def test_retry_buffer_is_freed_on_response_and_on_flow_expiry(lab: Lab) -> None:
+def test_retry_buffer_is_freed_on_response_and_on_flow_expiry(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(candidate_for(task))
     client = lab.client(node.ingress)
@@ -219,7 +219,7 @@ def test_retry_buffer_is_freed_on_response_and_on_flow_expiry(lab: Lab) -> None:
 
 @pytest.mark.parametrize("without_route", [2, 10])
 def test_tasks_without_a_route_are_skipped(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, without_route: int
+    lab: DatagramHarness, monkeypatch: pytest.MonkeyPatch, without_route: int
 ) -> None:
     node, task = lab.node(), lab.task("last")
     connect = udp.connect
@@ -244,7 +244,7 @@ def test_tasks_without_a_route_are_skipped(
         assert node.errors() == {"no_socket": TRIES, "no_task": 1}
 
 
-def test_idle_flow_expires_but_one_used_in_either_direction_does_not(lab: Lab) -> None:
+def test_idle_flow_expires_but_one_used_in_either_direction_does_not(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(candidate_for(task))
     idle, sending, receiving = (lab.client(node.ingress) for _ in range(3))
@@ -262,7 +262,7 @@ def test_idle_flow_expires_but_one_used_in_either_direction_does_not(lab: Lab) -
     assert idle.request(b"z") == b"t1:z"
 
 
-def test_flow_limit_evicts_the_longest_idle(lab: Lab) -> None:
+def test_flow_limit_evicts_the_longest_idle(lab: DatagramHarness) -> None:
     node, task = lab.node(flow_limit=3), lab.task("t1")
     node.serve(candidate_for(task))
     clients = [lab.client(node.ingress) for _ in range(4)]
@@ -279,7 +279,7 @@ def test_flow_limit_evicts_the_longest_idle(lab: Lab) -> None:
     assert task.peers[-1] != evicted
 
 
-def test_response_to_flow_evicted_in_the_same_iteration_is_dropped(lab: Lab) -> None:
+def test_response_to_flow_evicted_in_the_same_iteration_is_dropped(lab: DatagramHarness) -> None:
     node, task = lab.node(flow_limit=1), lab.task("t1")
     node.serve(candidate_for(task))
     first, second = lab.client(node.ingress), lab.client(node.ingress)
@@ -291,7 +291,7 @@ def test_response_to_flow_evicted_in_the_same_iteration_is_dropped(lab: Lab) -> 
     assert first.receives_nothing()
 
 
-def test_out_of_descriptors_loses_a_datagram_and_evicts_a_flow(lab: Lab) -> None:
+def test_out_of_descriptors_loses_a_datagram_and_evicts_a_flow(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(candidate_for(task))
     first, second = lab.client(node.ingress), lab.client(node.ingress)
@@ -312,7 +312,7 @@ def test_out_of_descriptors_loses_a_datagram_and_evicts_a_flow(lab: Lab) -> None
 # ------------------------------------------------------------------------------- configuration
 
 
-def test_removed_listener_is_closed_with_its_flows(lab: Lab) -> None:
+def test_removed_listener_is_closed_with_its_flows(lab: DatagramHarness) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(candidate_for(task))
     client = lab.client(node.ingress)

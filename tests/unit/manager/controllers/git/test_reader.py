@@ -146,7 +146,7 @@ def test_certificates_are_verified(server: GitServer, tmp_path: Path) -> None:
 
 
 def test_host_key_is_reported_and_pinned(tmp_path: Path) -> None:
-    machine = sshd.Machine(tmp_path)
+    machine = sshd.SshServer(tmp_path)
     actual, other = (
         key.export_public_key().decode().strip() for key in (machine.host_key, sshd.new_key())
     )
