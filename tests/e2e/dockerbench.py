@@ -266,7 +266,7 @@ async def eventually(holds: Callable[[], bool], within_s: float = DEADLINE_S) ->
         await asyncio.sleep(0.01)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def docker() -> Iterator[Dockerd]:
     """A dockerd with live-restore."""
     if reason := unavailable_reason():

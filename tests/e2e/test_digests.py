@@ -12,10 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
+from tests.e2e.dockerbench import docker
+from tests.support.dockerd import BUSYBOX, Dockerd
 from tests.support.images import make_image
 from tests.support.local_cluster import LocalCluster, local_cluster
 from tests.support.registry import Registry, serving
+
+__all__ = ["docker"]
 
 pytestmark = pytest.mark.process
 
@@ -30,14 +33,6 @@ services:
     deploy: {{replicas: {replicas}, update_config: {{parallelism: 0, monitor: 0s}}}}
 """
 IMAGE = "{{.Spec.TaskTemplate.ContainerSpec.Image}}"
-
-
-@pytest.fixture(scope="module")
-def docker() -> Iterator[Dockerd]:
-    if reason := unavailable_reason():
-        pytest.skip(reason)
-    with dockerd() as engine:
-        yield engine
 
 
 @pytest.fixture(scope="module")

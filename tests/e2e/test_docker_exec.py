@@ -6,7 +6,6 @@ import asyncio
 import io
 import os
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,22 +16,16 @@ from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected
 from skep.netproxy.kernel.bpf.adapters import cgroup
 from skep.worker.engine.protocol import Execution
-from tests.e2e.dockerbench import NODE, Bench, assignment, eventually, on_bench
-from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
+from tests.e2e.dockerbench import NODE, Bench, assignment, docker, eventually, on_bench
+from tests.support.dockerd import Dockerd
 from tests.support.local_cluster import is_alive
+
+__all__ = ["docker"]
 
 pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 SLEEP = ("sleep", "1000")
-
-
-@pytest.fixture(scope="module")
-def docker() -> Iterator[Dockerd]:
-    if reason := unavailable_reason():
-        pytest.skip(reason)
-    with dockerd() as engine:
-        yield engine
 
 
 async def collect_output(running: Execution) -> tuple[int | None, bytes, bytes]:

@@ -9,7 +9,6 @@ import json
 import os
 import socket
 import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -32,26 +31,20 @@ from skep.domain.tasktext import reveal
 from skep.explain.conditions import describe_status
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Stream
-from tests.e2e.dockerbench import assignment
+from tests.e2e.dockerbench import assignment, docker
 from tests.support.agent_process import AgentProcess, agent_process, fake_leader, until
-from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
+from tests.support.dockerd import Dockerd
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.worker.fakes import FakeLeader
+
+__all__ = ["docker"]
 
 pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 # The first command is OOM-killed.
 SCRIPT = "{ tail /dev/zero; } 2>/dev/null; echo ready; exec sleep 1000"
-
-
-@pytest.fixture(scope="module")
-def docker() -> Iterator[Dockerd]:
-    if reason := unavailable_reason():
-        pytest.skip(reason)
-    with dockerd() as engine:
-        yield engine
 
 
 def free_port() -> int:

@@ -25,9 +25,11 @@ from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.protocol import ExistingState, HookRun, RunningTask
 from skep.worker.storage.core.copies import find_foreign_use
-from tests.e2e.dockerbench import NODE, Bench, assignment, eventually, on_bench
+from tests.e2e.dockerbench import NODE, Bench, assignment, docker, eventually, on_bench
 from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
 from tests.support.local_cluster import is_alive
+
+__all__ = ["docker"]
 
 pytestmark = pytest.mark.process
 
@@ -35,14 +37,6 @@ T1, T2 = TaskId("t1"), TaskId("t2")
 POLITE = ("sh", "-c", "trap 'exit 0' TERM; echo up; sleep 1000 & wait")
 STUBBORN = ("sleep", "1000")
 DATA = Mount(kind=MountKind.VOLUME, source="data", target="/data")
-
-
-@pytest.fixture(scope="module")
-def docker() -> Iterator[Dockerd]:
-    if reason := unavailable_reason():
-        pytest.skip(reason)
-    with dockerd() as engine:
-        yield engine
 
 
 @pytest.fixture

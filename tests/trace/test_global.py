@@ -29,7 +29,7 @@ from skep.domain.spec.service import (
 from skep.explain.state import problems, status_line
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.status import service_view
-from tests.trace.support.events import assert_events, stage, status_of
+from tests.trace.support.events import assert_events, stage, stage_with_nodes, status_of
 from tests.trace.support.stage import Behavior, Stage, spec
 
 __all__ = ["stage"]
@@ -656,9 +656,7 @@ TWO_AT_ONCE = UpdatePolicy(parallelism=2, failure_action=FailureAction.ROLLBACK)
 
 def stage_with_large_service(*, on: str = "n1") -> Stage:
     """Return a cluster of three 8 GiB nodes, one of which has only 2 GiB free."""
-    stage = Stage()
-    for name in ("n1", "n2", "n3"):
-        stage.register(name)
+    stage = stage_with_nodes(3)
     placement = Placement(constraints=(f"node.hostname == {on}",))
     stage.create(spec("db", reservations=Resources(memory_bytes=6 * GIB), placement=placement))
     stage.run()
@@ -735,9 +733,7 @@ def test_new_service_does_not_converge_if_all_nodes_are_full(stage: Stage) -> No
 
 
 def test_host_port_conflict_on_one_node_does_not_block_others() -> None:
-    stage = Stage()
-    for name in ("n1", "n2", "n3"):
-        stage.register(name)
+    stage = stage_with_nodes(3)
     port = Port(target=80, published=8080, mode=PortMode.HOST)
     placement = Placement(constraints=("node.hostname == n1",))
     stage.create(spec("db", ports=(port,), placement=placement))

@@ -8,7 +8,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.jobs import Run, RunState
+from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import (
     Placement,
     RestartCondition,
@@ -19,6 +19,7 @@ from skep.domain.spec.service import (
 from skep.explain.state import problems
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage
+from tests.trace.support.jobs import runs
 from tests.trace.support.stage import Stage, spec
 
 __all__ = ["stage"]
@@ -41,14 +42,8 @@ def complete(stage: Stage, *names: str) -> None:
     stage.run()
 
 
-def runs_of(stage: Stage) -> tuple[Run, ...]:
-    status = stage.service().job
-    assert status is not None
-    return status.runs
-
-
 def last_run(stage: Stage) -> tuple[RunState, int]:
-    return runs_of(stage)[-1].state, runs_of(stage)[-1].completed
+    return runs(stage)[-1].state, runs(stage)[-1].completed
 
 
 def test_job_runs_until_all_slots_complete(stage: Stage) -> None:
@@ -89,7 +84,7 @@ def test_permanently_failed_slot_is_not_refilled(stage: Stage) -> None:
     assert running_tasks(stage) == ["web.2"]
     complete(stage, "web.2")
     assert last_run(stage) == (RunState.FAILED, 2)
-    [run] = runs_of(stage)
+    [run] = runs(stage)
     assert (run.exit_code, run.message) == (1, "slot 0 failed: exit 1")
     assert len(stage.tasks()) == 3
 
@@ -134,7 +129,7 @@ def test_new_spec_starts_new_run(stage: Stage) -> None:
     stage.run()
     assert [task.run for task in stage.tasks() if task.is_wanted and not task.is_terminal] == [2, 2]
     assert stage.service().update is None
-    assert [(run.number, run.state) for run in runs_of(stage)] == [
+    assert [(run.number, run.state) for run in runs(stage)] == [
         (1, RunState.REPLACED),
         (2, RunState.RUNNING),
     ]
@@ -151,11 +146,11 @@ def test_spec_change_that_keeps_tasks_keeps_active_run(stage: Stage) -> None:
     stage.run()
     assert [task.id for task in stage.tasks() if not task.is_terminal] == started
     complete(stage, "web.0", "web.1", "web.2")
-    assert [(run.number, *last_run(stage)) for run in runs_of(stage)] == [(1, RunState.COMPLETE, 3)]
+    assert [(run.number, *last_run(stage)) for run in runs(stage)] == [(1, RunState.COMPLETE, 3)]
     # Once no run is active, every new spec starts a new run.
     stage.update(job(2))
     stage.run()
-    assert [run.number for run in runs_of(stage)] == [1, 2]
+    assert [run.number for run in runs(stage)] == [1, 2]
 
 
 def test_scaling_up_adds_slots_to_active_run(stage: Stage) -> None:
@@ -164,7 +159,7 @@ def test_scaling_up_adds_slots_to_active_run(stage: Stage) -> None:
     stage.update(job(3))
     stage.run()
     assert running_tasks(stage) == ["web.0", "web.1", "web.2"]
-    assert [run.number for run in runs_of(stage)] == [1]
+    assert [run.number for run in runs(stage)] == [1]
 
 
 def test_completion_on_lost_node_counts_once(stage: Stage) -> None:
@@ -339,7 +334,7 @@ def test_global_job_runs_once_per_node_including_new_nodes(stage: Stage) -> None
     assert last_run(stage)[0] is RunState.RUNNING
     complete_on(stage, "n3")
     assert last_run(stage) == (RunState.COMPLETE, 3)
-    assert [run.number for run in runs_of(stage)] == [1]
+    assert [run.number for run in runs(stage)] == [1]
 
 
 def test_global_job_waits_for_first_node() -> None:

@@ -25,7 +25,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.orchestration.orchestrator.core.slots import is_running
-from tests.trace.support.events import run_for, running, status_of
+from tests.trace.support.events import run_for, running, stage_with_nodes, status_of
 from tests.trace.support.stage import Stage, spec
 
 GIB = 1 << 30
@@ -46,10 +46,7 @@ FULL: dict[str, dict[str, Any]] = {
 @pytest.fixture
 def stage() -> Stage:
     """Return a cluster with three empty nodes."""
-    stage = Stage()
-    for name in ("n1", "n2", "n3"):
-        stage.register(name)
-    return stage
+    return stage_with_nodes(3)
 
 
 def full(kind: str, image: str, **changes: Any) -> ServiceSpec:

@@ -9,7 +9,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.jobs import Overlap, Run, RunState, Schedule
+from skep.domain.spec.jobs import Overlap, RunState, Schedule
 from skep.domain.spec.service import (
     SCHEDULED_ATTEMPTS,
     Placement,
@@ -20,6 +20,7 @@ from skep.domain.spec.service import (
 )
 from skep.errors import CallError
 from tests.trace.support.events import stage
+from tests.trace.support.jobs import runs
 from tests.trace.support.stage import Stage, spec
 
 __all__ = ["stage"]
@@ -36,12 +37,6 @@ FIRST_S = 40.0
 def job(schedule: Schedule | None = DAILY, **changes: Any) -> ServiceSpec:
     mode = changes.pop("mode", ServiceMode.REPLICATED_JOB)
     return spec("web", mode=mode, schedule=schedule, **{"command": BROKEN, **changes})
-
-
-def runs(stage: Stage) -> tuple[Run, ...]:
-    status = stage.service().job
-    assert status is not None
-    return status.runs
 
 
 def states(stage: Stage) -> list[RunState]:

@@ -15,13 +15,18 @@ from skep.manager.orchestration.orchestrator.core.slots import is_running
 from tests.trace.support.stage import Stage
 
 
+def stage_with_nodes(count: int) -> Stage:
+    """Return a cluster with the empty nodes n1, n2, and so on."""
+    stage = Stage()
+    for number in range(1, count + 1):
+        stage.register(f"n{number}")
+    return stage
+
+
 @pytest.fixture
 def stage() -> Stage:
     """Return a cluster with two empty nodes."""
-    stage = Stage()
-    stage.register("n1")
-    stage.register("n2")
-    return stage
+    return stage_with_nodes(2)
 
 
 def status_of(stage: Stage, name: str = "web") -> UpdateStatus:

@@ -25,6 +25,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.api.control.core.budgets import override_budget
 from skep.manager.orchestration.orchestrator.core.slots import is_running
+from tests.trace.support.events import stage_with_nodes
 from tests.trace.support.stage import Stage, spec
 
 ALL_AT_ONCE = UpdatePolicy(parallelism=0, monitor_ns=0)
@@ -88,9 +89,7 @@ def run_for(stage: Stage, seconds: int, *names: str) -> int:
 
 
 def start(service: ServiceSpec, nodes: int = 3) -> Stage:
-    stage = Stage()
-    for number in range(1, nodes + 1):
-        stage.register(f"n{number}")
+    stage = stage_with_nodes(nodes)
     stage.create(service)
     run_for(stage, 1)
     stage.events()
@@ -134,9 +133,7 @@ def group_stack(version: str, *more: ServiceSpec, **changes: Any) -> StackSpec:
 
 
 def start_group(first: StackSpec) -> Stage:
-    stage = Stage()
-    for name in ("n1", "n2", "n3"):
-        stage.register(name)
+    stage = stage_with_nodes(3)
     stage.deploy(first)
     run_for(stage, 3)
     return stage

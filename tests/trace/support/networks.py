@@ -6,13 +6,12 @@ from typing import Any
 
 from skep.domain.rows.objects import Network
 from skep.domain.spec.service import NetworkSpec
+from tests.trace.support.events import stage_with_nodes
 from tests.trace.support.stage import Stage
 
 
 def stage_with(*networks: NetworkSpec, nodes: int = 2) -> Stage:
-    stage = Stage()
-    for number in range(1, nodes + 1):
-        stage.register(f"n{number}")
+    stage = stage_with_nodes(nodes)
     stage.run()
     for network in networks:
         stage.create_network(network)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import json
 from collections.abc import Mapping
@@ -12,16 +11,13 @@ import pytest
 from skep.build import archive
 from skep.build.archive import IncompleteArchiveError, SavedImage
 from skep.domain.rows.images import Blob
+from tests.support.images import digest_of
 from tests.unit.build.archives import make_archive, make_manifest
 
 BASE, CHANGE = b"base" * 1000, b"change"
 
 
-def digest(data: bytes) -> str:
-    return f"sha256:{hashlib.sha256(data).hexdigest()}"
-
-
-CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(BASE), digest(CHANGE)]}}).encode()
+CONFIG = json.dumps({"rootfs": {"diff_ids": [digest_of(BASE), digest_of(CHANGE)]}}).encode()
 
 
 def read_layers(image: SavedImage) -> dict[str, bytes]:
@@ -39,7 +35,7 @@ OLDER = {
     "3d.json": CONFIG,
     "manifest.json": make_manifest("3d.json", "1f/layer.tar", "2e/layer.tar"),
 }
-_PATHS = [f"blobs/sha256/{digest(data)[7:]}" for data in (BASE, CHANGE, CONFIG)]
+_PATHS = [f"blobs/sha256/{digest_of(data)[7:]}" for data in (BASE, CHANGE, CONFIG)]
 NEWER = {
     **dict(zip(_PATHS, (BASE, CHANGE, CONFIG), strict=True)),
     "index.json": b"{}",
@@ -49,26 +45,26 @@ NEWER = {
 
 @pytest.mark.parametrize("files", [OLDER, NEWER], ids=["older", "newer"])
 def test_read_skips_layers_the_cluster_has(files: Mapping[str, bytes]) -> None:
-    image = archive.read(make_archive(files), {digest(BASE)})
+    image = archive.read(make_archive(files), {digest_of(BASE)})
     assert image.config == CONFIG
-    assert image.layers == (digest(BASE), digest(CHANGE))
-    assert read_layers(image) == {digest(CHANGE): CHANGE}
+    assert image.layers == (digest_of(BASE), digest_of(CHANGE))
+    assert read_layers(image) == {digest_of(CHANGE): CHANGE}
 
 
 def test_duplicate_layer_is_read_through_its_symlink() -> None:
     files = {name: data for name, data in OLDER.items() if name != "2e/layer.tar"}
-    config = json.dumps({"rootfs": {"diff_ids": [digest(BASE)] * 2}}).encode()
+    config = json.dumps({"rootfs": {"diff_ids": [digest_of(BASE)] * 2}}).encode()
     files["3d.json"] = config
     image = archive.read(make_archive(files, {"2e/layer.tar": "../1f/layer.tar"}), ())
-    assert image.layers == (digest(BASE),) * 2
-    assert read_layers(image) == {digest(BASE): BASE}
+    assert image.layers == (digest_of(BASE),) * 2
+    assert read_layers(image) == {digest_of(BASE): BASE}
 
 
 def test_archive_with_missing_layer_is_rejected() -> None:
     # Some engines write such an archive and still report success.
     files = {name: data for name, data in NEWER.items() if data != CHANGE}
     with pytest.raises(IncompleteArchiveError, match="is missing blobs/sha256/"):
-        archive.read(make_archive(files), {digest(BASE)})
+        archive.read(make_archive(files), {digest_of(BASE)})
     with pytest.raises(IncompleteArchiveError):
         archive.read(io.BytesIO(b""), ())
 

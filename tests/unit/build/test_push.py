@@ -24,6 +24,7 @@ from skep.build.engine import CommandError, LocalImage
 from skep.build.push import SMALL_BYTES, PushResult, push_image
 from skep.client.images import NoSpace, PushedImage
 from skep.domain.rows.images import Blob
+from tests.support.images import digest_of
 from tests.unit.build.archives import make_archive, make_manifest
 
 # Larger than SMALL_BYTES, below which a layer is always sent, and incompressible.
@@ -32,11 +33,7 @@ CHANGE = b"change"
 CONTENT = (BASE, CHANGE)
 
 
-def digest(data: bytes) -> str:
-    return f"sha256:{hashlib.sha256(data).hexdigest()}"
-
-
-CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(layer) for layer in CONTENT]}}).encode()
+CONFIG = json.dumps({"rootfs": {"diff_ids": [digest_of(layer) for layer in CONTENT]}}).encode()
 
 
 class FakeCluster:
@@ -77,7 +74,7 @@ class FakeCluster:
         blobs_by_diff_id = {}
         for name, data in self.blobs.items():
             if data.startswith(b"\x1f\x8b"):
-                blobs_by_diff_id[digest(gzip.decompress(data))] = Blob(
+                blobs_by_diff_id[digest_of(gzip.decompress(data))] = Blob(
                     digest=name, size_bytes=len(data)
                 )
         return {
@@ -96,7 +93,7 @@ class FakeCluster:
             self.breaks_at = None
             raise client.OutcomeUnknown("the push is cut off")
         data = self.parts.pop(upload)
-        assert digest(data) == name
+        assert digest_of(data) == name
         self.blobs[name] = data
         return Blob(digest=name, size_bytes=len(data))
 
@@ -105,7 +102,7 @@ class FakeCluster:
         for part in (parts["config"], *parts["layers"]):
             assert len(self.blobs[part["digest"]]) == part["size"]
         return PushedImage(
-            image=f"skep.internal/shop/web:{tag}@{digest(data)}", digest=digest(data)
+            image=f"skep.internal/shop/web:{tag}@{digest_of(data)}", digest=digest_of(data)
         )
 
 
@@ -139,16 +136,16 @@ class FakeEngine:
             for content in (*CONTENT, CONFIG):
                 data = content if content is CONFIG else gzip.compress(content, self.level, mtime=0)
                 path = f"/v2/{repository}/blobs"
-                async with session.head(f"{path}/{digest(data)}") as response:
+                async with session.head(f"{path}/{digest_of(data)}") as response:
                     exists = response.status == 200
                 if not (self.checks_layers and exists):
                     async with session.post(f"{path}/uploads/") as response:
                         location = response.headers["Location"]
                     async with session.put(
-                        f"{location}?digest={digest(data)}", data=data
+                        f"{location}?digest={digest_of(data)}", data=data
                     ) as response:
                         await _raise_for_status(response)
-                layers.append({"digest": digest(data), "size": len(data)})
+                layers.append({"digest": digest_of(data), "size": len(data)})
             text = json.dumps({"config": layers.pop(), "layers": layers})
             async with session.put(f"/v2/{repository}/manifests/{tag}", data=text) as response:
                 await _raise_for_status(response)
@@ -162,7 +159,7 @@ async def _raise_for_status(response: aiohttp.ClientResponse) -> None:
 def run_push(cluster: FakeCluster, engine: FakeEngine) -> PushResult:
     images: Any = cluster
     builder: Any = engine
-    image = LocalImage("shop-web", "linux", "amd64", tuple(map(digest, CONTENT)), 1)
+    image = LocalImage("shop-web", "linux", "amd64", tuple(map(digest_of, CONTENT)), 1)
     return asyncio.run(push_image(images, builder, image, "shop/web:1", lambda _: None))
 
 

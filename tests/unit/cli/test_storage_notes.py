@@ -21,9 +21,10 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import SHARED, Mount
 from skep.explain.anonymous_volumes import anonymous_volume_notes
 from skep.explain.storage import placement_notes
-from tests.unit.domain.mounts import bind, service, volume
+from tests.unit.domain.mounts import bind, service
 from tests.unit.manager.build import node
 from tests.unit.manager.orchestration.scheduler.volumes import placed_at
+from tests.unit.manager.states import make_mount
 
 NODES = [
     replace(row, description=replace(row.description, engines=("docker",)))
@@ -45,9 +46,12 @@ def notes(*specs: ServiceSpec, volumes: tuple[Volume, ...] = ()) -> str:
 @pytest.mark.parametrize(
     ("specs", "reason"),
     [
-        ([named_service("a", volume("data"), replicas=2)], "its replicas are spread"),
+        ([named_service("a", make_mount("data"), replicas=2)], "its replicas are spread"),
         ([named_service("a", bind("/srv/x"), replicas=2)], "its replicas are spread"),
-        ([named_service("a", volume("data"), mode=ServiceMode.GLOBAL)], "a runs on several nodes"),
+        (
+            [named_service("a", make_mount("data"), mode=ServiceMode.GLOBAL)],
+            "a runs on several nodes",
+        ),
         (
             [named_service("a", bind("/srv"), "n1"), named_service("b", bind("/srv"), "n2")],
             "their constraints",
@@ -60,7 +64,9 @@ def test_separate_copies_get_a_warning(specs: list[ServiceSpec], reason: str) ->
     assert reason in line
 
 
-@pytest.mark.parametrize("mount", [volume("data"), volume("data", driver=SHARED), bind("/srv/x")])
+@pytest.mark.parametrize(
+    "mount", [make_mount("data"), make_mount("data", driver=SHARED), bind("/srv/x")]
+)
 def test_several_writers_get_a_warning(mount: Mount) -> None:
     assert "write to the same files" in notes(named_service("a", mount, "n1", replicas=2))
 
@@ -68,10 +74,10 @@ def test_several_writers_get_a_warning(mount: Mount) -> None:
 @pytest.mark.parametrize(
     "spec",
     [
-        named_service("a", volume("data", is_movable=True), **SAFE),
-        named_service("a", volume("data-{{.Node.Hostname}}"), **SAFE),
+        named_service("a", make_mount("data", is_movable=True), **SAFE),
+        named_service("a", make_mount("data-{{.Node.Hostname}}"), **SAFE),
         named_service(
-            "a", volume("data", is_read_only=True), autoscale=AutoscaleSpec(max_replicas=3)
+            "a", make_mount("data", is_read_only=True), autoscale=AutoscaleSpec(max_replicas=3)
         ),
     ],
 )
@@ -80,7 +86,7 @@ def test_other_ways_to_separate_copies_get_a_warning(spec: ServiceSpec) -> None:
 
 
 def test_copies_that_already_exist_get_a_warning() -> None:
-    specs = (named_service("a", volume("data")), named_service("b", volume("data"), **SAFE))
+    specs = (named_service("a", make_mount("data")), named_service("b", make_mount("data"), **SAFE))
     assert notes(*specs) == "note: a, b share data, so all their tasks run on one node"
     split = placed_at("data", ("a", 1, "n1"), ("b", 2, "n2"))
     assert "already have data on several nodes" in notes(*specs, volumes=(split,))
@@ -89,10 +95,10 @@ def test_copies_that_already_exist_get_a_warning() -> None:
 @pytest.mark.parametrize(
     "spec",
     [
-        named_service("a", volume("data")),
-        named_service("a", volume("data"), "n1", **SAFE),
-        named_service("a", volume("data-{{.Task.Slot}}"), replicas=2),
-        named_service("a", volume("data", driver=SHARED), **SAFE),
+        named_service("a", make_mount("data")),
+        named_service("a", make_mount("data"), "n1", **SAFE),
+        named_service("a", make_mount("data-{{.Task.Slot}}"), replicas=2),
+        named_service("a", make_mount("data", driver=SHARED), **SAFE),
         named_service("a", bind("/etc/ssl", is_read_only=True), replicas=2),
         named_service("a", bind("/var/run/docker.sock"), replicas=2),
     ],
@@ -103,7 +109,7 @@ def test_unproblematic_storage_gets_no_note(spec: ServiceSpec) -> None:
 
 def test_a_constraint_that_excludes_the_data_gets_a_warning() -> None:
     pinned = (placed_at("data", ("a", 1, "n1")),)
-    assert "a.1 cannot move" in notes(named_service("a", volume("data"), "n2"), volumes=pinned)
+    assert "a.1 cannot move" in notes(named_service("a", make_mount("data"), "n2"), volumes=pinned)
 
 
 def test_a_reader_of_data_on_two_nodes_gets_a_warning() -> None:
@@ -116,12 +122,12 @@ def test_a_reader_of_data_on_two_nodes_gets_a_warning() -> None:
 
 def test_a_single_writer_that_is_not_fenced_yet_gets_a_warning() -> None:
     assert "is not fenced until its next deploy" in notes(
-        named_service("a", volume("d", driver=SHARED))
+        named_service("a", make_mount("d", driver=SHARED))
     )
 
 
 def test_default_fencing_is_stated_with_its_cost() -> None:
-    line = notes(with_default_fencing(named_service("a", volume("data", driver=SHARED)), NODES))
+    line = notes(with_default_fencing(named_service("a", make_mount("data", driver=SHARED)), NODES))
     assert "'x-on-disconnect: stop-after 5m'" in line
     assert "stops if the cluster has no leader for that long" in line
 
@@ -131,11 +137,11 @@ def test_a_stop_first_replica_that_fails_over_at_once_gets_a_note() -> None:
     stateless = named_service("a", bind("/etc/ssl", is_read_only=True), update=stop_first)
     assert "its old task may still be running" in notes(stateless)
     assert notes(replace(stateless, fencing=Fencing.KEEP)) == ""
-    assert notes(named_service("a", volume("data"), update=stop_first)) == ""
+    assert notes(named_service("a", make_mount("data"), update=stop_first)) == ""
 
 
 def test_anonymous_volumes_are_retained_or_scratch_space() -> None:
-    single = service(volume())
+    single = service(make_mount())
     lines = anonymous_volume_notes([single, replace(single, replicas=2)], ())
     assert ["are retained" in line for line in lines] == [False, True]
     assert ["scratch space" in line for line in lines] == [True, False]
@@ -149,7 +155,7 @@ def test_services_that_share_several_paths_get_one_note() -> None:
 
 
 def test_unchanged_services_get_their_warnings_but_no_notes() -> None:
-    specs = [named_service("a", bind("/srv/a")), named_service("b", volume("data"), replicas=2)]
+    specs = [named_service("a", bind("/srv/a")), named_service("b", make_mount("data"), replicas=2)]
     lines = placement_notes((), specs, (), NODES, specs)
     assert [line.partition(": b: ")[0] for line in lines] == ["warning", "warning"]
     assert "start-first" not in "".join(lines)

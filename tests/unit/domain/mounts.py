@@ -1,4 +1,4 @@
-"""Builds mounts, and a database service that uses them."""
+"""Builds bind mounts, and a database service with given mounts."""
 
 from __future__ import annotations
 
@@ -6,10 +6,6 @@ from typing import Any
 
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
-
-
-def volume(source: str = "", **fields: Any) -> Mount:
-    return Mount(kind=MountKind.VOLUME, source=source, target="/data", **fields)
 
 
 def bind(source: str, **fields: Any) -> Mount:

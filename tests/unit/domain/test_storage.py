@@ -15,7 +15,8 @@ from skep.domain.storage import (
     storage_of,
     write_same_storage,
 )
-from tests.unit.domain.mounts import bind, service, volume
+from tests.unit.domain.mounts import bind, service
+from tests.unit.manager.states import make_mount
 
 
 def kinds(spec: ServiceSpec) -> list[StorageKind]:
@@ -25,12 +26,12 @@ def kinds(spec: ServiceSpec) -> list[StorageKind]:
 @pytest.mark.parametrize(
     ("mount", "kind"),
     [
-        (volume("data"), StorageKind.LOCAL),
-        (volume("data-{{.Task.Slot}}"), StorageKind.LOCAL),
-        (volume("data", driver=SHARED), StorageKind.SHARED),
-        (volume("data", driver_options=(("type", "nfs"),)), StorageKind.SHARED),
-        (volume("data", driver="rexray"), StorageKind.SHARED),
-        (volume(), StorageKind.ANONYMOUS),
+        (make_mount("data"), StorageKind.LOCAL),
+        (make_mount("data-{{.Task.Slot}}"), StorageKind.LOCAL),
+        (make_mount("data", driver=SHARED), StorageKind.SHARED),
+        (make_mount("data", driver_options=(("type", "nfs"),)), StorageKind.SHARED),
+        (make_mount("data", driver="rexray"), StorageKind.SHARED),
+        (make_mount(), StorageKind.ANONYMOUS),
         (bind("/srv/pg"), StorageKind.BIND),
         (bind("/runner/data"), StorageKind.BIND),
         (bind("/run/../srv/pg"), StorageKind.BIND),
@@ -45,8 +46,8 @@ def test_mounts_that_hold_data(mount: Mount, kind: StorageKind) -> None:
     [
         *map(bind, ("/var/run/docker.sock", "//run/", "/proc", "/sys/fs", "/dev/ttyUSB0")),
         *map(bind, ("/etc/localtime", "/etc/hostname", "/home/me/agent.sock")),
-        volume("cache-{{.Task.ID}}"),
-        volume(driver_options=(("type", "tmpfs"),)),
+        make_mount("cache-{{.Task.ID}}"),
+        make_mount(driver_options=(("type", "tmpfs"),)),
         Mount(kind=MountKind.TMPFS, target="/tmp"),
     ],
 )
@@ -55,7 +56,7 @@ def test_mounts_that_hold_no_data(mount: Mount) -> None:
 
 
 def test_anonymous_volumes_are_storage_only_for_a_single_replica() -> None:
-    single = service(volume())
+    single = service(make_mount())
     assert kinds(replace(single, replicas=0)) == [StorageKind.ANONYMOUS]
     assert kinds(replace(single, replicas=2)) == []
     assert kinds(replace(single, mode=ServiceMode.GLOBAL)) == []
@@ -71,20 +72,20 @@ def test_tasks_reveal_volumes_that_only_the_image_declares() -> None:
 
 def test_explicit_update_order_overrides_overlap_default() -> None:
     start_first = UpdatePolicy(order=UpdateOrder.START_FIRST)
-    assert forbids_overlap(service(volume("data")))
-    assert not forbids_overlap(service(volume("data"), update=start_first))
-    assert not forbids_overlap(service(volume("data", is_read_only=True)))
+    assert forbids_overlap(service(make_mount("data")))
+    assert not forbids_overlap(service(make_mount("data"), update=start_first))
+    assert not forbids_overlap(service(make_mount("data", is_read_only=True)))
     assert forbids_overlap(service(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST)))
 
 
 @pytest.mark.parametrize(
     ("first", "second", "overlaps"),
     [
-        (volume("a"), volume("a"), True),
-        (volume("a"), volume("b"), False),
-        (volume("a"), volume("a", subpath="x"), True),
-        (volume("a", subpath="x"), volume("a", subpath="y"), False),
-        (volume(), volume(), False),
+        (make_mount("a"), make_mount("a"), True),
+        (make_mount("a"), make_mount("b"), False),
+        (make_mount("a"), make_mount("a", subpath="x"), True),
+        (make_mount("a", subpath="x"), make_mount("a", subpath="y"), False),
+        (make_mount(), make_mount(), False),
         (bind("/srv/pg/"), bind("/srv"), True),
         (bind("/srv/pg"), bind("/srv/pg2"), False),
         (bind("/"), bind("/srv"), False),
@@ -99,7 +100,7 @@ def test_overlap_of_two_mounts(first: Mount, second: Mount, overlaps: bool) -> N
 
 def test_differently_named_volumes_can_share_storage() -> None:
     def service_with_volume(name: str, **options: str) -> ServiceSpec:
-        return service(volume(name, driver_options=pairs(options)))
+        return service(make_mount(name, driver_options=pairs(options)))
 
     bound = service_with_volume("a", type="none", o="bind", device="/srv/pg")
     assert write_same_storage(

@@ -30,7 +30,7 @@ def make_spec(name: str, *mounts: Mount, image: str = "app:1", **fields: Any) ->
     return ServiceSpec(name=name, task=task, **fields)
 
 
-def make_mount(source: str, **fields: Any) -> Mount:
+def make_mount(source: str = "", **fields: Any) -> Mount:
     """Return a volume mount. An empty source makes the volume anonymous."""
     return Mount(**{"kind": MountKind.VOLUME, "source": source, "target": "/data", **fields})
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import hashlib
 import http.client
 import json
 import logging
@@ -18,14 +17,11 @@ import pytest
 from skep.rpc.registry import USER, RegistryEndpoint, RegistryError, media_type
 from skep.runtime.env import RandomIds
 from skep.runtime.rejections import LINES_LIMIT
+from tests.support.images import digest_of
 
 PASSWORD = "for one pull"
 LAYER = b"0123456789" * 100_000
 DEADLINE_S = 30.0
-
-
-def digest_of(data: bytes) -> str:
-    return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
 class FakeImages:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from skep.domain.options.containertypes import NETWORK_MODES
 from skep.domain.options.dockervalues import is_empty
 from skep.domain.options.option import find
+from tests.unit.stackfile.strategies import choice
 
 SECOND = 10**9
 NS = st.sampled_from([0, 1, SECOND, 90 * SECOND])
@@ -23,10 +24,6 @@ COUNT = st.integers(0, 9)
 BOOLEAN = st.booleans()
 DIGEST = "sha256:" + "0" * 64
 PROFILE = base64.b64encode(b'{"defaultAction": "SCMP_ACT_ALLOW"}').decode()
-
-
-def choice(*values: Any) -> st.SearchStrategy[Any]:
-    return st.sampled_from(values)
 
 
 def record(**keys: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:

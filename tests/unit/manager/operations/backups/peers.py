@@ -7,17 +7,9 @@ from typing import Any
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object
-from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node
 
 N1, N2, N3 = map(NodeId, ("n1", "n2", "n3"))
-
-
-def store_with(*rows: Object) -> MemoryStore:
-    store = MemoryStore()
-    store.transact(lambda tx: [tx.create(row) for row in rows])
-    return store
 
 
 def peer(name: str, **changes: Any) -> Node:

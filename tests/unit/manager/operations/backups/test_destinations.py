@@ -28,8 +28,9 @@ from skep.errors import CallError, Rejected
 from skep.manager.operations.backups.core import destinations
 from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.stores import choose_store, why_unavailable
+from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, service, service_spec
-from tests.unit.manager.operations.backups.peers import N1, N2, N3, peer, store_with
+from tests.unit.manager.operations.backups.peers import N1, N2, N3, peer
 
 MANAGER, WORKER, NEW = (BackupCredentials(user=name, secret=f"canary-{name}") for name in "mwn")
 ENDPOINT = BackupEndpoint(url="s3:https://host/bucket")
@@ -43,7 +44,7 @@ LOCATION = RepositoryLocation(destination="offsite", path="volumes/shop/db")
 
 def build(existing: BackupDestination = OFFSITE, **fields: Any) -> BackupDestination:
     request = replace(SetBackupDestinationRequest(request_id="r", name="offsite"), **fields)
-    return destinations.build_destination(store_with(existing).tables, request)
+    return destinations.build_destination(MemoryStore(existing).tables, request)
 
 
 @pytest.mark.parametrize("name", ["ab", "a" * 64, "_abc", "abc-", "a..b", "a.-b", "192.0.2.1"])
@@ -106,7 +107,7 @@ def test_workers_get_new_manager_credentials_only_on_request() -> None:
 
 def test_destination_can_be_restricted_to_stacks() -> None:
     row = replace(OFFSITE, stacks=("shop-*",))
-    view = store_with(row).tables
+    view = MemoryStore(row).tables
     assert destinations.get_destination(view, "offsite", "shop-eu").id == "offsite"
     for stack in ("bank", ""):
         with pytest.raises(CallError, match="restricted"):
@@ -131,7 +132,7 @@ def test_destination_can_be_restricted_to_stacks() -> None:
     ],
 )
 def test_destination_in_use_cannot_be_removed(user: Object) -> None:
-    store, request = store_with(OFFSITE, user), RemoveRequest(request_id="r", ref="offsite")
+    store, request = MemoryStore(OFFSITE, user), RemoveRequest(request_id="r", ref="offsite")
     with pytest.raises(CallError, match="cannot remove"):
         store.transact(lambda tx: destinations.remove_backup_destination(tx, request))
     store.transact(lambda tx: tx.remove(type(user), user.id))
@@ -141,7 +142,7 @@ def test_destination_in_use_cannot_be_removed(user: Object) -> None:
 
 def test_store_is_stable_and_never_the_volumes_node() -> None:
     series = BackupSeries(id="s", repository=replace(LOCATION, node_id=N2))
-    view = store_with(peer(N1), peer(N2), peer(N3), series).tables
+    view = MemoryStore(peer(N1), peer(N2), peer(N3), series).tables
     assert choose_store(view, N1) == N3
     assert choose_store(view, N1, N2) == N2
     assert choose_store(view, N2, N2) == N1
@@ -157,7 +158,7 @@ def test_store_is_stable_and_never_the_volumes_node() -> None:
     ],
 )
 def test_unusable_store(others: tuple[Node, ...], reason: str, is_readable: bool) -> None:
-    view = store_with(peer(N1), *others).tables
+    view = MemoryStore(peer(N1), *others).tables
     with pytest.raises(CallError, match=reason):
         choose_store(view, N1, N2)
     assert (why_unavailable(view, replace(LOCATION, node_id=N2)) == "") is is_readable
@@ -175,7 +176,7 @@ def test_backup_on_a_down_node_is_not_the_latest_good_backup() -> None:
         )
         for node_id, at_ns in ((N1, 1), (N2, 2))
     )
-    store = store_with(peer(N1), peer(N2, state=NodeState.DOWN), BackupSeries(id="s"), *backups)
+    store = MemoryStore(peer(N1), peer(N2, state=NodeState.DOWN), BackupSeries(id="s"), *backups)
     [health] = list_health(store.tables, 3)
     assert (health.last_good_at_ns, health.is_unavailable) == (1, True)
     assert health.reason == "the latest backup is stored on node n2, which is down"

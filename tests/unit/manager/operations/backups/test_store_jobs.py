@@ -16,7 +16,8 @@ from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.errors import CallError, Code
 from skep.manager.operations.backups.store_jobs import authorize_job, run_store_job
 from skep.runtime.env import Stream, real_env
-from tests.unit.manager.operations.backups.peers import N1, N2, peer, store_with
+from tests.unit.manager.api.control.memorystore import MemoryStore
+from tests.unit.manager.operations.backups.peers import N1, N2, peer
 
 SAVE = BackupJob(
     action=BackupAction.SAVE_FILES,
@@ -36,7 +37,9 @@ class StoringNode:
         self.errors = asyncio.Queue[CallError]()
         self.closed = asyncio.Event()
         env = real_env("m1", mock.Mock(), mock.Mock())
-        self.execs = mock.Mock(env=env, store=store_with(peer(N1), peer(N2)), run_on_node=self._run)
+        self.execs = mock.Mock(
+            env=env, store=MemoryStore(peer(N1), peer(N2)), run_on_node=self._run
+        )
 
     async def _run(
         self, stream: Stream, node_id: str, request: ExecStreamRequest, _: object
