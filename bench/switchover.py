@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.report import Effort, Row, at_most, paired, run, skipped, with_max_ratio
 from tests.recipes import postgres
-from tests.recipes.deployment import IS_FULL_SUITE, Deployment, create_deployment
+from tests.recipes.deployment import Deployment, create_deployment
 from tests.support import dockerd, netns
 
 METRIC = "longest pause in writes during a rolling update"
@@ -29,9 +29,6 @@ def measure(effort: Effort) -> Iterator[Row]:
     """Alternate between switchovers and rolling updates."""
     if reason := netns.unavailable_reason() or dockerd.unavailable_reason():
         yield skipped(METRIC, reason)
-        return
-    if effort is Effort.ONCE and not IS_FULL_SUITE:
-        yield skipped(METRIC, "one trial takes minutes; set SKEP_TEST_RECIPES=1 to run it")
         return
     with (
         tempfile.TemporaryDirectory() as directory,

@@ -24,13 +24,12 @@ COMMON = (
     *("wrk", "iperf3", "nginx", "wg"),  # Benchmarks.
     _KEYRING,  # Verifies the packages of other Debian releases.
 )
-"""Tools for every suite but `fast`. A test that needs a missing tool is skipped."""
+"""Tools for every suite that requires root."""
 OPTIONAL = (
     "cc",
     "dig",
     "dnsmasq",
     "fish",
-    "git",
     "gpg",
     "musl-gcc",
     "npm",
@@ -84,20 +83,7 @@ def install(tools: Iterable[str]) -> None:
     if not packages or not is_root_on_debian():
         return
     print(f"== installing {' '.join(packages)}", flush=True)
-    if subprocess.call((APT_INSTALL, *packages)):
-        # One unavailable package must not prevent the installation of the rest.
-        for package in packages:
-            if subprocess.call((APT_INSTALL, package)):
-                print(f"failed to install {package}; the tests that need it will not run")
-
-
-def prepare_recording() -> str:
-    """Install the tools that tests are skipped without. Return what is still missing, or ""."""
-    if not is_root_on_debian():
-        return "requires root on Debian"
-    install((*COMMON, *OPTIONAL))
-    missing = list_missing((*COMMON, *OPTIONAL))
-    return f"requires {' '.join(missing)}" if missing else ""
+    subprocess.call((APT_INSTALL, *packages))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The record of test results, which lets a run resume and `make release` reject untested sources.
 
-Each part's result is stored with a hash of the sources that it tested. `python3 -m tests.record`
+Each suite's result is stored with a hash of the sources that it tested. `python3 -m tests.record`
 prints the record as the release notes show it.
 """
 
@@ -15,59 +15,31 @@ import os
 import re
 import stat
 import subprocess
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.results import Outcome, Result, count_skips
-from tests.suites import ALL, DOCS, PARTS, ROOT, SUITES, qualify
+from tests.suites import ALL, ROOT, SUITES
+from tests.support.settings import VARIABLES
 
 RECORD = "tests/record.json"
-# Running the tests writes these files, so they are not part of any hash.
+# Running the tests writes these files, so they are not in any hash.
 _OUTPUTS = (RECORD, f"{RECORD}.new", "docs/images/ui.webp")
-# Only the hash of the documentation suite includes these files.
+# Only the hashes of suites with `reads_all_files` include these files.
 _DOCUMENTATION = re.compile(r"docs/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json")
 _TEST_FILE = re.compile(r"tests/(.+/)?test_\w+\.py")
-# These files name test files only to assign them to parts.
-_TEST_LISTS = ("tests/groups.py", "tests/suites.py")
-# Environment variables that change which tests run, or what they do. SKEP_TEST_STACKS only
-# locates third-party files, and the record shows the tests that were skipped without them.
-_SELECTORS = re.compile(
-    r"SEED|DEBIAN|MINUTES|EXAMPLES|PYTEST_ADDOPTS|"
-    r"SKEP_(TEST_(?!STACKS$)\w+|DOCS_MANAGERS|FUZZ|LONG|NET_LONG)"
-)
 MISSING, STALE = "missing", "stale"
 
 
-def find_selectors(arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+def find_overrides(arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return the names of the settings that make a run differ from the standard run."""
-    variables = [name for name, value in environ.items() if value and _SELECTORS.fullmatch(name)]
+    variables = [name for name in (*VARIABLES, "PYTEST_ADDOPTS") if environ.get(name)]
     return ["ARGS", *variables] if arguments else variables
 
 
 def _git(root: Path, *arguments: str) -> str:
     return subprocess.check_output(("git", "-C", root, *arguments), text=True)
-
-
-def _find_standalone_tests(code: Mapping[str, bytes]) -> set[str]:
-    """Return the test files that no other file imports or runs, given the contents by path.
-
-    A file may do so if it contains the test's name, and either is in the test's directory or
-    contains that directory's name.
-    """
-    mentions: dict[str, set[str]] = defaultdict(set)
-    for path, content in code.items():
-        for name in re.findall(rb"(?<!def )test_\w+", content):
-            mentions[name.decode()].add(path)
-    return {
-        str(test)
-        for test in map(Path, filter(_TEST_FILE.fullmatch, code))
-        if not any(
-            Path(other).parent == test.parent or test.parent.name.encode() in code[other]
-            for other in mentions[test.stem] - {str(test)}
-        )
-    }
 
 
 class Sources:
@@ -80,16 +52,12 @@ class Sources:
         self._uncommitted = {*modified, *untracked} - {""}
         self._commit = _git(root, "rev-parse", "HEAD")[:10]
         self._files: dict[str, tuple[str, int]] = {}
-        code: dict[str, bytes] = {}
         for path in sorted(paths):
             try:
                 content, modified_at_ns = self._read(root / path)
             except (FileNotFoundError, IsADirectoryError):
                 continue  # A deleted file, or a nested repository.
             self._files[path] = hashlib.sha256(content).hexdigest(), modified_at_ns
-            if path not in (*_TEST_LISTS, *_OUTPUTS) and not _DOCUMENTATION.fullmatch(path):
-                code[path] = content
-        self._standalone_tests = _find_standalone_tests(code)
 
     @staticmethod
     def _read(path: Path) -> tuple[bytes, int]:
@@ -101,33 +69,33 @@ class Sources:
             content = (b"x" if status.st_mode & stat.S_IXUSR else b"-") + path.read_bytes()
         return content, status.st_mtime_ns
 
-    def _select_inputs(self, paths: Iterable[str], part: str) -> list[str]:
-        """Return the paths of the files that a part's result depends on, in sorted order."""
+    def _select_inputs(self, paths: Iterable[str], suite: str) -> list[str]:
+        """Return the paths of the files that a suite's result depends on, in sorted order."""
         inputs = {*paths} - {*_OUTPUTS}
-        if part not in SUITES[DOCS].parts:
-            inputs = {path for path in inputs if not _DOCUMENTATION.fullmatch(path)}
-            # A group has no list of files, and some of its tests check the other tests' sources.
-            if PARTS[part].command:
-                inputs -= self._standalone_tests - {*PARTS[part].list_files()}
+        if not SUITES[suite].reads_all_files:
+            inputs -= {*filter(_DOCUMENTATION.fullmatch, inputs)}
+            # Nothing imports a test module, so it only affects the suites that run it.
+            tests = filter(_TEST_FILE.fullmatch, inputs)
+            inputs -= {path for path in tests if not SUITES[suite].contains(path)}
         return sorted(inputs)
 
-    def compute_hash(self, part: str) -> str:
-        """Return the hash of the names and contents of the files that a part depends on."""
-        files = [(path, self._files[path][0]) for path in self._select_inputs(self._files, part)]
+    def compute_hash(self, suite: str) -> str:
+        """Return the hash of the names and contents of the files that a suite depends on."""
+        files = [(path, self._files[path][0]) for path in self._select_inputs(self._files, suite)]
         return hashlib.sha256(json.dumps(files).encode()).hexdigest()[:20]
 
-    def is_dirty(self, part: str) -> bool:
-        """Return whether a part's files differ from the last commit."""
-        return bool(self._select_inputs(self._uncommitted, part))
+    def is_dirty(self, suite: str) -> bool:
+        """Return whether a suite's files differ from the last commit."""
+        return bool(self._select_inputs(self._uncommitted, suite))
 
-    def describe_commit(self, part: str) -> str:
-        """Return the commit, with the suffix `-dirty` if the part's files differ from it."""
-        return self._commit + "-dirty" * self.is_dirty(part)
+    def describe_commit(self, suite: str) -> str:
+        """Return the commit, with the suffix `-dirty` if the suite's files differ from it."""
+        return self._commit + "-dirty" * self.is_dirty(suite)
 
-    def list_changes(self, later: Sources, part: str) -> list[str]:
-        """Return the part's files that were written since, even if the change was reverted."""
+    def list_changes(self, later: Sources, suite: str) -> list[str]:
+        """Return the suite's files that were written since, even if the change was reverted."""
         changed = {path for path, _ in self._files.items() ^ later._files.items()}
-        return self._select_inputs(changed, part)
+        return self._select_inputs(changed, suite)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,45 +119,45 @@ class Record:
     def _load(self) -> dict[str, Entry]:
         entries = json.loads(self._path.read_text()) if self._path.exists() else {}
         return {
-            part: Entry(**{**fields, "outcome": Outcome(fields["outcome"])})
-            for part, fields in entries.items()
-            if part in PARTS
+            suite: Entry(**{**fields, "outcome": Outcome(fields["outcome"])})
+            for suite, fields in entries.items()
+            if suite in SUITES
         }
 
-    def find(self, part: str) -> Entry | None:
-        """Return a part's entry, unless it is missing or stale."""
-        entry = self._load().get(part)
-        return entry if entry and entry.sources == self._sources.compute_hash(part) else None
+    def find(self, suite: str) -> Entry | None:
+        """Return a suite's entry, unless it is missing or stale."""
+        entry = self._load().get(suite)
+        return entry if entry and entry.sources == self._sources.compute_hash(suite) else None
 
-    def get_state(self, part: str) -> str:
-        """Return a part's outcome for the current sources, or else `MISSING` or `STALE`."""
-        if entry := self.find(part):
+    def get_state(self, suite: str) -> str:
+        """Return a suite's outcome for the current sources, or else `MISSING` or `STALE`."""
+        if entry := self.find(suite):
             return entry.outcome
-        return STALE if part in self._load() else MISSING
+        return STALE if suite in self._load() else MISSING
 
-    def is_recordable(self, part: str) -> bool:
-        """Return whether a part would test the files that its hash covers."""
-        return not (PARTS[part].needs_commit and self._sources.is_dirty(part))
+    def is_recordable(self, suite: str) -> bool:
+        """Return whether a suite would test the files that its hash covers."""
+        return not (SUITES[suite].needs_commit and self._sources.is_dirty(suite))
 
-    def add(self, part: str, result: Result) -> str:
+    def add(self, suite: str, result: Result) -> str:
         """Store a result. Return why it was not stored, or "" if it was."""
-        if changes := self._sources.list_changes(Sources(self._root), part):
+        if changes := self._sources.list_changes(Sources(self._root), suite):
             return f"{changes[0]} changed during the run"
         entry = Entry(
             **vars(result),
             date=datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC"),
-            commit=self._sources.describe_commit(part),
-            sources=self._sources.compute_hash(part),
+            commit=self._sources.describe_commit(suite),
+            sources=self._sources.compute_hash(suite),
         )
         # Lock the directory, because the file is replaced.
         lock = os.open(self._path.parent, os.O_RDONLY)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            state = self.get_state(part)
+            state = self.get_state(suite)
             if result.outcome is Outcome.NOT_RUN and state in (Outcome.PASSED, Outcome.FAILED):
                 # Otherwise, a run without root would hide a failure from `make release`.
                 return f"it {state} in an earlier run"
-            entries = {**self._load(), part: entry}
+            entries = {**self._load(), suite: entry}
             fields = {name: dataclasses.asdict(entries[name]) for name in sorted(entries)}
             temporary = Path(f"{self._path}.new")
             temporary.write_text(json.dumps(fields, indent=2) + "\n")
@@ -201,62 +169,50 @@ class Record:
     def list_problems(self, waived: Collection[str] = ()) -> Iterator[str]:
         """Yield what blocks a release, followed by the command that fixes it.
 
-        `waived` names the parts, as `SUITE/PART`, that are accepted if they could not run.
+        `waived` names the suites that are accepted if they could not run.
         """
-        states = {qualify(part): self.get_state(part) for part in PARTS}
+        states = {suite: self.get_state(suite) for suite in SUITES}
         blocking = [state for state in (MISSING, Outcome.FAILED, STALE) if state in states.values()]
         for state in blocking:
             yield f"{state} tests: {' '.join(name for name in states if states[name] == state)}"
         not_run = {
-            qualify(part): entry.reason
-            for part in PARTS
-            if (entry := self.find(part)) and entry.outcome is Outcome.NOT_RUN
-            if qualify(part) not in waived
+            suite: entry.reason
+            for suite in SUITES
+            if (entry := self.find(suite)) and entry.outcome is Outcome.NOT_RUN
+            if suite not in waived
         }
         for reason in dict.fromkeys(not_run.values()):
             names = (name for name in not_run if not_run[name] == reason)
             yield f"not run: {' '.join(names)} ({reason})"
         if blocking or not_run:
-            yield f"run `make test SUITE={ALL}`, which runs only these parts, and commit {RECORD}"
+            yield f"run `make test SUITE={ALL}`, which runs only these suites, and commit {RECORD}"
         if not_run:
-            yield "if no machine can run a part, release with ARGS=--without=SUITE/PART"
+            yield "if no machine can run a suite, release with ARGS=--without=SUITE"
 
     def format_tables(self) -> str:
-        """Return Markdown tables of the suites, the parts and the skipped tests."""
-        entries = {part: entry for part in PARTS if (entry := self.find(part))}
-        states = {part: self.get_state(part) for part in PARTS}
-        columns = ("Result", "Tests", "Skipped", "Duration", "Date", "Commit")
-        suites = [(name, *_sum_up(suite.parts, states, entries)) for name, suite in SUITES.items()]
-        parts = [(qualify(part), *_sum_up([part], states, entries)) for part in PARTS]
+        """Return Markdown tables of the suites and the skipped tests."""
+        entries = {suite: entry for suite in SUITES if (entry := self.find(suite))}
+        columns = ("Suite", "Result", "Tests", "Skipped", "Duration", "Date", "Commit")
+        rows = [
+            (suite, *_format_cells(entries[suite]))
+            if suite in entries
+            else (suite, self.get_state(suite), "", "", "", "", "")
+            for suite in SUITES
+        ]
         skips = [(str(count), why) for why, count in count_skips(entries.values()).most_common()]
-        tables = (
-            _format_table(("Suite", *columns), suites),
-            _format_table(("Part", *columns), parts),
-            _format_table(("Skipped tests", "Reason"), skips),
-        )
+        tables = _format_table(columns, rows), _format_table(("Skipped tests", "Reason"), skips)
         return "\n".join(tables)
 
 
-def _sum_up(
-    parts: Sequence[str], states: Mapping[str, str], entries: Mapping[str, Entry]
-) -> tuple[str, ...]:
-    """Return the table cells for some parts. They have passed only if every part has."""
-    current = [entries[part] for part in parts if part in entries]
-    problems = [
-        f"{part}: " * (len(parts) > 1)
-        + states[part]
-        + (f" ({entries[part].reason})" if part in entries else "")
-        for part in parts
-        if states[part] != Outcome.PASSED
-    ]
-    minutes, seconds = divmod(sum(entry.duration_s for entry in current), 60)
+def _format_cells(entry: Entry) -> tuple[str, ...]:
+    minutes, seconds = divmod(entry.duration_s, 60)
     return (
-        "; ".join(problems) or Outcome.PASSED,
-        str(sum(entry.tests for entry in current) or ""),
-        str(count_skips(current).total() or ""),
-        f"{minutes} min {seconds} s" if current else "",
-        max((entry.date for entry in current), default=""),
-        ", ".join(sorted({entry.commit for entry in current})),
+        f"{entry.outcome} ({entry.reason})" if entry.reason else entry.outcome,
+        str(entry.tests or ""),
+        str(sum(entry.skipped.values()) or ""),
+        f"{minutes} min {seconds} s",
+        entry.date,
+        entry.commit,
     )
 
 

@@ -1,4 +1,4 @@
-"""The result of a part of a suite, as read from its JUnit XML report, and the summary line."""
+"""The result of a suite, as read from its JUnit XML report, and the summary line."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NO_TESTS_STATUS = 5  # The exit status of pytest.
 
 
 class Outcome(enum.StrEnum):
-    """How a part ended."""
+    """How a suite ended."""
 
     PASSED = "passed"
     FAILED = "failed"
@@ -29,14 +29,14 @@ class Outcome(enum.StrEnum):
 
 @dataclass(frozen=True)
 class Result:
-    """The result of one part."""
+    """The result of one suite."""
 
     outcome: Outcome
     reason: str = ""
-    """Why the part failed or did not run."""
+    """Why the suite failed or did not run."""
     duration_s: int = 0
     tests: int = 0
-    """The number of tests, including failed and skipped tests. 0 if the part is not pytest."""
+    """The number of tests, including failed and skipped tests. 0 if the suite is not pytest."""
     failed: int = 0
     skipped: Mapping[str, int] = field(default_factory=dict)
     """The number of skipped tests for each reason."""
@@ -107,6 +107,6 @@ def format_summary(verdict: str, results: Mapping[str, Result], duration_s: floa
         ]
         if names:
             is_long = outcome is Outcome.PASSED and len(names) > SUMMARY_REASONS
-            line += f"; {outcome}: " + (f"{len(names)} parts" if is_long else ", ".join(names))
+            line += f"; {outcome}: " + (f"{len(names)} suites" if is_long else ", ".join(names))
     reasons = [f"{count:6} skipped: {reason}" for reason, count in skips.most_common()]
     return "\n".join([*reasons, line])

@@ -1,68 +1,57 @@
 """The test suites that `make test SUITE=name` runs. `python3 -m tests.suites` lists them.
 
-A suite is a list of parts. A part is the unit that is run, recorded and resumed, so it should take
-less than an hour. This module does not import pytest, so that `make help` works without `.venv`.
+A suite is one command, usually pytest on a directory, and what must be installed or built for it.
+This module does not import pytest, so that `make help` works without `.venv`.
 """
 
 from __future__ import annotations
 
-import os
 import platform
-import re
 import sys
-import textwrap
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests import packages
+from tests.support.settings import DEBIAN, ENGINE_VARIABLE, LONG_VARIABLE, MINUTES, SEED
 
 ROOT = Path(__file__).resolve().parent.parent
-DEFAULT, ALL, DOCS = "fast", "all", "docs"
+DEFAULT, ALL = "fast", "all"
 PYTHON = sys.executable
 PYTEST = (PYTHON, "-m", "pytest")
-DEBIAN = os.environ.get("DEBIAN") or "sid"
-"""The Debian release that provides Docker and Podman."""
-SEED = os.environ.get("SEED") or "1"
-MINUTES = os.environ.get("MINUTES") or "20"
-"""The duration of each part that runs until its time is up."""
 
 
 @dataclass(frozen=True)
-class Part:
-    """A command or, if `command` is empty, the group of the same name in `tests.groups`."""
+class Suite:
+    """A command whose result is recorded as a whole."""
 
-    command: tuple[str, ...] = ()
+    description: str
     paths: tuple[str, ...] = ()
-    """Glob patterns of the tests to pass to the command, relative to `tests/`. A command without
-    paths is not pytest, and is judged only by its exit status.
+    """The tests to pass to the command, relative to `tests/`. A command without paths is not
+    pytest, and is judged only by its exit status.
     """
-    excluded: tuple[str, ...] = ()
-    """Glob patterns of the tests under `paths` that belong to another part."""
-    containing: str = ""
-    """A regular expression that the source of a test file must match."""
+    markers: str = ""
+    """An expression for pytest's `-m`."""
+    command: tuple[str, ...] = PYTEST
     environment: Mapping[str, str] = field(default_factory=dict)
     targets: tuple[str, ...] = ()
     """Make targets to build first."""
     tools: tuple[str, ...] = ()
     """Required executables, which `tests.packages` installs."""
     needs_root: bool = True
-    """Whether it requires root on Debian."""
+    """Whether it requires root on Debian. It then also gets `packages.COMMON`."""
     architecture: str = ""
     needs_commit: bool = False
     """Whether it tests the last commit instead of the working tree."""
+    reads_all_files: bool = False
+    """Whether its result also depends on the documentation and on other suites' tests."""
 
-    def list_files(self) -> list[str]:
-        """Return the command's test files, relative to the repository's root."""
-        excluded = _expand(self.excluded)
-        return [
-            str(path.relative_to(ROOT))
-            for path in _expand(self.paths)
-            if path not in excluded and re.search(self.containing, path.read_text())
-        ]
+    def contains(self, path: str) -> bool:
+        """Return whether a path, relative to the repository's root, is among the suite's tests."""
+        return any(Path(path).is_relative_to(f"tests/{parent}") for parent in self.paths)
 
     def find_obstacle(self) -> str:
-        """Return why this machine cannot run the part, or "" if it can."""
+        """Return why this machine cannot run the suite, or "" if it can."""
         if self.architecture not in ("", platform.machine()):
             return f"requires {self.architecture}"
         if self.needs_root and not packages.is_root_on_debian():
@@ -70,285 +59,191 @@ class Part:
         return ""
 
 
-@dataclass(frozen=True)
-class Suite:
-    """The parts to run after a certain kind of change."""
-
-    description: str
-    parts: Sequence[str]
+def _simulate(description: str, *arguments: str) -> Suite:
+    command = (PYTHON, "-m", "tests.sim.long", *arguments)
+    return Suite(description, command=command, needs_root=False)
 
 
-def _expand(patterns: Iterable[str]) -> list[Path]:
-    matches = [path for pattern in patterns for path in sorted(ROOT.glob(f"tests/{pattern}"))]
-    return [
-        file
-        for path in matches
-        for file in (sorted(path.rglob("test_*.py")) if path.is_dir() else [path])
-    ]
+def _pytest_with(*debian_packages: str) -> tuple[str, ...]:
+    return (PYTHON, "-m", "tests.support.suite", DEBIAN, *debian_packages, "--", *PYTEST)
 
 
-def _split(name: str, part: Part, subsets: Mapping[str, tuple[str, ...]]) -> dict[str, Part]:
-    """Return a part for each subset of the paths, and the part `name` for the remaining tests."""
-    excluded = tuple(pattern for patterns in subsets.values() for pattern in patterns)
-    parts = {subset: replace(part, paths=patterns) for subset, patterns in subsets.items()}
-    return {name: replace(part, excluded=excluded), **parts}
-
-
-def _with_docker(directory: str, *tools: str, command: tuple[str, ...] = PYTEST) -> Part:
-    """Return the part for a directory of tests that `SKEP_TEST_<DIRECTORY>` enables."""
-    environment = {f"SKEP_TEST_{directory.upper()}": "1"}
-    return Part(command, (directory,), environment=environment, tools=("dockerd", *tools))
-
-
-def _simulate(*arguments: str) -> Part:
-    return Part((PYTHON, "-m", "tests.sim.long", *arguments), needs_root=False)
-
-
-def _test_data_plane(*selection: str) -> Part:
-    """Return the long network tests of a data plane, which takes at least 20 minutes."""
-    paths = ("e2e/test_networks*.py", "e2e/test_tutorial_*.py")
-    return Part((*_UNLIMITED, *selection), paths, environment={"SKEP_NET_LONG": "1"})
-
-
-def _fuzz(path: str, *excluded: str, containing: str = "hypothesis|SKEP_FUZZ") -> Part:
-    environment = {"SKEP_FUZZ": "long"}
-    return Part(PYTEST, (path,), excluded, containing, environment, needs_root=False)
-
-
+# Every worker collects all tests, so more workers cost more than they save.
+_PARALLEL = (*PYTEST, "--numprocesses=logical", "--maxprocesses=4")
 _UNCAPTURED = (*PYTEST, "-s")
-# For tests that take longer than the limit at which pytest normally exits.
-_UNLIMITED = (*_UNCAPTURED, "-o", "faulthandler_timeout=0")
-_WITH_PACKAGES = (PYTHON, "-m", "tests.support.suite")
-_DOCKER = (DEBIAN, "docker.io", "containerd", "runc", "--")
-_PODMAN = (DEBIAN, "podman", "conmon", "netavark", "catatonit", "runc", "--")
-_CONTAINER_TESTS = (
-    "e2e/test_docker_*.py",
-    "e2e/test_containers.py",
-    "e2e/test_container_faults.py",
-    "e2e/test_digests.py",
-    "unit/worker/engine/docker/adapters",
-)
+_WITH_DOCKER = _pytest_with("docker.io", "containerd", "runc")
+_CONTAINER_TESTS = ("e2e/containers", "unit/worker/engine/docker/adapters")
 _NSPAWN = ("systemd-nspawn", "debootstrap")
-# Matches the source of a test that reads the documentation, directly or through a helper.
-_READS_DOCUMENTATION = r"\.md\b|\bPAGE(_PATHS)?\b|documented_dumps|figures\.json"
+_TIMED = ("--seed0", str(SEED), "--minutes", str(MINUTES))
+_LONG = {LONG_VARIABLE: "1"}
+# Allocating Python's objects on transparent huge pages saves about a tenth of the CPU time.
+_HUGE_PAGES = {
+    "PYTHONMALLOC": "malloc",
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1:glibc.malloc.tcache_count=4000",
+}
 
-_ABLATIONS = {f"ablations-{number}": f"{number}/3" for number in (1, 2, 3)}
-_FAST_GROUPS = ("core", "cli", "manager", "node", "short_sim", "deploy")
-_ROOT_GROUPS = ("backup", "etcd", "mesh", "six_nodes")
-_GROUPS = (
-    *_FAST_GROUPS,
-    *("netproxy", "worker", "traces", "storms", "raft"),
-    *("clusters", "machines", "shared", "engine", "images", "containers", "relay"),
-    *_ROOT_GROUPS,
-)
-
-PARTS: Mapping[str, Part] = {
-    **{name: Part(needs_root=name in _ROOT_GROUPS) for name in _GROUPS},
-    "benches": Part(needs_root=False),
-    "faults": Part(("deploy/test-cluster", "run"), ("cluster",)),
-    "seeds": _simulate("--seed0", SEED, "--minutes", MINUTES),
-    "mixed": _simulate("--scenario", "mixed", "--seed0", SEED, "--minutes", MINUTES),
-    **{name: _simulate("--ablations", shard) for name, shard in _ABLATIONS.items()},
-    "tables": _simulate("--tables"),
-    "docker": Part(
-        (*_WITH_PACKAGES, *_DOCKER, *PYTEST),
-        (*_CONTAINER_TESTS, "e2e/test_deploy_from_source.py"),
-        environment={"SKEP_TEST_SWARM": "1"},
+SUITES: Mapping[str, Suite] = {
+    # .ci/run runs these.
+    DEFAULT: Suite(
+        "most unit tests, a few simulations and a deploy",
+        ("sanity", "unit"),
+        "not slow and not host",
+        _PARALLEL,
+        _HUGE_PAGES,
+        needs_root=False,
+        reads_all_files=True,
     ),
-    "podman": Part(
-        (*_WITH_PACKAGES, *_PODMAN, *PYTEST),
-        _CONTAINER_TESTS,
-        environment={"SKEP_TEST_ENGINE": "podman"},
+    "slow": Suite(
+        "the unit tests that need the most CPU time",
+        ("unit",),
+        "slow and not host",
+        _PARALLEL,
+        _HUGE_PAGES,
+        needs_root=False,
+        reads_all_files=True,
     ),
-    "interop": _with_docker(
-        "engines",
-        # Each engine has its own mount namespace, and must see the mounts of its node.
-        command=("unshare", "--mount", "--propagation", "shared", *PYTEST, "-v"),
+    "host": Suite(
+        "the unit tests that need root, a tool or a kernel feature",
+        ("unit",),
+        "host or process",
+        reads_all_files=True,
     ),
-    **_split(
-        "topologies",
-        _with_docker("topologies", "nft", "tini", "wireguard-go", "ufw", "firewalld"),
-        {
-            "nat": ("topologies/test_mesh.py", "topologies/test_paths.py"),
-            "runbooks": ("topologies/test_*_page.py", "topologies/test_firewalls.py"),
-        },
+    "sim": Suite(
+        "simulations with fixed seeds, and golden traces",
+        ("sim", "trace"),
+        # In CI, these tests only get the CPU time that the other suites leave.
+        command=(*_PARALLEL, "--dist=worksteal", "--timeout=1100"),
+        environment={**_HUGE_PAGES, "PYTHONHASHSEED": "1"},
+        needs_root=False,
+        reads_all_files=True,
     ),
-    "kernel": Part(
-        ("deploy/test-kernel",),
-        (
-            "unit/netproxy/kernel/test_fastpath_programs.py",
-            "unit/netproxy/kernel/test_ingress_promises.py",
-        ),
-        architecture="x86_64",
+    "e2e": Suite(
+        "local clusters of real processes and containers",
+        ("e2e",),
+        "not long",
+        # These tests mostly wait, so the number of workers does not depend on the CPUs.
+        (*PYTEST, "--numprocesses=4"),
+        reads_all_files=True,
     ),
-    "long-relay": _test_data_plane("-m", "not containers"),
-    "long-containers": _test_data_plane("-m", "containers", "-k", "not kernel"),
-    "long-kernel": _test_data_plane("-m", "containers", "-k", "kernel"),
-    **_split(
-        "backups",
-        _with_docker("backups", "restic", "rsync", "sshd"),
-        {"remedies": ("backups/test_remedies_*.py", "backups/test_m*.py")},
+    "smoke": Suite(
+        "samples of the backups, recipes and topologies suites",
+        ("backups", "recipes", "topologies"),
+        "smoke and not long",
     ),
-    "durability": Part(
-        _UNLIMITED,
-        ("durability",),
-        environment={"SKEP_TEST_DURABILITY": SEED},
-        tools=("dockerd", "pg_lsclusters", "docker-compose", "restic", "rsync"),
-    ),
-    **_split(
-        "recipes",
-        _with_docker("recipes", command=_UNCAPTURED),
-        {"sql-recipes": ("recipes/test_galera.py", "recipes/test_postgres.py")},
-    ),
-    **_split(
-        "traffic",
-        Part(PYTEST, ("traffic",), tools=("dockerd", "javac", "curl", "tini")),
-        {"canaries": ("traffic/test_canary*.py",)},
-    ),
-    "order": Part(
-        _UNCAPTURED, ("order",), environment={"SKEP_TEST_ORDER": "process"}, needs_root=False
-    ),
-    "order-docker": Part(
-        _UNCAPTURED, ("order",), environment={"SKEP_TEST_ORDER": "docker"}, tools=("dockerd",)
-    ),
-    "gitops": _with_docker("gitops", "docker-registry", "git", "restic"),
-    **_split(
-        "features",
-        _with_docker("compose", "wireguard-go", "wg", command=_UNCAPTURED),
-        {"applications": ("compose/test_*applications.py",)},
-    ),
-    "tools": Part((*PYTEST, "--against", "skep"), ("clients",), tools=("dockerd",)),
-    "swarm": Part(
-        (*_WITH_PACKAGES, *_DOCKER, *PYTEST),
-        ("swarm",),
-        environment={"SKEP_TEST_SWARM": "1"},
-    ),
-    "browser": Part(
-        (*PYTEST, "--browser"),
+    # Each of these runs the directory of the same name.
+    "backups": Suite("backups, restores and moves", ("backups",), tools=("sshd",)),
+    "benchmarks": Suite("one trial of each benchmark", ("benchmarks",)),
+    "browser": Suite(
+        "the web UI in Chromium",
         ("browser",),
         tools=("chromedriver", "img2webp", "restic"),
         needs_root=False,
     ),
-    "checks": Part(
-        PYTEST,
-        ("unit", "trace", "sim", "test_*.py", "pages/test_complete.py", "e2e/test_quick_start.py"),
-        containing=_READS_DOCUMENTATION,
-        needs_root=False,
+    "clients": Suite("Docker's tools and a Node.js client against Skep", ("clients",)),
+    "cluster": Suite("faults in the cluster of docker-compose.test.yml", ("cluster",)),
+    "compose": Suite("Compose features and applications", ("compose",), command=_UNCAPTURED),
+    "durability": Suite(
+        "PostgreSQL on every type of storage",
+        ("durability",),
+        command=(*_UNCAPTURED, "-o", "faulthandler_timeout=0"),
+        tools=("pg_lsclusters",),
     ),
-    "site": Part((*PYTEST, "--site"), ("site",), targets=("site",), tools=("chromedriver",)),
-    **_split(
-        "pages",
-        Part((*PYTEST, "--pages"), ("pages",), targets=("package",), tools=(*_NSPAWN, "pebble")),
-        {"tutorial": ("pages/test_tutorial.py",)},
-    ),
-    "install": Part((PYTHON, "deploy/package/check.py"), targets=("package",)),
-    "release": Part((*_UNCAPTURED, "--releases"), ("release",), tools=_NSPAWN, needs_commit=True),
-    "small-server": Part(
-        _UNCAPTURED,
-        ("smallserver",),
-        environment={"SKEP_TEST_SMALL_SERVER": "1"},
+    "engines": Suite("clusters that mix container engines", ("engines",)),
+    "gitops": Suite("deploys from Git, and image updates", ("gitops",), tools=("docker-registry",)),
+    "order": Suite("stacks with dependencies", ("order",), command=_UNCAPTURED),
+    "pages": Suite(
+        "the commands in the documentation",
+        ("pages",),
         targets=("package",),
-        tools=(*_NSPAWN, "pebble"),
+        tools=_NSPAWN,
+        reads_all_files=True,
     ),
-    "three-nodes": Part(
-        _UNCAPTURED,
-        ("soak",),
-        environment={"SKEP_TEST_SOAK": MINUTES},
-        tools=("dockerd", "pg_lsclusters", "restic", "rsync"),
+    "recipes": Suite("the recipes for clustered software", ("recipes",), command=_UNCAPTURED),
+    "release": Suite(
+        "the release artifacts, and the upgrade from the previous release",
+        ("release",),
+        command=_UNCAPTURED,
+        tools=_NSPAWN,
+        needs_commit=True,
     ),
-    "load": Part(
-        _UNCAPTURED,
-        (
-            "e2e/test_no_lost_request.py",
-            "e2e/test_ingress.py",
-            "e2e/test_database.py",
-            "e2e/test_hostile.py",
-            "e2e/test_images.py",
-        ),
-        environment={"SKEP_LONG": "1"},
-        needs_root=False,
+    "site": Suite(
+        "the documentation site in Chromium",
+        ("site",),
+        targets=("site",),
+        tools=("chromedriver",),
+        reads_all_files=True,
     ),
-    "fuzz": _fuzz("unit", "unit/manager", "unit/netproxy"),
-    "fuzz-manager": _fuzz("unit/manager"),
-    # This also repeats the other tests of netproxy on asyncio's default event loop.
-    "fuzz-netproxy": _fuzz("unit/netproxy", containing=""),
-}
-
-SUITES: Mapping[str, Suite] = {
-    DEFAULT: Suite("anything: unit tests, a short simulation and a deploy", _FAST_GROUPS),
-    "simulator": Suite(
-        "the manager's logic, Raft, or anything that must survive a crash",
-        ("traces", "short_sim", "storms", "raft", "seeds", *_ABLATIONS, "tables"),
+    "smallserver": Suite(
+        "a server with 1 GB of memory",
+        ("smallserver",),
+        command=_UNCAPTURED,
+        targets=("package",),
+        tools=_NSPAWN,
     ),
-    "cluster": Suite(
-        "the daemons, joining, or the node image",
-        ("clusters", "machines", "shared", "faults"),
-    ),
-    "engines": Suite(
-        "the worker, or its use of Docker and Podman",
-        ("worker", "engine", "images", "docker", "podman", "interop"),
-    ),
-    "network": Suite(
-        "netproxy, DNS, published ports or the mesh",
-        (
-            *("netproxy", "relay", "containers", "mesh"),
-            *("topologies", "nat", "kernel", "long-relay", "long-containers", "long-kernel"),
-        ),
-    ),
-    "storage": Suite(
-        "volumes, backups, moves or clustered databases",
-        ("backup", "etcd", "backups", "remedies", "durability", "recipes", "sql-recipes"),
-    ),
-    "rollouts": Suite(
-        "updates, start order, canaries, scaling, the router or deploys from Git",
-        ("order", "order-docker", "traffic", "canaries", "gitops"),
-    ),
-    "compose": Suite("stack files, builds or mounts", ("features", "applications")),
-    "clients": Suite("the Docker Engine API or the gRPC API", ("tools", "swarm")),
-    "ui": Suite("the web UI", ("browser",)),
-    DOCS: Suite("the documentation", ("checks", "site", "pages", "tutorial", "runbooks")),
-    "package": Suite("packaging, installation or upgrades", ("install", "release", "small-server")),
-    "benchmarks": Suite("the benchmarks", ("benches",)),
     "soak": Suite(
-        "code that fails only under sustained load or with rare input",
-        ("mixed", "three-nodes", "load", "fuzz", "fuzz-manager", "fuzz-netproxy"),
+        "a real cluster under load and faults",
+        ("soak",),
+        command=_UNCAPTURED,
+        tools=("pg_lsclusters",),
     ),
-    "ci": Suite("anything, before you submit it; .ci/run runs this suite", _GROUPS),
+    "swarm": Suite("Skep's Docker API compared with Swarm's", ("swarm",), command=_WITH_DOCKER),
+    "topologies": Suite(
+        "NAT, firewalls and broken network paths",
+        ("topologies",),
+        tools=("ufw", "firewalld"),
+        reads_all_files=True,
+    ),
+    "traffic": Suite("releases under real traffic", ("traffic",), tools=("javac", "curl")),
+    # These repeat tests in another environment, or at a larger scale.
+    "docker": Suite("containers on a newer Docker", _CONTAINER_TESTS, command=_WITH_DOCKER),
+    "podman": Suite(
+        "containers on Podman",
+        _CONTAINER_TESTS,
+        command=_pytest_with("podman", "conmon", "netavark", "catatonit", "runc"),
+        environment={ENGINE_VARIABLE: "podman"},
+    ),
+    "kernel": Suite(
+        "published ports on Debian's kernel, in QEMU",
+        (
+            "unit/netproxy/kernel/test_fastpath_programs.py",
+            "unit/netproxy/kernel/test_ingress_promises.py",
+        ),
+        command=("deploy/test-kernel",),
+        architecture="x86_64",
+    ),
+    "long": Suite(
+        "all end-to-end tests, under sustained load",
+        ("e2e",),
+        command=(*PYTEST, "--numprocesses=2", "-o", "faulthandler_timeout=0"),
+        environment=_LONG,
+    ),
+    "fuzz": Suite(
+        "the unit tests, with many new examples", ("unit",), command=_PARALLEL, environment=_LONG
+    ),
+    # These are not pytest.
+    "seeds": _simulate("every simulator scenario, with many seeds", *_TIMED),
+    "mixed": _simulate("the simulation that mixes all features", "--scenario", "mixed", *_TIMED),
+    "ablations": _simulate("every ablation of a safeguard", "--ablations"),
+    "tables": _simulate("the whole table of operations", "--tables"),
+    "install": Suite(
+        "installing, upgrading and removing the packages",
+        command=(PYTHON, "deploy/package/check.py"),
+        targets=("package",),
+    ),
+    "fresh": Suite(
+        "the README's commands on minimal Debian 12 and 13, with and without root",
+        command=("deploy/test-fresh",),
+        reads_all_files=True,
+    ),
 }
-
-
-def select(name: str) -> Sequence[str]:
-    """Return the names of the parts that `SUITE`, `SUITE/PART` or `all` selects.
-
-    Raises:
-        LookupError: The suite or the part does not exist.
-    """
-    if name == ALL:
-        return [*PARTS]
-    suite, _, part = name.partition("/")
-    if suite not in SUITES:
-        raise LookupError(f"unknown suite {suite!r}; choose from {', '.join(SUITES)} or {ALL}")
-    parts = SUITES[suite].parts
-    if part and part not in parts:
-        raise LookupError(f"suite {suite!r} has no part {part!r}; choose from {', '.join(parts)}")
-    return [part] if part else parts
-
-
-def qualify(part: str) -> str:
-    """Return a name that selects only this part, such as `engines/podman`."""
-    return next((f"{name}/{part}" for name, suite in SUITES.items() if part in suite.parts), part)
 
 
 def main() -> None:
-    """List the suites and their parts."""
-    print(
-        '\nSuites for make test SUITE="suite suite/part ...", by what you changed (* needs root):'
-    )
+    """List the suites."""
+    print('\nSuites for make test SUITE="name ..." (* needs root):')
     for name, suite in SUITES.items():
-        parts = " ".join(part + "*" * PARTS[part].needs_root for part in suite.parts)
-        print(f"  {name:11} {suite.description}")
-        print(textwrap.indent(textwrap.fill(parts, 84, break_on_hyphens=False), " " * 16))
-    print(f"  {ALL:11} every part that has not passed yet; records the results for make release")
+        print(f"  {name + '*' * suite.needs_root:13} {suite.description}")
+    print(f"  {ALL:13} every suite that has not passed yet; records the results for make release")
 
 
 if __name__ == "__main__":

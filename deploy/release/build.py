@@ -1,7 +1,7 @@
 """Build all release artifacts into a directory that also serves as an apt repository.
 
     python deploy/release/build.py VERSION [--key KEY | --trial] [--arch amd64]... [--folder DIR]
-        [--without SUITE/PART]...
+        [--without SUITE]...
 
 The build is reproducible for a given commit, except for the signatures and the tarballs, which
 bundle Debian's current Python.
@@ -114,8 +114,7 @@ def format_notes(record: Record, *, trial: bool) -> str:
     changes = re.sub(r"\]\(docs/[\w/-]*\)", "](site/index.html)", changes)
     explanation = (
         f"Built from commit `{git('rev-parse', 'HEAD').strip()}`. Results from other commits count "
-        "only if the files that they depend on have the same hash. A suite's duration is the sum "
-        "of its parts, which can run concurrently.\n\n"
+        "only if the files that they depend on have the same hash.\n\n"
     )
     warning = "This is a trial build, which does not require passing tests.\n\n" if trial else ""
     return f"# Skep {changes}\n\n## Test results\n\n{warning}{explanation}{record.format_tables()}"
@@ -175,8 +174,8 @@ def main() -> None:
     parser.add_argument(
         "--without",
         action="append",
-        metavar="SUITE/PART",
-        help="accept that this part of the tests could not run",
+        metavar="SUITE",
+        help="accept that this test suite could not run",
     )
     parser.add_argument(
         "--arch",

@@ -1,12 +1,10 @@
-"""Fixtures for `make test SUITE=storage`."""
+"""Fixtures for `make test SUITE=backups`."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import subprocess
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
@@ -16,12 +14,6 @@ from tests.support.local_cluster import LocalCluster, local_cluster
 from tests.support.s3 import S3Server, s3_server
 
 MakeCluster = Callable[..., LocalCluster]
-
-
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Leave everything except the smoke test out of CI, because it takes too long."""
-    is_selected = os.environ.get("SKEP_TEST_BACKUPS") or collection_path.name == "test_smoke.py"
-    return None if is_selected else True
 
 
 def pytest_exception_interact(node: pytest.Item, report: pytest.TestReport) -> None:

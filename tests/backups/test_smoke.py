@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-import shutil
 import stat
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -17,11 +17,12 @@ WITHIN_S = 300.0
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(
-    os.geteuid() != 0 or not all(map(shutil.which, ("restic", "rsync"))),
-    reason="requires root, restic and rsync",
-)
-def test_data_is_backed_up_restored_and_moved(cluster: LocalCluster) -> None:
+@pytest.mark.host("root", "restic", "rsync")
+@pytest.mark.parametrize("trigger", [pytest.param("request", marks=pytest.mark.smoke), "schedule"])
+def test_data_is_backed_up_restored_and_moved(
+    make_cluster: Callable[[], LocalCluster], trigger: str
+) -> None:
+    cluster = make_cluster()
     db = StatefulService(cluster, "db")
     file = db.directory(db.source) / "orders"
     file.write_text("saved")
@@ -39,7 +40,7 @@ def test_data_is_backed_up_restored_and_moved(cluster: LocalCluster) -> None:
     saved = describe_tree(files)
 
     # The schedule must not be due again during the restore or the move, which need the volume.
-    is_waiting = bool(os.environ.get("SKEP_TEST_BACKUPS"))
+    is_waiting = trigger == "schedule"
     due = datetime.now(UTC) + timedelta(seconds=80 if is_waiting else 43_200)
     cluster.skep("backup", "policy", f"--schedule={due.minute} {due.hour} * * *")
     if not is_waiting:

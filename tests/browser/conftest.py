@@ -1,4 +1,4 @@
-"""Fixtures for the ui suite: a local cluster with the example stack, its web UI, and a browser."""
+"""Fixtures for a local cluster with the example stack, its web UI, and a browser."""
 
 from __future__ import annotations
 
@@ -13,16 +13,6 @@ from tests.browser.webdriver import Browser, browser
 from tests.support.commands import Commands
 from tests.support.local_cluster import ROOT, LocalCluster, local_cluster
 from tests.support.restoring import restoring
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the --browser option. These tests are opt-in because they need Chromium."""
-    parser.addoption("--browser", action="store_true", help="run the web UI's browser tests")
-
-
-def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    """Only collect these tests when their suite is selected."""
-    return not config.getoption("browser", None) or None
 
 
 @contextmanager

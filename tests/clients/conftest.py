@@ -1,6 +1,6 @@
 """Tests of real Docker API clients against Skep or Docker Swarm, and of a Node.js gRPC client.
 
-These tests run only when `--against` selects a server, as `make test SUITE=clients/tools` does.
+`--against` selects the server, which is Skep by default.
 """
 
 from __future__ import annotations
@@ -16,12 +16,9 @@ from tests.clients.servers import SERVERS, Server
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the option that selects the server."""
-    parser.addoption("--against", choices=SERVERS, help="server to run the clients against")
-
-
-def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    """Only collect these tests when their suite is selected."""
-    return config.getoption("against", None) is None or None
+    parser.addoption(
+        "--against", choices=SERVERS, default="skep", help="server to run the clients against"
+    )
 
 
 @pytest.fixture(scope="session")
@@ -29,7 +26,7 @@ def server(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Server]:
     """The server shared by all tests. Each test removes the objects that it creates."""
-    serve = SERVERS[request.config.getoption("against")]
+    serve = SERVERS[request.config.getoption("against", "skep")]
     with serve(tmp_path_factory.mktemp("server")) as server:
         yield server
 

@@ -1,9 +1,11 @@
-"""Fixtures for the containerized cluster that `make test SUITE=cluster/faults` starts."""
+"""Fixtures for the cluster in docker-compose.test.yml."""
 
 from __future__ import annotations
 
-import os
+import fcntl
+import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -11,11 +13,42 @@ from tests.support.containers import WORKERS, ContainerCluster, container_cluste
 from tests.support.local_cluster import eventually
 
 ENGINES_S = 60.0
-collect_ignore_glob = [] if os.environ.get("SKEP_TEST_CLUSTER") else ["test_*.py"]
+SCRIPT = Path(__file__).parents[2] / "deploy/test-cluster"
 
 
-@pytest.fixture(scope="session")
-def shared_cluster() -> Iterator[ContainerCluster]:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option that skips building and starting the cluster."""
+    parser.addoption(
+        "--reuse-cluster", action="store_true", help="use the cluster of `deploy/test-cluster up`"
+    )
+
+
+@pytest.fixture(scope="package")
+def containers(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Build and start the containers, and remove them afterward."""
+    if request.config.getoption("reuse_cluster", False):
+        yield
+        return
+    # A second run would remove this run's cluster.
+    with Path("/run/skep-test.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        try:
+            # A run that was killed has left its cluster behind.
+            subprocess.run((SCRIPT, "down"), check=True)
+            subprocess.run((SCRIPT, "up"), check=True)
+            yield
+        finally:
+            subprocess.run((SCRIPT, "down"), check=True)
+
+
+def pytest_exception_interact(report: pytest.TestReport) -> None:
+    """Add the nodes' logs to the report of a failed test."""
+    logs = subprocess.run((SCRIPT, "logs"), capture_output=True, text=True, check=False)
+    report.sections.append(("the nodes", logs.stdout))
+
+
+@pytest.fixture(scope="package")
+def shared_cluster(containers: None) -> Iterator[ContainerCluster]:
     """The cluster shared by all tests."""
     with container_cluster() as cluster:
         load_image(cluster)

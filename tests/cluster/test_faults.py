@@ -14,8 +14,6 @@ from skep.domain.rows.nodes import NodeState
 from tests.support.containers import LOST_S, MANAGERS, READY_S, WORKERS, ContainerCluster
 from tests.support.local_cluster import eventually
 
-pytestmark = pytest.mark.process
-
 REPLICAS = 6
 
 

@@ -24,8 +24,6 @@ from tests.support.containers import (
 )
 from tests.support.local_cluster import eventually
 
-pytestmark = pytest.mark.process
-
 
 @pytest.mark.smoke
 def test_cluster_has_formed(cluster: ContainerCluster) -> None:

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.compose.cluster import Cluster, create_cluster
 from tests.support import dockerd, netns
-
-
-def pytest_ignore_collect() -> bool | None:
-    """Leave these tests out of `make test`, because they take too long."""
-    return None if os.environ.get("SKEP_TEST_COMPOSE") else True
 
 
 @pytest.fixture(scope="session")

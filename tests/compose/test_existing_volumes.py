@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import shutil
 from collections.abc import Mapping
 from typing import Any
 
@@ -57,7 +56,7 @@ def find_command(message: str, start: str) -> list[str]:
     return shlex.split(match[1])
 
 
-@pytest.mark.skipif(not shutil.which("docker-compose"), reason="requires docker-compose")
+@pytest.mark.host("docker-compose")
 def test_compose_project_continues_with_its_data(cluster: Cluster) -> None:
     home = cluster.nodes[1]
     project = cluster.project("Ex.Shop", on=home)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import shutil
 from collections.abc import Iterator
@@ -14,11 +13,6 @@ from tests.durability.postgres import Client, build_images, find_installation
 from tests.support import dockerd, netns
 from tests.support.s3 import s3_server
 from tests.support.servers import create_machines
-
-
-def pytest_ignore_collect() -> bool | None:
-    """Leave these tests out of `make test`, because they take too long."""
-    return None if os.environ.get("SKEP_TEST_DURABILITY") else True
 
 
 @pytest.fixture

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import os
 from random import Random
 
 import pytest
 
 from tests.durability import operations
 from tests.durability.cluster import LOCAL, STACK, Cluster, DataLossError
+from tests.support.settings import SEED
 
 
 @pytest.mark.timeout(2 * 3600)
 def test_random_operations_lose_no_commit(cluster: Cluster) -> None:
-    seed = int(os.environ["SKEP_TEST_DURABILITY"])
+    seed = SEED
     random = Random(seed)
     for number, operation in enumerate(operations.plan(random), 1):
         cluster.log(f"===== seed {seed}, operation {number}: {operation.__name__}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
@@ -24,7 +23,6 @@ from skep.domain.spec.service import (
 )
 from tests.support.local_cluster import ROOT, LocalCluster
 
-IS_LONG = os.environ.get("SKEP_LONG") == "1"
 PORT = 8090
 TARGET = 8080
 REPLICAS = 3

@@ -5,13 +5,10 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from skep.domain.spec.service import NetworkSpec
 from tests.support.local_cluster import eventually
 from tests.support.lone_manager import command, lone_manager, write_config
 
-pytestmark = pytest.mark.process
 SETTLED_S = 30.0
 
 

@@ -18,8 +18,6 @@ from skep.manager.server.adapters import unlocking
 from tests.support.local_cluster import LocalCluster, contents, eventually, local_cluster
 from tests.support.machines import DirectoryMachine, machines
 
-pytestmark = pytest.mark.process
-
 STARTED_S = 60.0
 MANAGERS = ("m1", "m2", "m3")
 IDENTITY = "var/lib/skep-manager/identity"

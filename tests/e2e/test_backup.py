@@ -8,14 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from skep.client import sync
 from skep.domain.spec.storage import ConfigSpec
 from tests.support.local_cluster import CLOCK, WEB, LocalCluster, eventually
 from tests.support.lone_manager import lone_manager, write_config
-
-pytestmark = pytest.mark.process
 
 STARTED_S = 120.0
 BEFORE = 50

@@ -17,7 +17,6 @@ from tests.clients.servers import Server
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.suite import Unavailable
 
-pytestmark = pytest.mark.process
 SETTLED_S = 60.0
 
 

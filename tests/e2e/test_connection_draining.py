@@ -11,16 +11,12 @@ import contextlib
 import http.client
 from pathlib import Path
 
-import pytest
-
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.spec.service import Placement, Port, ServiceSpec, UpdateOrder
 from tests.support import slowweb
 from tests.support.load import Load
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import CONVERGED_S, TARGET, Net
-
-pytestmark = pytest.mark.process
 
 REPLICAS = 3
 

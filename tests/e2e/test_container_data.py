@@ -22,8 +22,6 @@ from tests.support.local_cluster import eventually
 
 __all__ = ["site"]
 
-pytestmark = pytest.mark.process
-
 
 def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
     file = "services: {NAME: {COMMON, volumes: [/extra], environment: [V=1], deploy: {QUICK}}}"

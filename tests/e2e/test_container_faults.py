@@ -44,8 +44,6 @@ from tests.support.netcluster import CONVERGED_S, PLANES, Net, unavailable_reaso
 from tests.support.registry import Registry, served
 from tests.support.remains import HostResources
 
-pytestmark = pytest.mark.process
-
 DISK_BYTES = 192 << 20
 REPLICAS = 6
 WAITS = "trap 'exit 0' TERM; sleep 10000 & wait"

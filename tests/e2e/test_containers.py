@@ -16,8 +16,6 @@ from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.local_cluster import LocalCluster, eventually, get, local_cluster
 from tests.support.netcluster import unavailable_reason
 
-pytestmark = pytest.mark.process
-
 STACK = """
 name: shop
 services:

@@ -17,8 +17,6 @@ from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually, is_alive, kill_pid
 from tests.support.netcluster import unavailable_reason
 
-pytestmark = pytest.mark.process
-
 WITHIN_S = 60.0
 
 

@@ -34,8 +34,6 @@ from tests.support.local_cluster import (
 )
 from tests.support.suspended import suspend
 
-pytestmark = pytest.mark.process
-
 # Ten times the benchmark targets, because these tests check results rather than speed.
 REPLACED_S = 30.0
 FAILED_OVER_S = 30.0

@@ -1,13 +1,12 @@
 """The cluster store with real processes: three managers are killed and suspended under load.
 
-The clients' history must always be linearizable. `SKEP_LONG=1` (or the soak suite) runs fifty
+The clients' history must always be linearizable. `SKEP_TEST_LONG=1` (or the long suite) runs fifty
 rounds.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import shutil
 import signal
@@ -26,10 +25,9 @@ from skep.domain.rows.nodes import Node
 from tests.support.linearizable import Outcome, anomaly
 from tests.support.managers import Managers
 from tests.support.registers import History, RegisterClient
+from tests.support.settings import IS_LONG
 
-pytestmark = pytest.mark.process
-
-ROUNDS = 50 if os.environ.get("SKEP_LONG") == "1" else 2
+ROUNDS = 50 if IS_LONG else 2
 CLERKS = 8
 LABELS = ("a", "b")
 PAUSE_S = 0.02

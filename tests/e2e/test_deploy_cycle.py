@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from skep.cli.errors import Exit
 from tests.support.local_cluster import eventually, local_cluster
-
-pytestmark = pytest.mark.process
 
 STACK = """\
 name: shop

@@ -19,8 +19,6 @@ from tests.support.dockerd import Dockerd, dockerd
 from tests.support.local_cluster import LocalCluster, get, local_cluster
 from tests.support.netcluster import unavailable_reason
 
-pytestmark = pytest.mark.process
-
 STACK = """
 name: shop
 services:

@@ -20,7 +20,6 @@ from tests.support.registry import Registry, serving
 
 __all__ = ["docker"]
 
-pytestmark = pytest.mark.process
 
 WITHIN_S = 90.0
 STACK = """

@@ -20,7 +20,6 @@ from tests.support.netcluster import CONVERGED_S, PLANES, unavailable_reason
 from tests.support.registry import Registry, served
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(podman.IS_ENABLED, reason="Podman cannot remove containers on a full disk"),
 ]
 

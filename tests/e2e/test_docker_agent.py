@@ -24,8 +24,6 @@ from tests.e2e.dockerbench import Bench, assignment, eventually, on_bench
 from tests.support.agent_process import agent_process, fake_leader, until
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
 
-pytestmark = pytest.mark.process
-
 NODE_ID = "w1dockeragent"
 FAST = HealthCheck(interval_ns=SECOND_NS // 10)
 

@@ -67,7 +67,6 @@ from tests.support.privileges import Privileges, read_privileges
 
 __all__ = ["docker"]
 
-pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 # Long enough for a removal that does not block to finish.

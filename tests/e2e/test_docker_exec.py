@@ -22,7 +22,6 @@ from tests.support.local_cluster import is_alive
 
 __all__ = ["docker"]
 
-pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 SLEEP = ("sleep", "1000")

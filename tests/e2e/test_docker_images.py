@@ -11,8 +11,6 @@ import socket
 import urllib.request
 from pathlib import Path
 
-import pytest
-
 from skep.api import codec
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.session import (
@@ -40,7 +38,6 @@ from tests.unit.worker.fakes import FakeLeader
 
 __all__ = ["docker"]
 
-pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 # The first command is OOM-killed.

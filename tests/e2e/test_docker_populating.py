@@ -25,8 +25,6 @@ from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd, unav
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
-pytestmark = pytest.mark.process
-
 IMAGE = "skep-test/populated:1"
 SHOW = ("sh", "-c", "ls -A /data; cat /data/link; stat -c %u:%g:%a /data /data/f")
 POPULATED = "f\nlink\nx\n7:8:2750\n7:0:4755\n"

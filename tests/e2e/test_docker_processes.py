@@ -31,7 +31,6 @@ from tests.support.local_cluster import is_alive
 
 __all__ = ["docker"]
 
-pytestmark = pytest.mark.process
 
 T1, T2 = TaskId("t1"), TaskId("t2")
 POLITE = ("sh", "-c", "trap 'exit 0' TERM; echo up; sleep 1000 & wait")

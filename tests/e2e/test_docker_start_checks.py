@@ -24,7 +24,6 @@ from tests.support import podman
 from tests.support.dockerd import Dockerd, busybox_files, dockerd, unavailable_reason
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(podman.IS_ENABLED, reason="the expected messages are Docker's"),
 ]
 

@@ -1,12 +1,11 @@
 """Migrating a real Docker Swarm machine and its services to Skep.
 
-`make test SUITE=engines/docker` runs this test. CI does not, because Swarm is slow.
+`make test SUITE=docker` runs this test. CI does not, because Swarm is slow.
 """
 
 from __future__ import annotations
 
 import base64
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,13 +19,10 @@ from tests.support.netns import lab, needs_namespaces
 from tests.support.onemachine import SingleNodeCluster
 
 pytestmark = [
-    pytest.mark.process,
     needs_namespaces(),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason()),
     pytest.mark.skipif(podman.IS_ENABLED, reason="Podman does not support Swarm mode"),
-    pytest.mark.skipif(
-        not os.environ.get("SKEP_TEST_SWARM"), reason="run by 'make test SUITE=engines/docker'"
-    ),
+    pytest.mark.long,
 ]
 
 # Docker first looks up an image without a digest in its registry. Nothing listens on this port.

@@ -19,8 +19,6 @@ from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from tests.support.local_cluster import ROOT, LocalCluster, eventually, is_alive
 
-pytestmark = pytest.mark.process
-
 
 def managers(cluster: LocalCluster) -> list[str]:
     return [f"{row['address']}:7410" for row in cluster.nodes() if row["name"][0] == "m"]
@@ -89,7 +87,7 @@ def test_exec_failure_reports_cause(
     assert output in result.stderr
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
+@pytest.mark.host("root")
 def test_each_stack_has_dedicated_uid_on_all_nodes(cluster: LocalCluster) -> None:
     def uids(name: str) -> set[int]:
         run = RunSpec(command=("sleep", "1000"), user="nobody")

@@ -21,8 +21,6 @@ from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference
 from tests.support.local_cluster import ROOT, LocalCluster, contents, eventually, local_cluster
 
-pytestmark = pytest.mark.process
-
 HIDDEN = "xyzzy-swordfish-of-the-e2e-test"
 FORMS = (HIDDEN.encode(), base64.b64encode(HIDDEN.encode()), HIDDEN.encode().hex().encode())
 NOTICED_S = 20.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import sysconfig
@@ -17,8 +16,7 @@ from tests.foreign import scenario
 from tests.support.local_cluster import ROOT, eventually, local_cluster
 
 pytestmark = [
-    pytest.mark.process,
-    pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount volumes for processes"),
+    pytest.mark.host("root"),
 ]
 
 CLIENT = ROOT / "tests" / "foreign" / "client.py"

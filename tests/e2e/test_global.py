@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import pytest
-
 from tests.support.local_cluster import LocalCluster, eventually, node_status, suspended_agent
 
 WORKERS = {"w1", "w2", "w3"}
@@ -19,7 +17,6 @@ def nodes_with_task(cluster: LocalCluster, revision: int = 0) -> set[str]:
     return {row["node"] for row in rows if row["revision"] == revision or not revision}
 
 
-@pytest.mark.process
 def test_global_service_tracks_eligible_nodes(cluster: LocalCluster, tmp_path: Path) -> None:
     journal = f"{tmp_path}/$SKEP_NODE_NAME"
     end = f"echo end >>{journal}; kill $!; exit"

@@ -13,8 +13,6 @@ from skep.domain.messages.history import GetHistoryResponse, HistoryScope
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.traefik import install_traefik
 
-pytestmark = pytest.mark.process
-
 WITHIN_S = 90.0
 HTTP_PORT, HTTPS_PORT = 8280, 8643
 HOST = "shop.example.org"

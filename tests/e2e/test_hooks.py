@@ -10,8 +10,6 @@ import pytest
 
 from tests.support.local_cluster import LocalCluster, eventually
 
-pytestmark = pytest.mark.process
-
 WITHIN_S = 60.0
 ROLLED_BACK = 6
 # The main command and each hook append their name to one file.

@@ -21,8 +21,6 @@ from tests.e2e.dockerbench import ADDRESS, NODE, Bench, assignment, eventually, 
 from tests.e2e.dockerbench import docker as docker
 from tests.support.dockerd import Dockerd
 
-pytestmark = pytest.mark.process
-
 T1 = TaskId("t1")
 
 

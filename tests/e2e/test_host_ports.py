@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-import pytest
-
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.service import (
     HealthCheck,
@@ -17,8 +15,6 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from tests.support.local_cluster import ROOT, LocalCluster, eventually, get
-
-pytestmark = pytest.mark.process
 
 NAME = "direct"
 PUBLISHED = 8081

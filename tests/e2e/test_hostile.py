@@ -26,9 +26,10 @@ from skep.rpc.server import MESSAGE_LIMIT_BYTES
 from skep.rpc.transport import GrpcTransport
 from tests.support.identities import Identities
 from tests.support.managers import Managers
+from tests.support.settings import IS_LONG
 
 # The number of connections to each kind of port, in total and concurrently.
-COUNT, AT_ONCE = (10_000, 300) if os.environ.get("SKEP_LONG") else (300, 60)
+COUNT, AT_ONCE = (10_000, 300) if IS_LONG else (300, 60)
 # The timeout for one connection. A handshake may take 5 s, and an idle scrape 10 s.
 PATIENCE_S = 15.0
 # The timeout for a legitimate write, from a client that shares its event loop with the attackers.

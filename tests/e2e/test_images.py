@@ -32,8 +32,7 @@ from tests.support.imageshop import (
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import unavailable_reason
 from tests.support.registry import Registry, served
-
-pytestmark = pytest.mark.process
+from tests.support.settings import IS_LONG
 
 
 @pytest.fixture(scope="module")
@@ -253,9 +252,7 @@ def cached_on(shop: Shop, service: str) -> tuple[str, ...]:
     return shop.cluster.sdk.services.get(service).cached_images[0].nodes
 
 
-@pytest.mark.parametrize(
-    "failure", ["expired-login", *(["rate-limit"] if os.environ.get("SKEP_LONG") == "1" else [])]
-)
+@pytest.mark.parametrize("failure", ["expired-login", *(["rate-limit"] if IS_LONG else [])])
 def test_single_replica_survives_its_node_and_its_registry(shop: Shop, failure: str) -> None:
     cluster, image = shop.cluster, make_image({"data": failure.encode()})
     options = {"auth": "token", "users": {"ci": "honey"}} if failure == "expired-login" else {}

@@ -1,6 +1,6 @@
 """The ingress router: routing by host name, certificates, and updates without lost requests.
 
-`SKEP_LONG=1` (or `make test SUITE=soak/load`) sends at least 10,000 requests.
+`SKEP_TEST_LONG=1` (or `make test SUITE=long`) sends at least 10,000 requests.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HttpRoute, RouteTls, ServiceSpec, UpdateOrder
 from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from tests.e2e.steady_service import (
-    IS_LONG,
     TARGET,
     UPDATED_S,
     release,
@@ -40,11 +39,11 @@ from tests.e2e.steady_service import (
 from tests.support import pebble
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.netcluster import unavailable_reason
+from tests.support.settings import IS_LONG
 from tests.support.traefik import install_traefik
 from tests.support.visitors import Visitors, Visits
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(not pebble.IS_INSTALLED, reason=pebble.SKIP_REASON),
 ]
 HTTP_PORT, HTTPS_PORT, OWN_PORT = 8180, 8543, 8181
@@ -56,7 +55,7 @@ ISSUED_S = 60.0
 # A task that cannot start is retried after up to 8 s.
 NOTICED_S = 30.0
 # Certificates are renewed after two thirds of their lifetime.
-LIFETIME_S = 180 if IS_LONG else 86400
+SHORT_LIFETIME_S, LIFETIME_S = 180, 86400
 
 
 def with_route(spec: ServiceSpec) -> ServiceSpec:
@@ -66,10 +65,13 @@ def with_route(spec: ServiceSpec) -> ServiceSpec:
 
 
 @pytest.fixture
-def authority(cluster: LocalCluster, tmp_path: Path) -> Iterator[pebble.Pebble]:
+def authority(
+    cluster: LocalCluster, tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[pebble.Pebble]:
     """An ACME server that validates challenges against the cluster's router."""
     address = str(cluster.workers()[0]["address"])
-    with pebble.pebble(tmp_path, address, HTTP_PORT, LIFETIME_S) as acme_server:
+    lifetime_s = SHORT_LIFETIME_S if request.node.get_closest_marker("long") else LIFETIME_S
+    with pebble.pebble(tmp_path, address, HTTP_PORT, lifetime_s) as acme_server:
         words = ("--certificates", acme_server.directory, "--ca-file", str(acme_server.own_root))
         ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
         cluster.skep(
@@ -227,7 +229,7 @@ def wait_for_replacement(cluster: LocalCluster, router: Task) -> None:
     eventually(is_replaced, UPDATED_S, "the router's replacement")
 
 
-@pytest.mark.skipif(not IS_LONG, reason="takes minutes; set SKEP_LONG=1")
+@pytest.mark.long
 def test_requests_survive_leader_and_router_kills_and_certificate_renewal(
     cluster: LocalCluster, authority: pebble.Pebble
 ) -> None:
@@ -256,7 +258,7 @@ def test_requests_survive_leader_and_router_kills_and_certificate_renewal(
     run_scenario(scenario())
 
 
-@pytest.mark.skipif(not IS_LONG, reason="takes minutes; set SKEP_LONG=1")
+@pytest.mark.long
 @pytest.mark.skipif(bool(unavailable_reason("kernel")), reason=unavailable_reason("kernel"))
 def test_updates_in_the_kernel_plane(tmp_path: Path) -> None:
     """This test uses plain HTTP, because the nodes' network namespaces cannot reach the ACME

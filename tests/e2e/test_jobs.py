@@ -13,8 +13,6 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import RunState
 from tests.support.local_cluster import LocalCluster, eventually, is_alive, start_command
 
-pytestmark = pytest.mark.process
-
 # The maximum time for a job that is scheduled every minute to start and finish.
 DUE_WITHIN_S = 90.0
 # Much shorter than the time until the next scheduled run.

@@ -10,16 +10,12 @@ import json
 import time
 from pathlib import Path
 
-import pytest
-
 from skep.client.adapters.join import fetch_certificate_chain
 from skep.discovery.local import procs
 from skep.domain.messages.joining import JoinToken, parse_token
 from tests.support.load import Load, Report
 from tests.support.local_cluster import EXAMPLE, eventually
 from tests.support.machines import SOON_S, DirectoryMachine, join, machines, nodes
-
-pytestmark = pytest.mark.process
 
 LIFE_S = 45.0
 PER_S = 20.0

@@ -20,7 +20,6 @@ from tests.support.dockerd import unavailable_reason as no_dockerd
 from tests.support.netns import Lab, lab, needs_namespaces, run_in
 
 pytestmark = [
-    pytest.mark.process,
     needs_namespaces(),
     pytest.mark.skipif(bool(no_dockerd()), reason=no_dockerd()),
 ]

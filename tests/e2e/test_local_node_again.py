@@ -6,14 +6,12 @@ import random
 import socket
 from pathlib import Path
 
-import pytest
-
 from skep.discovery.local import core
 from skep.localcluster import namespaces
 from skep.runtime.env import RandomIds
 from tests.support.netns import needs_namespaces, run_in
 
-pytestmark = [pytest.mark.process, needs_namespaces()]
+pytestmark = [needs_namespaces()]
 
 # Real clusters use blocks that are multiples of 32.
 BLOCK = 9

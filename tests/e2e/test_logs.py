@@ -11,8 +11,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from tests.support.local_cluster import (
     ROOT,
     LocalCluster,
@@ -21,8 +19,6 @@ from tests.support.local_cluster import (
     kill_pid,
     local_cluster,
 )
-
-pytestmark = pytest.mark.process
 
 # A numbered line every 50 ms, so that lost and repeated lines are visible.
 STACK = """\

@@ -13,8 +13,6 @@ import pytest
 from tests.support.load import Load
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 
-pytestmark = pytest.mark.process
-
 PER_S = 50.0
 SOON_S = 30.0
 # A closed port.

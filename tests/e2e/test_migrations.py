@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -11,8 +10,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.local_cluster import LocalCluster, eventually, suspended_agent
-
-pytestmark = pytest.mark.process
 
 WITHIN_S = 60.0
 # The time for managers to be certain that a task on a suspended node has exited.
@@ -95,7 +92,7 @@ def test_newer_deploys_wait_for_a_running_migration(migration: Migration) -> Non
     eventually(lambda: migration.history()[0] == "complete", WITHIN_S, "the last run is complete")
 
 
-@pytest.mark.skipif(shutil.which("docker") is None, reason="requires the docker CLI")
+@pytest.mark.host("docker")
 def test_updates_through_docker_api_also_wait(migration: Migration) -> None:
     migration.deploy(1)
     migration.wait_for("begin 1")

@@ -17,8 +17,6 @@ import pytest
 from skep.client import sync
 from tests.support.local_cluster import ROOT, LocalCluster, eventually, local_cluster
 
-pytestmark = pytest.mark.process
-
 SOON_S = 60.0
 # The value of the node field that the next release adds.
 RACK = "north-by-north-west"

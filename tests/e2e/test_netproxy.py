@@ -38,8 +38,6 @@ from tests.unit.netproxy.support import (
     service,
 )
 
-pytestmark = pytest.mark.process
-
 METRICS_PORT = 9100
 
 

@@ -17,8 +17,6 @@ from tests.support.local_cluster import ROOT, eventually, kill_pid
 from tests.support.netcluster import PEER, TARGET, Agent, CommandFailed, Net, ingress
 from tests.support.packets import VNI, PacketCapture
 
-pytestmark = pytest.mark.process
-
 NOTICED_S = 10.0
 
 

@@ -17,8 +17,6 @@ from tests.support import netpeer
 from tests.support.local_cluster import eventually
 from tests.support.netcluster import TARGET, Agent, CommandFailed, Net, ingress
 
-pytestmark = pytest.mark.process
-
 PER_S = 100.0
 # The number of connections in each phase of a fault, per load generator.
 PHASE = 50

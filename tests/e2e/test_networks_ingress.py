@@ -13,10 +13,9 @@ from skep.domain.base import replace
 from skep.domain.spec.service import PortMode, Protocol, ProxyProtocol
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
-from tests.support.netcluster import IS_LONG, SETTLED_S, TARGET, Net, ingress
+from tests.support.netcluster import SETTLED_S, TARGET, Net, ingress
 from tests.support.netns import run_in
-
-pytestmark = pytest.mark.process
+from tests.support.settings import IS_LONG
 
 NOTICED_S = 10.0
 MIB = 1 << 20

@@ -1,6 +1,6 @@
 """No connection fails while the tasks behind an address change under continuous load.
 
-SKEP_NET_LONG=1 makes 200 changes and at least 10,000 connections in each case.
+SKEP_TEST_LONG=1 makes 200 changes and at least 10,000 connections in each case.
 """
 
 from __future__ import annotations
@@ -14,9 +14,8 @@ from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.spec.service import Placement, UpdateOrder, UpdatePolicy
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
-from tests.support.netcluster import IS_LONG, SHARED_PLANES, TARGET, Net, ingress
-
-pytestmark = pytest.mark.process
+from tests.support.netcluster import SHARED_PLANES, TARGET, Net, ingress
+from tests.support.settings import IS_LONG
 
 CHANGES, CONNECTIONS = (200, 10_000) if IS_LONG else (24, 600)
 VERSIONS = 10 if IS_LONG else 3

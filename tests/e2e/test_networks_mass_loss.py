@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.local_cluster import eventually
-from tests.support.netcluster import IS_LONG, Net, ingress, net_cluster, unavailable_reason
+from tests.support.netcluster import Net, ingress, net_cluster, unavailable_reason
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not IS_LONG, reason="takes three minutes")]
+pytestmark = [pytest.mark.long]
 
 LOST = ("w1", "w2", "w3")
 WITHIN_S = 60.0

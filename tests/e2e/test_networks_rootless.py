@@ -20,7 +20,6 @@ PREFIX = ("unshare", "--user", "--map-user=1000", "--map-group=1000") if os.gete
 WITHOUT = subprocess.run((*PREFIX, "true"), capture_output=True, text=True, check=False)
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(
         WITHOUT.returncode != 0, reason=f"user namespaces are unavailable: {WITHOUT.stderr}"
     ),

@@ -1,7 +1,7 @@
 """Updates, drained nodes and killed leaders lose no requests.
 
 Each request uses a new connection to the published port of one of the nodes, and is not retried.
-`SKEP_LONG=1` (or `make test SUITE=soak/load`) sends at least 10,000 requests in each case.
+`SKEP_TEST_LONG=1` (or `make test SUITE=long`) sends at least 10,000 requests in each case.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from skep.domain.base import replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.spec.service import UpdateOrder
 from tests.e2e.steady_service import (
-    IS_LONG,
     PORT,
     REPLICAS,
     UPDATED_S,
@@ -32,8 +31,7 @@ from tests.e2e.steady_service import (
 )
 from tests.support.load import Load, Report
 from tests.support.local_cluster import LocalCluster
-
-pytestmark = pytest.mark.process
+from tests.support.settings import IS_LONG
 
 AT_LEAST = 10_000 if IS_LONG else 100
 # Some requests are always in flight, because every third client is slow.

@@ -5,11 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.support.local_cluster import LocalCluster, eventually
-
-pytestmark = pytest.mark.process
 
 WITHIN_S = 60.0
 # Records its address, and streams data to the address in each file that its peers have written.

@@ -5,12 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from skep.cli.errors import Exit
 from tests.support.local_cluster import LocalCluster
-
-pytestmark = pytest.mark.process
 
 # Like a real database, it upgrades its files at startup and cannot read a later format.
 DATABASE = """\

@@ -1,4 +1,4 @@
-"""Runs the quick start on the site's front page. `make test SUITE=docs` runs all other pages."""
+"""Runs the quick start on the site's front page. `make test SUITE=pages` runs all other pages."""
 
 from __future__ import annotations
 

@@ -5,12 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from skep.cli.errors import Exit
 from tests.support.local_cluster import CLOCK, WEB, eventually, local_cluster
-
-pytestmark = pytest.mark.process
 
 ELECTED_S = 60.0
 

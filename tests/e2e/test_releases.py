@@ -36,8 +36,6 @@ from skep.domain.spec.service import (
 from skep.domain.tasktext import reveal
 from tests.support.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.process
-
 REPLICAS = 3
 MS_NS = SECOND_NS // 1000
 GRACE_S = 1

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from tests.support.local_cluster import LocalCluster, eventually, node_status, suspended_agent
 
 
@@ -26,7 +24,6 @@ def database(cluster: LocalCluster, folder: Path, *flags: str) -> Iterator[Path]
         cluster.skep("service", "rm", "db")
 
 
-@pytest.mark.process
 def test_running_task_is_retained_when_its_node_returns(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -42,7 +39,6 @@ def test_running_task_is_retained_when_its_node_returns(
         assert journal.read_text().split() == ["begin"]
 
 
-@pytest.mark.process
 def test_fenced_service_moves_only_after_its_task_has_exited(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

@@ -6,12 +6,8 @@ import json
 import shutil
 from pathlib import Path
 
-import pytest
-
 from tests.support.local_cluster import eventually, is_alive
 from tests.support.machines import SOON_S, DirectoryMachine, join, machines, nodes
-
-pytestmark = pytest.mark.process
 
 
 def deploy(manager: DirectoryMachine, directory: Path, *flags: str, **releases: str) -> None:

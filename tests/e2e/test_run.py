@@ -16,8 +16,6 @@ from skep.client import FailedPrecondition
 from skep.domain.messages.oneoffs import OneOffSpec
 from tests.support.local_cluster import LocalCluster, eventually, get, is_alive, start_command
 
-pytestmark = pytest.mark.process
-
 
 def test_run_relays_its_streams_and_exit_code(cluster: LocalCluster) -> None:
     data = os.urandom(6 << 20)

@@ -11,8 +11,6 @@ import pytest
 
 from tests.support.local_cluster import LocalCluster, eventually, get
 
-pytestmark = pytest.mark.process
-
 STACK = """\
 name: shop
 services:

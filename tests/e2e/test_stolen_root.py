@@ -30,8 +30,6 @@ from skep.runtime.env import Channel, Stream
 from tests.support.local_cluster import eventually
 from tests.support.machines import SOON_S, DirectoryMachine, join, machines, nodes
 
-pytestmark = pytest.mark.process
-
 CALL_S = 20.0
 GET, WATCH = "skep.v1.Control/GetCluster", "skep.v1.Control/Watch"
 

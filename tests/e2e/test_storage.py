@@ -30,7 +30,6 @@ from tests.support.storing import (
 )
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason()),
 ]
 

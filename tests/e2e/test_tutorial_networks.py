@@ -18,10 +18,11 @@ import pytest
 from skep.client import NotFound
 from tests.support.course import in_containers
 from tests.support.local_cluster import ROOT, eventually, get
-from tests.support.netcluster import IS_LONG, Net
+from tests.support.netcluster import Net
+from tests.support.settings import IS_LONG
 
 # Without containers only the commands differ, and the network tests cover the rest.
-pytestmark = [pytest.mark.process, *([] if IS_LONG else [in_containers])]
+pytestmark = [] if IS_LONG else [in_containers]
 
 ID = r"[0-9a-z]{25}"
 STARTED_S = 60.0

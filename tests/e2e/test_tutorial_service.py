@@ -14,13 +14,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-import pytest
-
 from tests.support.course import Course, in_containers
 from tests.support.dockerd import Dockerd
 from tests.support.local_cluster import LocalCluster, eventually, kill_pid
-
-pytestmark = pytest.mark.process
 
 # The example stack also has a `timecheck`, whose full name is demo_timecheck.
 NAME = "timecheck"

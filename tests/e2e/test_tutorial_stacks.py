@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import re
 
-import pytest
-
 from tests.support.course import Course, file_of, in_containers
 from tests.support.courseimages import DATABASE_PASSWORD
 from tests.support.local_cluster import eventually
 
-pytestmark = [pytest.mark.process, in_containers]
+pytestmark = [in_containers]
 
 WEB, DB = "todo_todo-web", "todo_todo-db"
 CONFIG, SECRET, VOLUME = "todo-list-config", "todo-list-secret", "todo_todo-db-data"

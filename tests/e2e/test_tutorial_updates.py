@@ -18,13 +18,11 @@ from skep.cli.views.convergence import progress_line
 from skep.client.cluster import POLL_INTERVAL_S
 from tests.support.course import Course, file_of, in_containers
 from tests.support.local_cluster import eventually
-from tests.support.netcluster import IS_LONG
 
 pytestmark = [
-    pytest.mark.process,
     in_containers,
     # Faster, dedicated tests also cover updates.
-    pytest.mark.skipif(not IS_LONG, reason="slow; run `make test SUITE=network`"),
+    pytest.mark.long,
 ]
 
 API, WEB, IMAGES = "numbers_numbers-api", "numbers_numbers-web", "gallery_iotd"

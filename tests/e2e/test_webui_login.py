@@ -9,11 +9,8 @@ from urllib.parse import urldefrag
 from urllib.request import Request, urlopen
 
 import aiohttp
-import pytest
 
 from tests.support.local_cluster import LocalCluster
-
-pytestmark = pytest.mark.process
 
 
 def call(base: str, path: str, body: object = None, key: str = "") -> tuple[int, dict[str, str]]:

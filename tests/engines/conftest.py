@@ -1,9 +1,10 @@
-"""Fixtures for `make test SUITE=engines/interop`: a cluster with a node for each kind of engine."""
+"""Fixtures for `make test SUITE=engines`: a cluster with a node for each kind of engine."""
 
 from __future__ import annotations
 
 import contextlib
-import os
+import ctypes
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,10 +17,15 @@ from tests.support.engines import KINDS, EngineKind
 from tests.support.imageshop import cluster_on, remove_containers, use_engines
 from tests.support.netcluster import unavailable_reason
 
+CLONE_NEWNS = 0x20000
 
-def pytest_ignore_collect() -> bool | None:
-    """Leave these tests out of `make test`: they download engines and take 15 minutes."""
-    return None if os.environ.get("SKEP_TEST_ENGINES") else True
+
+@pytest.fixture(scope="session", autouse=True)
+def shared_mounts() -> None:
+    """Let each engine, which has a separate mount namespace, see the mounts of its node."""
+    if ctypes.CDLL(None).unshare(CLONE_NEWNS):
+        pytest.fail("mount namespaces require root")
+    subprocess.run(("mount", "--make-rshared", "/"), check=True)
 
 
 @pytest.fixture(scope="session")

@@ -31,8 +31,6 @@ from tests.support.engines import DOCKER_28, KINDS, EngineKind
 from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually
 
-pytestmark = pytest.mark.process
-
 WITHIN_S = 60.0
 RENDER_GID = 2000
 NULL, ZERO, FULL = (os.makedev(1, minor) for minor in (3, 5, 7))

@@ -35,8 +35,6 @@ from tests.support.dockerd import ApiError, Dockerd, dockerd
 from tests.support.engines import KINDS
 from tests.support.local_cluster import is_alive
 
-pytestmark = pytest.mark.process
-
 VPN, APP, TAIL = TaskId("vpn"), TaskId("app"), TaskId("tail")
 STUBBORN = "echo up; exec sleep 1000"
 NETWORK = ContainerSpec(network_mode="service:vpn")

@@ -20,7 +20,7 @@ from tests.gitops.site import CANARY, WITHIN_S, App, Site, create_site
 from tests.support.gitea import gitea
 from tests.support.local_cluster import eventually
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.timeout(900)]
 
 # Failing polls are reported about 6 minutes after the last successful one.
 OUTAGE_REPORTED_S = 480.0

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from skep.cli.context import userfile
 from skep.client import sync
 from skep.domain.rows.updates import UpdateState
@@ -17,7 +15,6 @@ from tests.support.local_cluster import LocalCluster, eventually
 
 __all__ = ["cluster", "messages", "registry"]
 
-pytestmark = pytest.mark.process
 
 # The next scheduled time is up to a minute away.
 WITHIN_S = 180.0

@@ -21,8 +21,6 @@ from tests.support.dockerd import Dockerd, dockerd
 from tests.support.images import Image, make_image
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 
-pytestmark = pytest.mark.process
-
 WITHIN_S = 180.0
 IDLE = ["sh", "-c", "trap 'exit 0' TERM; sleep 10000 & wait"]
 NEWER, UPDATE = "a newer image exists", "skep service update"

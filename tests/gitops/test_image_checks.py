@@ -15,8 +15,6 @@ from tests.support.local_cluster import LocalCluster, eventually
 
 __all__ = ["cluster", "messages", "registry"]
 
-pytestmark = pytest.mark.process
-
 
 def deploy(cluster: LocalCluster, stack: str, **images: str) -> None:
     services = {key: {"image": image, "deploy": {"replicas": 0}} for key, image in images.items()}

@@ -1,9 +1,8 @@
-"""Fixtures for `make test SUITE=rollouts/order`: one local cluster for all cases."""
+"""Fixtures for `make test SUITE=order`: one local cluster for all cases."""
 
 from __future__ import annotations
 
 import io
-import os
 import tarfile
 from collections.abc import Iterator
 
@@ -14,19 +13,18 @@ from tests.order.processes import SERVE
 from tests.support.dockerd import Dockerd, busybox_files, dockerd, unavailable_reason
 from tests.support.local_cluster import LocalCluster, local_cluster
 
-ENGINE = os.environ.get("SKEP_TEST_ORDER", "")
+
+@pytest.fixture(scope="package", params=["process", DOCKER])
+def engine(request: pytest.FixtureRequest) -> str:
+    """The engine that runs the tasks."""
+    return str(request.param)
 
 
-def pytest_ignore_collect() -> bool | None:
-    """Leave these tests out of `make test`, which runs the same cases in virtual time."""
-    return None if ENGINE else True
-
-
-@pytest.fixture(scope="session")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """One manager and two workers that run processes or containers, depending on ENGINE."""
+@pytest.fixture(scope="package")
+def cluster(engine: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """One manager and two workers that run processes or containers."""
     home, size = tmp_path_factory.mktemp("skep"), ("--managers", "1", "--workers", "2")
-    if ENGINE != DOCKER:
+    if engine != DOCKER:
         with local_cluster(home, *size, stack=None) as cluster:
             yield cluster
         return
@@ -34,8 +32,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         pytest.fail(reason)
     with dockerd() as docker:
         _make_images(docker)
-        engine = ("--engine", "docker", "--docker-host", docker.url, "--plane", "kernel")
-        with local_cluster(home, *size, *engine, stack=None) as cluster:
+        flags = ("--engine", "docker", "--docker-host", docker.url, "--plane", "kernel")
+        with local_cluster(home, *size, *flags, stack=None) as cluster:
             yield cluster
 
 

@@ -1,6 +1,6 @@
 """The expected behavior of `skep deploy` for small stacks with dependencies between services.
 
-Each case is a stack file. The same checks run with real processes (`rollouts/order`) and in
+Each case is a stack file. The same checks run with real processes (`tests/order`) and in
 virtual time (`tests/trace/test_order_cases.py`).
 """
 

@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 
 from skep.cli.errors import Exit
-from skep.domain.spec.service import DOCKER
-from tests.order.conftest import ENGINE
 from tests.order.plays import NAME
 from tests.support.commands import Commands
 from tests.support.load import Load, Report
@@ -57,7 +55,7 @@ def stack() -> str:
     return text
 
 
-@pytest.mark.skipif(ENGINE == DOCKER, reason="the services in this test are processes")
+@pytest.mark.parametrize("engine", ["process"], indirect=True)
 def test_seven_services_roll_back_together(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text(stack())

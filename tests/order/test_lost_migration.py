@@ -10,8 +10,6 @@ import pytest
 
 from skep.cli.errors import Exit
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.service import DOCKER
-from tests.order.conftest import ENGINE
 from tests.order.plays import NAME
 from tests.support.commands import Commands
 from tests.support.local_cluster import LocalCluster, eventually
@@ -37,7 +35,7 @@ services:
 WITHIN_S = 180.0
 
 
-@pytest.mark.skipif(ENGINE == DOCKER, reason="the services in this test are processes")
+@pytest.mark.parametrize("engine", ["process"], indirect=True)
 def test_migration_attempts_never_overlap(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text(STACK.format(directory=tmp_path))

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-PODMAN = "requires Podman instead of Docker: `make test SUITE=engines/podman` covers it"
+PODMAN = "requires Podman instead of Docker: `make test SUITE=podman` covers it"
 SOURCE = "requires the source code: `.ci/run` does the same for every change"
 GLUSTER = "requires GlusterFS on three machines: tests/e2e/test_storage.py covers it"
-INSTALLS = "`make test SUITE=package` installs, upgrades and removes packages"
+INSTALLS = "`make test SUITE=install` installs, upgrades and removes packages"
 MOVES = "depends on where the volume is: tests/backups/test_moves.py runs these commands"
 JOINS = "the tutorial test does the same on three machines"
 KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and wg may be missing"
 SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
 UNKNOWN_COPY = "requires an engine on each node: tests/compose/test_existing_volumes.py has them"
 DATA_ROOT = "requires an engine on each node: tests/backups/test_missing_volumes.py moves its root"
-GITOPS = "`make test SUITE=rollouts/gitops` covers it"
+GITOPS = "`make test SUITE=gitops` covers it"
 
 EXAMPLE = "an illustration that requires containers: tests/unit/test_documents.py validates it"
 
@@ -25,7 +25,7 @@ LEFT_OUT = {
     ("README.md", "apt install *"): JOINS,
     ("testing.md", "*"): SOURCE,
     ("releasing.md", "make test *"): "runs every test, including the tests of these pages",
-    ("releasing.md", "make release *"): "`make test SUITE=package/release` runs it without a key",
+    ("releasing.md", "make release *"): "`make test SUITE=release` runs it without a key",
     ("container-engines.md", "systemctl enable --now podman.socket"): PODMAN,
     ("container-engines.md", "skep node setup --engine podman"): PODMAN,
     ("container-engines.md", "systemctl try-restart podman.service"): PODMAN,
@@ -61,17 +61,17 @@ LEFT_OUT = {
     ): "requires a copy's ID: tests/backups/test_retained.py runs them",
     ("volumes.md", "ss -K *"): GLUSTER,
     ("backups.md", "skep backup *"): "requires restic: tests/backups/test_schedule.py runs them",
-    ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=storage`",
+    ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
     ("notifications.md", "*"): "requires receivers: tests/backups/test_notifications.py runs them",
     ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("install-and-upgrade.md", "*"): INSTALLS,
     (
         "clustered-databases.md",
         "*",
-    ): "requires three worker nodes: `make test SUITE=storage` deploys them",
+    ): "requires three worker nodes: `make test SUITE=recipes` deploys them",
     ("stateful-members.md", "*"): "requires three nodes with separate engines: see tests/compose/",
     ("data-plane.md", "*"): KERNEL,
-    ("mesh.md", "*"): "requires NATs and VPNs: `make test SUITE=network` uses these flags",
+    ("mesh.md", "*"): "requires NATs and VPNs: `make test SUITE=topologies` uses these flags",
     ("deploy-from-git.md", "*"): f"requires a Git server: {GITOPS}",
     ("secrets.md", "file 2"): EXAMPLE,
     ("secrets.md", "sops *"): f"requires sops: {GITOPS}",

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 from tests.pages import cliscene
 from tests.pages.player import Scene
 from tests.pages.shell import KeyInput
@@ -39,8 +37,8 @@ CERTIFICATE = (
 )
 # The first nodes of a local cluster with containers.
 MANAGER, WORKER = "172.30.32.1", "172.30.32.2"
-# The machine for single-machine pages. Override it to run several tests concurrently.
-HOST = os.environ.get("SKEP_TEST_HOST", "w1")
+# The machine for single-machine pages.
+HOST = "w1"
 SCRAPED = (
     "skep exec monitoring_prometheus.1 -- promtool query instant http://localhost:9090 'sum(up)'"
 )

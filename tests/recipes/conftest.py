@@ -1,22 +1,16 @@
-"""Fixtures for `make test SUITE=storage`. Each test module defines a `RECIPE`."""
+"""Fixtures for `make test SUITE=recipes`. Each test module defines a `RECIPE`."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 pytest.register_assert_rewrite("tests.recipes.deployment", "tests.recipes.scenarios")
 
-from tests.recipes.deployment import IS_FULL_SUITE, Deployment, create_deployment  # noqa: E402
+from tests.recipes.deployment import Deployment, create_deployment  # noqa: E402
 from tests.support import dockerd, netns  # noqa: E402
-
-
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Leave all recipes except etcd's out of CI, because they take too long."""
-    return None if IS_FULL_SUITE or collection_path.name == "test_etcd.py" else True
 
 
 def pytest_exception_interact(node: pytest.Item, report: pytest.TestReport) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,7 +27,6 @@ from tests.support.servers import DockerMachine
 EXAMPLES = ROOT / "examples/clustered"
 # A rolling update of RabbitMQ takes more than two minutes on a busy machine.
 DEADLINE_S = 240.0
-IS_FULL_SUITE = bool(os.environ.get("SKEP_TEST_RECIPES"))
 
 
 @dataclass(frozen=True)

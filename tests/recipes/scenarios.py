@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.recipes.deployment import DEADLINE_S, IS_FULL_SUITE, Deployment
+from tests.recipes.deployment import DEADLINE_S, Deployment
 from tests.support.local_cluster import eventually
 from tests.support.servers import DockerMachine
 
@@ -101,7 +101,7 @@ class Scenarios:
 class ScenariosWithPowerCut(Scenarios):
     """The scenarios, followed by the simultaneous loss of all nodes that have members."""
 
-    @pytest.mark.skipif(not IS_FULL_SUITE, reason="runs in `make test SUITE=storage`")
+    @pytest.mark.long
     def test_power_cut(self, deployment: Deployment) -> None:
         with deployment.lose(*deployment.nodes):
             deployment.wait_for_status(deployment.nodes[0], "down")

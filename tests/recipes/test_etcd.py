@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.recipes import etcd
 from tests.recipes.deployment import Deployment
 from tests.recipes.scenarios import ScenariosWithPowerCut
+
+pytestmark = pytest.mark.smoke
+
 
 RECIPE = etcd.RECIPE
 

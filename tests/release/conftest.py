@@ -1,4 +1,4 @@
-"""Fixtures that build releases for `make test SUITE=package/release`."""
+"""Fixtures that build releases for `make test SUITE=release`."""
 
 from __future__ import annotations
 
@@ -10,16 +10,6 @@ from pathlib import Path
 import pytest
 
 from tests.support import baseline
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option that enables these tests, which require root, machines and 30 minutes."""
-    parser.addoption("--releases", action="store_true", help="build and test a release")
-
-
-def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    """Only collect these tests when their suite is selected."""
-    return not config.getoption("releases", None) or None
 
 
 @pytest.fixture(scope="session")

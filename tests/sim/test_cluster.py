@@ -1,21 +1,17 @@
 """Whole-cluster simulations under all fault types, and ablations of the cluster's safeguards.
 
-Seeds are fixed, so results depend only on the code. The simulator suite runs many new seeds.
-Simulations are spread over two processes. A failure prints the command to replay it.
+Seeds are fixed, so results depend only on the code. The seeds suite runs many new seeds.
+A failure prints the command to replay it.
 """
 
 from __future__ import annotations
 
 import logging
-import multiprocessing
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -28,37 +24,13 @@ from tests.sim.operations import table
 from tests.sim.operations.starters import list_kinds
 from tests.sim.scenarios import budgets, groups
 
-pytestmark = pytest.mark.sim
-
 ROOT = Path(__file__).parent.parent.parent
-PROCESSES = 2
-# Allocating Python's objects on transparent huge pages saves about a tenth of the CPU time.
-HUGE_PAGES = {
-    "PYTHONMALLOC": "malloc",
-    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1:glibc.malloc.tcache_count=4000",
-}
 Job = tuple[str, Any]
 
 
-@pytest.fixture(scope="module")
-def jobs(request: pytest.FixtureRequest) -> Iterator[dict[Job, Future[Any]]]:
-    """Submit all simulations that the selected tests need, in test order, keyed by job."""
-    needed: dict[Job, None] = {}
-    for item in request.session.items:
-        callspec = getattr(item, "callspec", None)
-        if item.path == request.path and callspec is not None and "job" in callspec.params:
-            needed[callspec.params["job"]] = None
-    context = multiprocessing.get_context("spawn")
-    with (
-        mock.patch.dict(os.environ, PYTHONHASHSEED="1", **HUGE_PAGES),
-        ProcessPoolExecutor(PROCESSES, mp_context=context, initializer=_quiet) as pool,
-    ):
-        yield {job: pool.submit(_run, job) for job in needed}
-        pool.shutdown(wait=True, cancel_futures=True)
-
-
-def _quiet() -> None:
-    logging.basicConfig(level=logging.CRITICAL)
+@pytest.fixture(autouse=True)
+def _quiet(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.CRITICAL)
 
 
 def _run(job: Job) -> int | str | None:
@@ -85,28 +57,28 @@ def _jobs_for(name: str, *seeds: int) -> list[Job]:
 
 # The cheapest early seeds that together cover all fault types, with and without storage.
 @pytest.mark.parametrize("job", _jobs_for("cluster", 0, 1, 2, 5, 7), ids=_name)
-def test_cluster_converges_after_storm(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_cluster_converges_after_storm(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("cluster", 820549351), ids=_name)
-def test_stack_rollback_removes_new_services(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_stack_rollback_removes_new_services(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("datagrams", 1), ids=_name)
-def test_cluster_converges_with_lost_heartbeats(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_cluster_converges_with_lost_heartbeats(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("lossy-storm", 0), ids=_name)
-def test_cluster_converges_after_lossy_paths(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_cluster_converges_after_lossy_paths(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("hooks", 2), ids=_name)
-def test_hooks_run_once_and_in_order(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_hooks_run_once_and_in_order(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
@@ -114,8 +86,8 @@ def test_hooks_run_once_and_in_order(jobs: dict[Job, Future[Any]], job: Job) -> 
     [*_jobs_for("unavailable-engine", 0, 1), ("forgetful-engine", 0), ("stray-writers", 0)],
     ids=str,
 )
-def test_tasks_end_exactly_when_their_processes_do(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_tasks_end_exactly_when_their_processes_do(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
@@ -126,51 +98,43 @@ def test_tasks_end_exactly_when_their_processes_do(jobs: dict[Job, Future[Any]],
     ],
     ids=str,
 )
-def test_a_reserved_device_has_one_user(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_a_reserved_device_has_one_user(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("autoscaling", 0), ids=_name)
-def test_replica_counts_follow_the_load(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_replica_counts_follow_the_load(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("canaries", 0), ids=_name)
-def test_canaries_keep_their_stable_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_canaries_keep_their_stable_tasks(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("undecided", 0), ids=_name)
-def test_rollbacks_release_nothing_new_and_keep_later_changes(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    jobs[job].result()
+def test_rollbacks_release_nothing_new_and_keep_later_changes(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("listening", 0), ids=_name)
-def test_tasks_without_a_check_are_ready_when_they_listen(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    jobs[job].result()
+def test_tasks_without_a_check_are_ready_when_they_listen(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("sidecars", 0), ids=_name)
-def test_traffic_follows_the_servers_of_a_shared_network(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    jobs[job].result()
+def test_traffic_follows_the_servers_of_a_shared_network(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("readiness", 0), ids=_name)
-def test_readiness_gates_traffic_and_never_stops_a_task(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    jobs[job].result()
+def test_readiness_gates_traffic_and_never_stops_a_task(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", [*_jobs_for("calm", 0, 2), ("drains", 0)], ids=str)
-def test_no_violations_without_faults(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_no_violations_without_faults(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
@@ -178,8 +142,8 @@ def test_no_violations_without_faults(jobs: dict[Job, Future[Any]], job: Job) ->
     [*_jobs_for("data", 0, 3), *_jobs_for("calm-data", 200), *_jobs_for("tampered-data", 1, 2)],
     ids=str,
 )
-def test_random_stacks_keep_single_writer_and_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_random_stacks_keep_single_writer_and_data(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
@@ -187,42 +151,40 @@ def test_random_stacks_keep_single_writer_and_data(jobs: dict[Job, Future[Any]],
     [("mass-partition", 0), ("mass-failure", 0), *_jobs_for("mass-loss-in-rollout", 0, 1)],
     ids=str,
 )
-def test_replacements_are_paced_after_mass_loss(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_replacements_are_paced_after_mass_loss(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("image-checks", 0), ids=_name)
-def test_image_checks_stay_within_their_limits(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_image_checks_stay_within_their_limits(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("image-copies", 0), ids=_name)
-def test_images_outlast_their_registry(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_images_outlast_their_registry(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("moved-tags", 0), ids=_name)
-def test_data_keeps_its_image_when_a_tag_moves(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_data_keeps_its_image_when_a_tag_moves(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("returns", 1), ids=_name)
-def test_returning_machines_keep_their_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_returning_machines_keep_their_tasks(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("copies", 2), ids=_name)
-def test_replacing_storage_nodes_loses_no_acknowledged_write(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    jobs[job].result()
+def test_replacing_storage_nodes_loses_no_acknowledged_write(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
     "job", [*_jobs_for("lost-changes", 1), *_jobs_for("lost-answers", 1)], ids=str
 )
-def test_lost_messages_take_effect_exactly_once(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_lost_messages_take_effect_exactly_once(job: Job) -> None:
+    _run(job)
 
 
 STEPS = (
@@ -318,27 +280,27 @@ STEPS = (
 
 
 @pytest.mark.parametrize("job", [(name, 0) for name in STEPS], ids=str)
-def test_scripted_scenario_passes_with_safeguards(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_scripted_scenario_passes_with_safeguards(job: Job) -> None:
     """These scenarios are short, and each step would fail without one of the safeguards."""
-    jobs[job].result()
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("few-jobs-on-time", 1), ids=_name)
-def test_jobs_run_on_time(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_jobs_run_on_time(job: Job) -> None:
     """Managers crash and their clocks jump. The longer `jobs-on-time` has over 1,000 runs."""
-    jobs[job].result()
+    _run(job)
 
 
 @pytest.mark.parametrize(
     "job", [("group-storm", 308), *(("group script", name) for name in groups.SCRIPTED)], ids=str
 )
-def test_groups_stay_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_groups_stay_together(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", [("full-node-group", 0), ("split-group-data", 0)], ids=str)
-def test_groups_keep_their_capacity_and_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_groups_keep_their_capacity_and_data(job: Job) -> None:
+    _run(job)
 
 
 _BUDGET_VARIANTS = (
@@ -355,22 +317,22 @@ _BUDGET_VARIANTS = (
     [*_jobs_for("budgets", 0, 4, 8), *(("budget variant", name) for name in _BUDGET_VARIANTS)],
     ids=_name,
 )
-def test_disruption_budget_holds(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_disruption_budget_holds(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
     "job", [*_jobs_for("existing-volumes", 0), *_jobs_for("unknown-copy", 0)], ids=_name
 )
-def test_existing_volumes_are_adopted_or_left(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_existing_volumes_are_adopted_or_left(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
     "job", [*_jobs_for("member-data", 0), *_jobs_for("failed-members", 0)], ids=_name
 )
-def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_members_keep_their_data(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize(
@@ -378,85 +340,79 @@ def test_members_keep_their_data(jobs: dict[Job, Future[Any]], job: Job) -> None
     [*_jobs_for("late-disk", 0, 1), *_jobs_for("late-reader", 0), *_jobs_for("moved-data-root", 0)],
     ids=_name,
 )
-def test_data_survives_changes_to_a_disk(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_data_survives_changes_to_a_disk(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("claims", 0, 1, 8), ids=_name)
-def test_random_claims_neither_conflict_nor_deadlock(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    jobs[job].result()
+def test_random_claims_neither_conflict_nor_deadlock(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", [("operation", kind.value) for kind in list_kinds()], ids=_name)
-def test_actions_during_an_operation_wait_fail_or_work(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    failures = jobs[job].result()
+def test_actions_during_an_operation_wait_fail_or_work(job: Job) -> None:
+    failures = _run(job)
     assert not failures, f"{failures}\nreplay: python -m {table.__name__} CELL"
 
 
 @pytest.mark.parametrize("job", _jobs_for("operation-storm", 1), ids=_name)
-def test_random_operations_end_truthfully(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_random_operations_end_truthfully(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("moves", 0), ids=_name)
-def test_a_move_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_a_move_survives_the_leader(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("rebalance", 0), ids=_name)
-def test_rebalancing_keeps_all_replicas_running(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_rebalancing_keeps_all_replicas_running(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", [("affinity", 1), ("affinity-storm", 0)], ids=str)
-def test_no_task_is_placed_against_its_affinity(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_no_task_is_placed_against_its_affinity(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("traffic-storm", 7), ids=_name)
-def test_canaries_scaling_and_rebalancing_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_canaries_scaling_and_rebalancing_together(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("mixed", 1008), ids=_name)
-def test_features_work_together(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_features_work_together(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("reboots", 0), ids=_name)
-def test_a_rolling_reboot_survives_the_leader(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_a_rolling_reboot_survives_the_leader(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("vxlan-filter", *range(10)), ids=_name)
-def test_vxlan_filter_rejects_only_outsiders(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_vxlan_filter_rejects_only_outsiders(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("host-drift", *range(5), 12), ids=_name)
-def test_host_drift_is_repaired_or_reported(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_host_drift_is_repaired_or_reported(job: Job) -> None:
     """Seed 12 deletes the filter while a challenge is due and nftables rejects all writes."""
-    jobs[job].result()
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("everywhere", 3), ids=_name)
-def test_global_service_follows_node_changes(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    jobs[job].result()
+def test_global_service_follows_node_changes(job: Job) -> None:
+    _run(job)
 
 
 @pytest.mark.parametrize("job", _jobs_for("memberships", 1), ids=_name)
-def test_removed_nodes_are_rejected_and_others_renew(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    jobs[job].result()
+def test_removed_nodes_are_rejected_and_others_renew(job: Job) -> None:
+    _run(job)
 
 
 # Each ablation repeats its scenario, and all of them do not fit into the time limit of CI. One for
-# each scenario but the slowest shows that the scenario can fail. The simulator suite runs the rest.
+# each scenario but the slowest shows that the scenario can fail. The ablations suite runs the rest.
 _SLOW_SCENARIOS = (
     "affinity",
     "asymmetric-partitions",
@@ -486,13 +442,13 @@ def test_every_ablation_finds_the_code_that_it_disables() -> None:
 
 
 @pytest.mark.parametrize("job", [("ablation", name) for name in _ABLATIONS], ids=_name)
-def test_scenario_fails_without_a_safeguard(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    seed = jobs[job].result()
+def test_scenario_fails_without_a_safeguard(job: Job) -> None:
+    seed = _run(job)
     assert seed is not None, f"no seed fails without this safeguard: {job[1]}"
 
 
 @pytest.mark.parametrize("job", _jobs_for("calm", 2), ids=_name)
-def test_run_is_deterministic_across_hash_seeds(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_run_is_deterministic_across_hash_seeds(job: Job) -> None:
     """The result must also be the same in a process that has run other simulations."""
     name, seed = job
     output = subprocess.run(
@@ -504,4 +460,4 @@ def test_run_is_deterministic_across_hash_seeds(jobs: dict[Job, Future[Any]], jo
         check=True,
         timeout=900.0,
     ).stdout
-    assert jobs[job].result() in output
+    assert _run(job) in output

@@ -7,16 +7,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-import pytest
-
 from skep.api.methods import METHODS
 from tests.sim.environment.world import Scenario, simulate
 from tests.sim.hostile.deployer import PERMITTED
 from tests.sim.hostile.schema import list_all_fields
 from tests.sim.scenarios.hostile import hostile
 from tests.sim.scenarios.leaks import leaks
-
-pytestmark = pytest.mark.sim
 
 # Attacks that are rejected immediately would prove nothing, so seeds run until these counts are
 # reached.

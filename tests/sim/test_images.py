@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
-import pytest
-
 from skep.client import Cluster, connect
 from skep.domain.messages.session import RegistryCredentials
 from skep.domain.rows.objects import Service
@@ -17,8 +15,6 @@ from skep.runtime.env import Env
 from skep.worker.engine.protocol import ResolvedImage
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World, simulate
-
-pytestmark = pytest.mark.sim
 
 SEEDS = range(3)
 REGISTERED_WITHIN_S = 10.0

@@ -21,8 +21,6 @@ from tests.sim.database.members import storm
 from tests.sim.environment.world import World, simulate
 from tests.support.members import member
 
-pytestmark = pytest.mark.sim
-
 
 # The first seeds that run quickly.
 @pytest.mark.parametrize("seed", [0, 3, 4, 6, 8])

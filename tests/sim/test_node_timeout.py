@@ -15,8 +15,6 @@ from tests.sim.cluster.cluster import WORKERS, SimCluster, errors_are_problems
 from tests.sim.environment.world import World, simulate
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
-pytestmark = pytest.mark.sim
-
 
 def run(script: Callable[[SimCluster, Cluster], Awaitable[None]]) -> None:
     async def scenario(world: World) -> None:

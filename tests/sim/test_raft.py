@@ -46,7 +46,6 @@ from tests.sim.database.raft_scenarios import (
 from tests.sim.environment.world import World, simulate
 from tests.support.members import voters_at
 
-pytestmark = pytest.mark.sim
 ROOT = Path(__file__).parent.parent.parent
 
 

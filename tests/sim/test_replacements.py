@@ -21,8 +21,6 @@ from tests.sim.scenarios.replacement_table import (
 )
 from tests.sim.scenarios.replacements import WAYS
 
-pytestmark = pytest.mark.sim
-
 STORAGE_PAGE = Path(__file__).parents[2] / "docs/concepts/data-safety.md"
 # The kinds of storage that each column of the page's tables stands for.
 COLUMNS = {

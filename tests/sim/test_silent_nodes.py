@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from skep.client import connect
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Task
@@ -11,8 +9,6 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.manager.orchestration.dispatcher.core.liveness import SUSPICIOUS_S
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World, simulate
-
-pytestmark = pytest.mark.sim
 
 
 def test_new_task_avoids_nodes_that_just_died() -> None:

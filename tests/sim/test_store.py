@@ -18,8 +18,6 @@ from tests.sim.database.store import WINDOW_CHANGES, StoreCluster, WatchChecker,
 from tests.sim.database.store_scenarios import carousel, deposed, molasses
 from tests.sim.environment.world import World, simulate
 
-pytestmark = pytest.mark.sim
-
 
 # Cheap seeds that together cover all fault types.
 @pytest.mark.parametrize("seed", [0, 3, 4])

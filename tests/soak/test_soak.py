@@ -1,6 +1,6 @@
 """Three managers serve requests and commits through random releases, backups and faults.
 
-`SKEP_TEST_SOAK` is the duration in minutes, and `SEED` repeats the steps of an earlier run.
+`MINUTES` is the duration, and `SEED` repeats the steps of an earlier run.
 """
 
 from __future__ import annotations
@@ -24,14 +24,12 @@ from tests.support import dockerd, netns
 from tests.support.local_cluster import eventually
 from tests.support.s3 import s3_server
 from tests.support.servers import DockerMachine
+from tests.support.settings import MINUTES
 
-MINUTES = float(os.environ.get("SKEP_TEST_SOAK") or 0)
 # For the setup, both measurements, and a first round that takes longer than MINUTES.
 OVERHEAD_S = 3600
 # An agent still has seven descriptors for each task shortly after the task has stopped.
 RELEASE_S = 60.0
-
-pytestmark = pytest.mark.skipif(not MINUTES, reason="set SKEP_TEST_SOAK to a number of minutes")
 
 
 @pytest.fixture

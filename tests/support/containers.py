@@ -9,6 +9,7 @@ import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from unittest import mock
 
 from skep.client import ClientError, sync
 from skep.domain.base import SECOND_NS, pairs
@@ -27,8 +28,13 @@ from skep.domain.spec.service import (
     TaskSpec,
     UpdatePolicy,
 )
+from skep.netproxy.linux import netns
 from tests.support.local_cluster import eventually, get
 
+PROJECT = "skeptest"
+# If the machine has no Docker engine, deploy/test-cluster starts one in this network namespace.
+NAMESPACE = Path("/run/netns/skep-test")
+DOCKER_HOST = "unix:///run/skep-test/docker.sock"
 MANAGERS = {"m1": "172.30.250.11", "m2": "172.30.250.12", "m3": "172.30.250.13"}
 WORKERS = {"w1": "172.30.250.21", "w2": "172.30.250.22", "w3": "172.30.250.23"}
 ADDRESSES = {**MANAGERS, **WORKERS}
@@ -334,8 +340,14 @@ class ContainerCluster:
 @contextlib.contextmanager
 def container_cluster() -> Iterator[ContainerCluster]:
     """Connect to the cluster started by deploy/test-cluster."""
-    with tempfile.TemporaryDirectory() as directory:
-        cluster = ContainerCluster(os.environ["SKEP_TEST_CLUSTER"], Path(directory))
+    with contextlib.ExitStack() as stack:
+        if NAMESPACE.exists():
+            stack.enter_context(mock.patch.dict(os.environ, DOCKER_HOST=DOCKER_HOST))
+            original = stack.enter_context(netns.OWN.open())
+            stack.callback(netns.enter, Path(f"/proc/self/fd/{original.fileno()}"))
+            netns.enter(NAMESPACE)
+        directory = stack.enter_context(tempfile.TemporaryDirectory())
+        cluster = ContainerCluster(PROJECT, Path(directory))
         try:
             cluster.wait_ready(within_s=START_S)
             yield cluster

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import NamedTuple
 
 from tests.support import podman
@@ -30,7 +29,7 @@ class EngineKind(NamedTuple):
         return with_suite(suite_root(self.suite, self.packages), *words)
 
 
-OWN = EngineKind("own", store=os.environ.get("SKEP_TEST_STORE", ""), is_podman=podman.IS_ENABLED)
+OWN = EngineKind("own", is_podman=podman.IS_ENABLED)
 _OLD = ("docker.io", "containerd", "runc")
 _NEW = (*_OLD, "docker-cli", "docker-buildx", "docker-compose")
 _PODMAN = ("podman", "conmon", "netavark", "catatonit", "runc")

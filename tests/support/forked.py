@@ -2,7 +2,7 @@
 
 `python -m tests.support.forked SOCKET` imports everything that they need and then forks for each
 one. The processes behave as usual, but skip the imports, which account for most of their CPU time.
-`make test` starts one server for all of its groups; otherwise each pytest process starts its own.
+Each pytest process starts a server when it first needs one.
 """
 
 from __future__ import annotations
@@ -46,8 +46,6 @@ MIN_TEMPORARY_FD = 512
 MAX_COMMAND_BYTES = 4096
 # Passed as the server's last argument, to reserve space for the command lines of its forks.
 ROOM = " " * MAX_COMMAND_BYTES
-# Environment variable with the address of a server that is already running.
-SHARED = "SKEP_TEST_FORKS"
 # Environment variable that disables forks. Benchmarks set it, because forks start faster than real
 # processes and share memory.
 UNWANTED = "SKEP_TEST_NO_FORKS"
@@ -323,8 +321,6 @@ def _module_of(command: Sequence[str]) -> str:
 @functools.cache
 def _server() -> str:
     """Return the server's address, starting a server tied to this process if there is none."""
-    if shared := os.environ.get(SHARED):
-        return f"\0{shared}"
     address = f"\0skep-test-commands-{os.getpid()}"
     # Use a separate process group, because cleanup commands still need the server after Ctrl-C.
     command = (sys.executable, "-m", "tests.support.forked", address[1:], ROOM)

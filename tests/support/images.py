@@ -7,6 +7,7 @@ import gzip
 import hashlib
 import io
 import json
+import random
 import tarfile
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 BUSYBOX = Path("/usr/bin/busybox")
+# Large enough to be transferred in several chunks.
+BASE_BYTES = 1_200_000
 MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
 MANIFEST_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
 _CONFIG = "application/vnd.docker.container.image.v1+json"
@@ -71,6 +74,12 @@ def make_image(*files: dict[str, bytes], architecture: str = "amd64", **config: 
     Healthcheck and ExposedPorts.
     """
     return image_of((_tools(), *map(layer_of, files)), architecture, **{"Cmd": ["sh"], **config})
+
+
+def make_data_image(*files: dict[str, bytes], architecture: str = "amd64") -> Image:
+    """Return an image like `make_image` that needs no BusyBox, and therefore cannot be run."""
+    base = {"base": random.Random(0).randbytes(BASE_BYTES)}
+    return image_of(tuple(map(layer_of, (base, *files))), architecture)
 
 
 def image_of(layers: tuple[bytes, ...], architecture: str = "amd64", **config: Any) -> Image:

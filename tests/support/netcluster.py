@@ -41,6 +41,7 @@ from tests.support.dockerd import Dockerd, dockerd
 from tests.support.dockerd import unavailable_reason as no_dockerd
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.pythonimage import PYTHON, make_python_image
+from tests.support.settings import IS_LONG
 
 PEER = Path(netpeer.__file__)
 # The port that the peer listens on in every task.
@@ -59,8 +60,6 @@ PLANES = {
     # For groups. Without systemd, its cgroup driver cannot run a dependent's preflight container.
     "containers-cgroupfs": ("--plane", "kernel", "--vip", "bpf", "--engine", "docker"),
 }
-# Whether to run slow tests that rarely fail.
-IS_LONG = bool(os.environ.get("SKEP_NET_LONG"))
 # The data planes of the clusters that all network tests share. The kernel data plane treats
 # processes and containers the same way.
 SHARED_PLANES = ("relay", "containers", *(("kernel",) if IS_LONG else ()))

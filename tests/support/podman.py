@@ -1,29 +1,26 @@
 """Runs a Podman service with private directories in place of dockerd, for Docker API tests.
 
-Used by `make test SUITE=engines/podman`; see `Dockerd`.
+Used by `make test SUITE=podman`; see `Dockerd`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
 import sqlite3
 from pathlib import Path
 
 import pytest
 
 from skep.localcluster.namespaces import HOST_NUMBER
+from tests.support.settings import ENGINE
 
-# `make test SUITE=engines/podman` sets this variable to "podman".
-IS_ENABLED = os.environ.get("SKEP_TEST_ENGINE") == "podman"
+IS_ENABLED = ENGINE == "podman"
 needs_dockerd = pytest.mark.skipif(
     IS_ENABLED,
     reason="unlike dockerd, Podman does not stop or lose containers when its service exits",
 )
-needs_podman = pytest.mark.skipif(
-    not IS_ENABLED, reason="requires Podman: make test SUITE=engines/podman"
-)
+needs_podman = pytest.mark.skipif(not IS_ENABLED, reason="requires Podman: make test SUITE=podman")
 PROGRAMS = ("podman", "conmon", "runc", "catatonit", "busybox")
 
 

@@ -37,7 +37,7 @@ UNAVAILABLE_PREFIX = "download unavailable: "
 
 
 class Unavailable(Exception):
-    """The packages cannot be downloaded. As a skip reason, it marks the part as incomplete."""
+    """The packages cannot be downloaded. As a skip reason, it marks a test run as incomplete."""
 
     def __str__(self) -> str:
         """Return the message, with the prefix that the test runner looks for."""

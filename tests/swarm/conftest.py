@@ -1,8 +1,7 @@
-"""Fixtures for `clients/swarm`: single-node Swarm and Skep clusters with separate engines."""
+"""Fixtures for the swarm suite: single-node Swarm and Skep clusters with separate engines."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -12,11 +11,6 @@ from tests.support.dockerd import unavailable_reason
 from tests.support.netns import unavailable_reason as no_namespaces
 from tests.swarm.accepted import Accepted, accepted
 from tests.swarm.comparison import Difference, ServerPair
-
-
-def pytest_ignore_collect() -> bool | None:
-    """Only collect these tests when their suite is selected."""
-    return None if os.environ.get("SKEP_TEST_SWARM") else True
 
 
 @pytest.fixture(scope="session")

@@ -1,8 +1,7 @@
-"""Fixtures for `make test SUITE=network`."""
+"""Fixtures for `make test SUITE=topologies`."""
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,12 +10,6 @@ import pytest
 
 from tests.support import netns
 from tests.topologies.lab.topology import Topology
-
-
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Leave everything except the smoke tests out of CI, because it takes too long."""
-    is_selected = os.environ.get("SKEP_TEST_TOPOLOGIES") or collection_path.name == "test_smoke.py"
-    return None if is_selected else True
 
 
 def pytest_exception_interact(node: pytest.Item, report: pytest.TestReport) -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.local_cluster import eventually
 from tests.topologies.lab.mesh import CONVERGE_S, Mesh
 from tests.topologies.lab.topology import INTERNET, Topology
+
+pytestmark = pytest.mark.smoke
 
 
 def test_workers_behind_separate_nats_are_relayed(topology: Topology) -> None:

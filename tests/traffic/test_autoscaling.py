@@ -18,8 +18,6 @@ from tests.support.netcluster import has_containers
 from tests.support.pythonimage import PYTHON
 from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, routed_cluster
 
-pytestmark = pytest.mark.process
-
 IDLE = ["python3", "-S", "-c", "import signal; signal.pause()"]
 # Uses a fifth of a CPU while the file exists.
 BURN = """

@@ -26,8 +26,6 @@ from tests.support.local_cluster import eventually
 from tests.support.traefik import install_traefik
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Browser, Site, routed_cluster
 
-pytestmark = pytest.mark.process
-
 IMAGE = "skep-test/node:1"
 WARNING = "still busy"
 

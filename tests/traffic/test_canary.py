@@ -17,8 +17,6 @@ from skep.domain.spec.service import HttpRoute
 from tests.support.local_cluster import eventually, kill_pid
 from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, deploy, routed_cluster
 
-pytestmark = pytest.mark.process
-
 
 @pytest.fixture(scope="module", params=["relay", "kernel"])
 def site(

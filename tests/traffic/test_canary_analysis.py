@@ -25,7 +25,6 @@ from tests.traffic.faulty import STREAM_S
 from tests.traffic.judged import WEBSOCKET, Shop, steady_load
 from tests.traffic.routed import HTTP_PORT, HTTPS_PORT, WAIT_S, Browser, Site, app, routed_cluster
 
-pytestmark = pytest.mark.process
 PER_S = 10.0
 FAILED = r"revision 2 failed [1-9]\d* of \d+ requests .* for revision 1"
 

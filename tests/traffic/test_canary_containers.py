@@ -24,8 +24,6 @@ from tests.traffic.routed import (
     routed_cluster,
 )
 
-pytestmark = pytest.mark.process
-
 WITH_VOLUME = "skep-test/volume:1"
 
 

@@ -21,7 +21,7 @@ from tests.traffic.judged import Result, Shop, steady_load
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Browser, Site, app, routed_cluster
 
 NGINX = shutil.which("nginx", path="/usr/sbin:/usr/bin")
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not NGINX, reason="requires nginx")]
+pytestmark = [pytest.mark.skipif(not NGINX, reason="requires nginx")]
 PER_S = 10.0
 SLOWLY = {"steps": ["25% for 5m"]}
 QUICKLY = {"steps": ["50% for 15s"], "min_requests": 30, "timeout": "20s"}

@@ -17,8 +17,6 @@ from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually
 from tests.support.netcluster import unavailable_reason
 
-pytestmark = pytest.mark.process
-
 WITHIN_S = 120.0
 PORT = 18080
 STACK = f"""

@@ -18,8 +18,6 @@ from tests.support.local_cluster import eventually
 from tests.support.netcluster import CommandFailed, ingress
 from tests.traffic.routed import TARGET, WAIT_S, Browser, Site, app, routed_cluster
 
-pytestmark = pytest.mark.process
-
 
 @pytest.fixture(scope="module", params=["relay", "kernel"])
 def site(

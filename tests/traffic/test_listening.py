@@ -12,8 +12,6 @@ import pytest
 from tests.support.local_cluster import eventually
 from tests.traffic.routed import WAIT_S, Browser, Site, app, routed_cluster
 
-pytestmark = pytest.mark.process
-
 PORT = 8191
 
 

@@ -11,8 +11,6 @@ from skep.cli.errors import Exit
 from tests.support.local_cluster import eventually
 from tests.traffic.routed import WAIT_S, Browser, app, routed_cluster
 
-pytestmark = pytest.mark.process
-
 PORT = 8190
 
 

@@ -23,8 +23,6 @@ from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.netcluster import unavailable_reason
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
-pytestmark = pytest.mark.process
-
 IMAGE = "skep-test/logs:1"
 FLAGS = ("--managers", "1", "--workers", "1")
 RELEASES = 8

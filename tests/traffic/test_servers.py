@@ -17,8 +17,6 @@ from tests.support.suite import Unavailable
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Site, routed_cluster
 from tests.traffic.servers import SERVERS, Gate, Server, list_settings, post, read_table
 
-pytestmark = pytest.mark.process
-
 COMMON, LIMITS = read_table("Common servers"), read_table("Connection limits")
 STOP_SIGNAL = "stop_signal: "
 # How long a request takes after the stop signal: longer than Hypercorn and Tomcat wait by default.

@@ -19,8 +19,6 @@ from tests.support.suite import Unavailable
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Site, routed_cluster
 from tests.traffic.servers import PAGE
 
-pytestmark = pytest.mark.process
-
 API = """
 const { HOST, PORT, SCHEME, PEM, VERSION } = process.env;
 const pem = require("node:fs").readFileSync(PEM);

@@ -23,7 +23,7 @@ from tests.support.pythonimage import PYTHON
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Browser, Site, routed_cluster
 
 NGINX = shutil.which("nginx", path="/usr/sbin:/usr/bin") or ""
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not NGINX, reason="requires nginx")]
+pytestmark = [pytest.mark.skipif(not NGINX, reason="requires nginx")]
 
 IMAGE = "skep-test/nginx:1"
 PROXY_PORT, REPLICAS = 8080, 3

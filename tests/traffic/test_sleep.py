@@ -26,8 +26,6 @@ from tests.support.local_cluster import eventually
 from tests.support.netcluster import TARGET, unavailable_reason
 from tests.support.sleepers import ENTRIES, HTTP_PORT, WITHIN_S, Sleepers, sleepers
 
-pytestmark = pytest.mark.process
-
 
 @pytest.fixture(scope="module", params=("relay", "kernel", "kernel-nft"))
 def shared(

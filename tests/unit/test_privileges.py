@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 
@@ -12,7 +11,7 @@ from skep.domain.system_users import DNS_UID
 from skep.runtime.privileges import limit_capabilities
 from tests.support.privileges import Privileges, parse_privileges
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = pytest.mark.host("root")
 SCRIPT = f"""
 from skep.runtime.privileges import drop_privileges
 drop_privileges({DNS_UID})

@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests import packages, record, run, suites
-from tests.packages import prepare_recording
-from tests.record import RECORD, Record, Sources, find_selectors
+from tests.record import RECORD, Record, Sources, find_overrides
 from tests.results import Outcome, Result
-from tests.suites import Part, Suite
+from tests.suites import Suite
 
 PASSED = Result(Outcome.PASSED, duration_s=61, tests=3, skipped={"requires a GPU": 1})
 FAILED = Result(Outcome.FAILED, "exit status 1")
@@ -36,7 +35,7 @@ def write(path: str, text: str = "changed") -> None:
 
 @pytest.fixture(autouse=True)
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The current directory: a repository with the parts `one`, `two` and `pages`."""
+    """The current directory: a repository with the suites `one`, `two` and `pages`."""
     monkeypatch.chdir(tmp_path)
     for path in ("skep/code.py", "tests/test_code.py", "docs/page.md", "build/log"):
         write(path, "")
@@ -45,23 +44,23 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     git("init")
     git("add", ".")
     git("commit", "--message", "Start")
-    names = ("one", "two", "pages")
-    parts = {name: Part(("sh", "-c", SCRIPT, name), needs_root=False) for name in names}
     table = {
-        "fast": Suite("", ("one",)),
-        "ci": Suite("", ("one", "two")),
-        "docs": Suite("", ("pages",)),
+        name: Suite(
+            "",
+            command=("sh", "-c", SCRIPT, name),
+            needs_root=False,
+            reads_all_files=name == "pages",
+        )
+        for name in ("one", "two", "pages")
     }
     for module in (suites, record, run):
-        monkeypatch.setattr(module, "PARTS", parts)
         monkeypatch.setattr(module, "SUITES", table)
     monkeypatch.setattr(packages, "is_root_on_debian", lambda: False)
-    monkeypatch.setattr(packages, "prepare_recording", lambda: "")
     return tmp_path
 
 
 def run_and_list(*names: str, recording: bool = True) -> tuple[int, list[str]]:
-    """Return the exit status of a run, and the parts that it started."""
+    """Return the exit status of a run, and the suites that it started."""
     write("build/log", "")
     status = run.run_suites(names, [], Record(Path.cwd()) if recording else None)
     return status, Path("build/log").read_text().split()
@@ -89,64 +88,58 @@ def list_states() -> list[str]:
         (f"touch {RECORD} build/output skep/code.py", []),
     ],
 )
-def test_changes_invalidate_the_parts_that_depend_on_them(
+def test_changes_invalidate_the_suites_that_depend_on_them(
     change: str, invalidated: list[str], root: Path
 ) -> None:
     def compute_hashes() -> dict[str, str]:
         sources = Sources(root)
-        return {part: sources.compute_hash(part) for part in ("one", "pages")}
+        return {suite: sources.compute_hash(suite) for suite in ("one", "pages")}
 
     before = compute_hashes()
     subprocess.run(change, shell=True, check=True)
     after = compute_hashes()
-    assert [part for part in before if before[part] != after[part]] == invalidated
+    assert [suite for suite in before if before[suite] != after[suite]] == invalidated
     git("add", "--all")
     git("commit", "--allow-empty", "--message", "Change")
     assert compute_hashes() == after
 
 
-@pytest.mark.parametrize(
-    ("mentioned_in", "invalidated"),
-    [
-        ("tests/test_code.py", ["two", "group"]),
-        ("tests/suites.py", ["two", "group"]),
-        ("docs/page.md", ["two", "group"]),
-        ("tests/helper.py", ["one", "two", "group"]),
-        ("bench/helper.py", ["one", "two", "group"]),
-    ],
-)
-def test_a_test_file_invalidates_only_the_parts_that_may_load_it(
-    mentioned_in: str, invalidated: list[str], root: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_test_file_invalidates_only_the_suites_that_read_it(
+    root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(suites, "ROOT", root)
-    monkeypatch.setitem(suites.PARTS, "two", Part(("true",), ("test_code.py",)))
-    monkeypatch.setitem(suites.PARTS, "group", Part())
-    write(mentioned_in, "pytest tests/test_code.py")
+    monkeypatch.setitem(suites.SUITES, "two", Suite("", ("test_code.py",)))
     before = Sources(root)
     write("tests/test_code.py")
-    after, names = Sources(root), ("one", "two", "group")
-    assert [name for name in names if before.list_changes(after, name)] == invalidated
+    after, names = Sources(root), ("one", "two", "pages")
+    assert [name for name in names if before.list_changes(after, name)] == ["two", "pages"]
     changed = [name for name in names if before.compute_hash(name) != after.compute_hash(name)]
-    assert changed == invalidated
+    assert changed == ["two", "pages"]
 
 
 def test_only_a_standard_run_is_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert find_selectors([], {"PATH": "/bin", "SEED": "", "SKEP_TEST_STACKS": "x"}) == []
-    variables = ["SEED", "DEBIAN", "MINUTES", "PYTEST_ADDOPTS", "SKEP_TEST_ENGINE", "SKEP_FUZZ"]
-    assert find_selectors([], dict.fromkeys(variables, "2")) == variables
+    assert find_overrides([], {"PATH": "/bin", "SEED": "", "SKEP_TEST_STACKS": "x"}) == []
+    variables = [
+        "SEED",
+        "DEBIAN",
+        "MINUTES",
+        "PYTEST_ADDOPTS",
+        "SKEP_TEST_ENGINE",
+        "SKEP_TEST_LONG",
+    ]
+    assert sorted(find_overrides([], dict.fromkeys(variables, "2"))) == sorted(variables)
     assert run.open_record(["-k", "x"]) is None
     monkeypatch.setenv("SEED", "2")
     assert run.open_record([]) is None
 
 
-def test_plain_run_runs_shared_parts_once_and_neither_reads_nor_writes_the_record() -> None:
-    assert run_and_list("fast", "ci", recording=False) == (0, ["one", "two"])
+def test_plain_run_neither_reads_nor_writes_the_record() -> None:
+    assert run_and_list("one", "two", recording=False) == (0, ["one", "two"])
     assert not Path(RECORD).exists()
-    run_and_list("fast")
-    assert run_and_list("fast", recording=False) == (0, ["one"])
+    run_and_list("one")
+    assert run_and_list("one", recording=False) == (0, ["one"])
 
 
-def test_run_resumes_with_the_parts_that_have_not_passed() -> None:
+def test_run_resumes_with_the_suites_that_have_not_passed() -> None:
     write("build/two", "exit 1")
     assert run_and_list("all") == (1, ["one", "two", "pages"])
     assert list_states() == ["passed", "failed", "passed"]
@@ -156,17 +149,17 @@ def test_run_resumes_with_the_parts_that_have_not_passed() -> None:
     write("docs/page.md")
     assert run_and_list("all") == (0, ["pages"])
     write("skep/code.py")
-    assert run_and_list("ci/two") == (0, ["two"])
+    assert run_and_list("two") == (0, ["two"])
     assert list_states() == ["stale", "passed", "stale"]
 
 
-def test_interrupted_part_is_not_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_suite_is_not_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     run_process = run.run_process
 
-    def interrupt_two(command: list[str], part: Part) -> int:
+    def interrupt_two(command: list[str], suite: Suite) -> int:
         if "two" in command:
             raise KeyboardInterrupt
-        return run_process(command, part)
+        return run_process(command, suite)
 
     with monkeypatch.context() as patch:
         patch.setattr(run, "run_process", interrupt_two)
@@ -193,52 +186,55 @@ def test_result_is_not_recorded_if_its_sources_changed_during_the_run(
 
 
 @pytest.mark.parametrize(
-    ("part", "reason"),
+    ("suite", "reason"),
     [
-        (Part(("true",)), "requires root on Debian"),
-        (Part(("true",), tools=("no-such-tool",), needs_root=False), "requires no-such-tool"),
-        (Part(("sh", "-c", "exit 77"), needs_root=False), "its packages could not be downloaded"),
+        (Suite("", command=("true",)), "requires root on Debian"),
+        (
+            Suite("", command=("true",), tools=("no-such-tool",), needs_root=False),
+            "requires no-such-tool",
+        ),
+        (
+            Suite("", command=("sh", "-c", "exit 77"), needs_root=False),
+            "its packages could not be downloaded",
+        ),
     ],
 )
-def test_part_that_cannot_run_is_recorded_with_the_reason(
-    part: Part, reason: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_suite_that_cannot_run_is_recorded_with_the_reason(
+    suite: Suite, reason: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setitem(suites.PARTS, "two", part)
-    assert run_and_list("all") == (0, ["one", "pages"])
+    monkeypatch.setitem(suites.SUITES, "two", suite)
+    assert run_and_list("all") == (1, ["one", "pages"])
     summary = capsys.readouterr().out.splitlines()[-1]
     assert summary.startswith("INCOMPLETE")
-    assert summary.endswith(f"; passed: fast/one, docs/pages; not run: ci/two ({reason})")
+    assert summary.endswith(f"; passed: one, pages; not run: two ({reason})")
     assert json.loads(Path(RECORD).read_text())["two"]["reason"] == reason
     assert list_states() == ["passed", "not run", "passed"]
-    assert run_and_list("ci/two") == (1, [])
+    assert run_and_list("two") == (1, [])
 
 
-@pytest.mark.parametrize(
-    ("is_root", "reason"), [(False, "requires root on Debian"), (True, "requires no-such-tool")]
-)
-def test_no_part_is_recorded_as_passed_on_a_machine_that_would_skip_tests(
-    is_root: bool, reason: str, root: Path, monkeypatch: pytest.MonkeyPatch
+def test_suite_is_not_recorded_as_passed_on_a_machine_that_would_skip_tests(
+    root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(packages, "prepare_recording", prepare_recording)
-    monkeypatch.setattr(packages, "is_root_on_debian", lambda: is_root)
+    monkeypatch.setitem(suites.SUITES, "two", replace(suites.SUITES["two"], needs_root=True))
+    monkeypatch.setattr(packages, "is_root_on_debian", lambda: True)
     monkeypatch.setattr(packages, "APT_INSTALL", "false")
     monkeypatch.setattr(packages, "COMMON", ("sh",))
     monkeypatch.setattr(packages, "OPTIONAL", ("no-such-tool",))
-    assert run_and_list("all") == (1, [])
-    assert next(Record(root).list_problems()) == f"not run: fast/one ci/two docs/pages ({reason})"
-    assert run_and_list("ci", recording=False) == (0, ["one", "two"])
+    assert run_and_list("all") == (1, ["one", "pages"])
+    assert next(Record(root).list_problems()) == "not run: two (requires no-such-tool)"
+    assert run_and_list("two", recording=False) == (0, ["two"])
 
 
-def test_part_that_cannot_run_does_not_hide_a_failure(root: Path) -> None:
+def test_suite_that_cannot_run_does_not_hide_a_failure(root: Path) -> None:
     Record(root).add("one", FAILED)
     assert Record(root).add("one", NOT_RUN) == "it failed in an earlier run"
     assert list_states()[0] == "failed"
 
 
 def test_concurrent_runs_keep_all_entries(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    names = [f"part{number}" for number in range(12)]
+    names = [f"suite{number}" for number in range(12)]
     for name in names:
-        monkeypatch.setitem(suites.PARTS, name, Part())
+        monkeypatch.setitem(suites.SUITES, name, Suite(""))
     snapshot = Sources(root)
     monkeypatch.setattr(record, "Sources", lambda root: snapshot)
     with ThreadPoolExecutor(len(names)) as pool:
@@ -253,31 +249,31 @@ def test_commit_is_marked_if_the_tested_files_were_uncommitted(root: Path) -> No
     assert Sources(root).describe_commit("pages") == f"{commit}-dirty"
 
 
-def test_part_that_tests_the_last_commit_waits_for_uncommitted_code(
+def test_suite_that_tests_the_last_commit_waits_for_uncommitted_code(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setitem(suites.PARTS, "two", replace(suites.PARTS["two"], needs_commit=True))
+    monkeypatch.setitem(suites.SUITES, "two", replace(suites.SUITES["two"], needs_commit=True))
     write("skep/code.py")
-    assert run_and_list("ci") == (1, ["one"])
+    assert run_and_list("one", "two") == (1, ["one"])
     git("commit", "--all", "--message", "Change")
-    assert run_and_list("ci") == (0, ["two"])
+    assert run_and_list("one", "two") == (0, ["two"])
 
 
 def test_release_requires_a_complete_and_current_record(root: Path) -> None:
     Record(root).add("one", FAILED)
     Record(root).add("pages", PASSED)
     write("docs/page.md")
-    assert [*Record(root).list_problems(["fast/one", "ci/two", "docs/pages"])] == [
-        "missing tests: ci/two",
-        "failed tests: fast/one",
-        "stale tests: docs/pages",
-        f"run `make test SUITE=all`, which runs only these parts, and commit {RECORD}",
+    assert [*Record(root).list_problems(["one", "two", "pages"])] == [
+        "missing tests: two",
+        "failed tests: one",
+        "stale tests: pages",
+        f"run `make test SUITE=all`, which runs only these suites, and commit {RECORD}",
     ]
-    for part, result in {"one": PASSED, "two": NOT_RUN, "pages": PASSED}.items():
-        Record(root).add(part, result)
-    assert next(Record(root).list_problems()) == "not run: ci/two (requires root on Debian)"
-    assert [*Record(root).list_problems(["ci/two"])] == []
+    for suite, result in {"one": PASSED, "two": NOT_RUN, "pages": PASSED}.items():
+        Record(root).add(suite, result)
+    assert next(Record(root).list_problems()) == "not run: two (requires root on Debian)"
+    assert [*Record(root).list_problems(["two"])] == []
     tables = Record(root).format_tables()
-    assert "| fast | passed | 3 | 1 | 1 min 1 s | " in tables
-    assert "| ci | two: not run (requires root on Debian) | " in tables
+    assert "| one | passed | 3 | 1 | 1 min 1 s | " in tables
+    assert "| two | not run (requires root on Debian) | " in tables
     assert "| 2 | requires a GPU |" in tables

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import shutil
 import socket
 import subprocess
 import sys
@@ -96,12 +95,13 @@ class CompletionShell:
         return sorted(candidate for candidate in result.stdout.splitlines() if candidate)
 
 
-@pytest.fixture(params=sorted(SCRIPTS), scope="module")
+@pytest.fixture(
+    params=[pytest.param(name, marks=pytest.mark.host(name)) for name in sorted(SCRIPTS)],
+    scope="module",
+)
 def terminal(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> CompletionShell:
-    if shutil.which(request.param) is None:
-        pytest.skip(f"{request.param} is not installed")
     return CompletionShell(request.param, tmp_path_factory.mktemp(request.param))
 
 

@@ -146,7 +146,7 @@ def test_recover_requires_the_other_managers_to_be_gone(
     assert message in shell.out + shell.err
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change file ownership")
+@pytest.mark.host("root")
 @pytest.mark.parametrize("line", ["force-new --yes", "restore {file}"])
 def test_only_root_or_the_owner_can_modify_a_manager_disk(
     shell: Shell, line: str, monkeypatch: pytest.MonkeyPatch

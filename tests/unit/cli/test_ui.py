@@ -44,7 +44,7 @@ def test_browser_link_works_once_and_printed_link_is_reusable() -> None:
         )
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+@pytest.mark.host("root")
 def test_other_local_users_cannot_use_the_browser_link() -> None:
     with socket.create_server((HOST, 0)) as server:
         authenticator = _LocalAuthenticator(

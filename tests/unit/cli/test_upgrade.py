@@ -32,6 +32,7 @@ def test_other_files_are_rejected(data: bytes, tmp_path: Path) -> None:
         read_package(other_package)
 
 
+@pytest.mark.host
 def test_zstd_package_is_read_with_dpkg(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ubuntu compresses packages with zstd, which Python supports only since 3.14."""
     file = tmp_path / "skep.deb"

@@ -1,7 +1,4 @@
-"""Run the examples in docs/guides/python-client.md unmodified, against an in-process manager.
-
-Set SKEP_DOCS_MANAGERS=HOST:PORT,... to run them against a real cluster instead.
-"""
+"""Run the examples in docs/guides/python-client.md unmodified, against an in-process manager."""
 
 from __future__ import annotations
 
@@ -9,7 +6,6 @@ import ast
 import asyncio
 import inspect
 import json
-import os
 import re
 import shlex
 import subprocess
@@ -30,7 +26,6 @@ from tests.support.inprocess import Exit, InProcessCluster, Run
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs/guides/python-client.md"
 ADDRESSES = '["127.32.0.1:7410", "127.32.0.2:7410", "127.32.0.3:7410"]'
-MANAGERS = os.environ.get("SKEP_DOCS_MANAGERS", "")
 
 
 def code_blocks(language: str) -> list[tuple[int, str]]:
@@ -53,10 +48,9 @@ def test_code_block_can_be_pasted_into_repl(line: int, code: str) -> None:
 
 @pytest.fixture
 def managers(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not MANAGERS:
-        cluster.agents.script("guide", Run(output=["this is one"]))
-        cluster.agents.script("guide", Exit(1), command="echo no database; exit 1")
-        monkeypatch.setattr(adapter, "client_env", lambda identity: cluster.env)
+    cluster.agents.script("guide", Run(output=["this is one"]))
+    cluster.agents.script("guide", Exit(1), command="echo no database; exit 1")
+    monkeypatch.setattr(adapter, "client_env", lambda identity: cluster.env)
 
 
 # ------------------------------------------------------------------------------------ python
@@ -67,8 +61,6 @@ def run_session(namespace: dict[str, Any], after: Callable[[int], None]) -> None
 
     async def main() -> None:
         for index, (line, text) in enumerate(code_blocks("python")):
-            if MANAGERS:
-                text = text.replace(ADDRESSES, repr(MANAGERS.split(",")))
             source = "\n" * (line - 1) + text
             flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
             result = eval(compile(source, str(PAGE), "exec", flags), namespace)

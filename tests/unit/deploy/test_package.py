@@ -1,6 +1,6 @@
 """Tests for the package's files other than Skep's modules.
 
-`make test SUITE=package/install` installs the complete package.
+`make test SUITE=install` installs the complete package.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import importlib.util
 import json
 import os
 import re
-import shutil
 import subprocess
 import zipfile
 from pathlib import Path
@@ -58,7 +57,7 @@ def test_dependency_licenses_are_included(tree: Path) -> None:
     assert (tree / "opt/skep/share/doc/a/COPYING").read_text() == "a licence"
 
 
-@pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="needs dpkg-deb")
+@pytest.mark.host("dpkg-deb")
 def test_package_is_reproducible_regardless_of_file_times(
     build: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +156,7 @@ def test_purge_removes_only_the_skep_runtime_from_daemon_json(
     assert sorted(tmp_path.iterdir()) == ([file] if other_settings else [])
 
 
+@pytest.mark.host
 def test_purge_keeps_the_files_of_a_mounted_volume(tmp_path: Path) -> None:
     if subprocess.run(("unshare", "-rm", "true"), check=False, timeout=60.0).returncode:
         pytest.skip("requires mount namespaces")

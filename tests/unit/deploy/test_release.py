@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import shutil
 import subprocess
 from pathlib import Path
 from types import ModuleType
@@ -74,11 +73,11 @@ def test_sources_without_a_test_record_are_rejected_before_anything_is_built(
     monkeypatch.setattr(record, "RECORD", "tests/no-record.json")
     monkeypatch.setattr(release, "make", lambda *targets: pytest.fail("the release started"))
     monkeypatch.setattr("sys.argv", ["build.py", __version__, "--key", "ID"])
-    with pytest.raises(SystemExit, match=r"missing tests: .* engines/podman .*\n.*SUITE=all"):
+    with pytest.raises(SystemExit, match=r"missing tests: .* podman .*\n.*SUITE=all"):
         release.main()
     notes = release.format_notes(record.Record(), trial=True)
     assert notes.startswith(f"# Skep {__version__}\n")
-    assert "| engines/podman | missing |" in notes
+    assert "| podman | missing |" in notes
 
 
 @pytest.mark.usefixtures("unpublished")
@@ -149,9 +148,7 @@ def test_checksums_cover_all_files(release: ModuleType, release_dir: Path) -> No
     assert result.stdout == "site/index.html: OK\nskep_0.1.0_all.deb: OK\n"
 
 
-@pytest.mark.skipif(
-    not (shutil.which("gpg") and shutil.which("apt-get")), reason="needs gpg and apt-get"
-)
+@pytest.mark.host("gpg", "apt-get")
 def test_apt_accepts_the_signed_repository_and_rejects_a_modified_one(
     release: ModuleType, release_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -60,7 +59,7 @@ def test_stopping_a_unit_does_not_affect_tasks(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "limit"), EXPOSURE_LIMITS.items())
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
+@pytest.mark.host("systemd-analyze")
 def test_unit_exposure_is_within_its_limit(name: str, limit: float) -> None:
     result = subprocess.run(
         (
@@ -101,7 +100,7 @@ def test_tasks_inherit_no_harmful_restrictions() -> None:
 
 
 @pytest.mark.parametrize("name", UNITS)
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
+@pytest.mark.host("systemd-analyze")
 def test_systemd_verifies_the_unit(name: str, tmp_path: Path) -> None:
     copies = [tmp_path / unit.name for unit in UNITS_DIR.glob(f"{name}.*")]
     for copy in copies:

@@ -33,6 +33,7 @@ def test_all_reference_cases_are_loaded() -> None:
     assert (len(DUE), len(REJECTED)) == (84, 35)
 
 
+@pytest.mark.host
 @pytest.mark.parametrize("case", DUE, ids=name_of)
 def test_next_runs_match_reference(case: dict[str, Any]) -> None:
     validate(case["cron"], case["zone"])

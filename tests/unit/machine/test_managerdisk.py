@@ -14,7 +14,7 @@ from skep.machine.managerdisk import manager_disk
 NOBODY = 65534
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+@pytest.mark.host("root")
 def test_root_writes_files_as_the_owner_of_the_manager_directory() -> None:
     # Other users cannot access pytest's temporary directories.
     with tempfile.TemporaryDirectory() as name:

@@ -59,6 +59,7 @@ from skep.runtime.env import (
 )
 from skep.runtime.supervisor import Child, Supervisor
 from tests.support.identities import Identities
+from tests.support.settings import IS_LONG
 
 CLUSTER = ClusterId("cluster")
 PORT = 18080
@@ -72,8 +73,8 @@ BOTH_LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "uvloop": uvloop.new_event_loop,
 }
 # netproxy runs on uvloop. By default only the relayed TCP tests cover `--loop asyncio`; `make test
-# SUITE=soak` covers it everywhere else.
-LOOPS = tuple(BOTH_LOOPS) if os.environ.get("SKEP_FUZZ") == "long" else ("uvloop",)
+# SUITE=fuzz` covers it everywhere else.
+LOOPS = tuple(BOTH_LOOPS) if IS_LONG else ("uvloop",)
 
 _numbers = itertools.count(1)
 

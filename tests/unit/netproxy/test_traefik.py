@@ -28,6 +28,8 @@ from tests.unit.netproxy.routing import (
     wait_until_routed,
 )
 
+pytestmark = pytest.mark.host("micromamba")
+
 
 def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(scenario(), LIMIT_S))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -12,7 +11,7 @@ import pytest
 from tests.support.suite import with_suite
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
+@pytest.mark.host("root")
 def test_overlay_is_visible_only_to_the_wrapped_process(tmp_path: Path) -> None:
     program = tmp_path / "usr" / "bin" / "skt-hello"
     program.parent.mkdir(parents=True)

@@ -6,7 +6,6 @@ import contextlib
 import os
 import re
 import select
-import shutil
 import socket
 import subprocess
 import sys
@@ -34,7 +33,7 @@ from tests.support.privileges import Privileges, read_privileges
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(os.geteuid() != 0, reason="only root can start tools as several users"),
+    pytest.mark.host("root"),
 ]
 
 MANAGER_UID = 64000
@@ -248,7 +247,7 @@ def build_command(action: str, port: int) -> tuple[str, tuple[str, ...]]:
     return "restic", ("setpriv", *user, *limit_capabilities(("ipc_lock",)), *command)
 
 
-@pytest.mark.skipif(not all(map(shutil.which, ("restic", "rsync"))), reason="requires the tools")
+@pytest.mark.host("restic", "rsync")
 @pytest.mark.parametrize("action", read_table())
 def test_the_real_tools_have_the_documented_privileges(tmp_path: Path, action: str) -> None:
     (volume := tmp_path / "volume").mkdir()

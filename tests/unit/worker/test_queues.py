@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import subprocess
 import sys
@@ -41,7 +40,7 @@ def test_missing_field_is_not_an_empty_queue(output: bytes) -> None:
         parse_length(output, "n")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
+@pytest.mark.host("root")
 def test_url_is_never_fetched_as_root() -> None:
     command = (sys.executable, "-I", "-S", fetch.__file__, str(FETCH_UID))
     with (

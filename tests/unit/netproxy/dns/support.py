@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import shutil
 import socket
 import struct
 import subprocess
@@ -15,8 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
-
-import pytest
 
 from skep.netproxy.dns.adapters.sockets import identify_namespaces, open_scopes
 from skep.netproxy.dns.core import protocol
@@ -39,13 +35,7 @@ DEADLINE_S = 20.0
 LOOPBACK = "127.0.0.1"
 A, PTR, AAAA, ANY = 1, 12, 28, 255
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 T = TypeVar("T")
-
-
-def needs(*programs: str) -> pytest.MarkDecorator:
-    missing = [program for program in programs if shutil.which(program) is None]
-    return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}")
 
 
 def eventually(condition: Callable[[], T], timeout_s: float = DEADLINE_S) -> T:

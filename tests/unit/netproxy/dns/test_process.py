@@ -36,8 +36,6 @@ from tests.unit.netproxy.dns.support import (
     LOOPBACK,
     DnsProcess,
     dns_process,
-    needs,
-    needs_root,
     parse_response,
     query,
     record,
@@ -86,7 +84,7 @@ def dig(port: int, *arguments: str) -> tuple[str, list[str]]:
     return status.split(",")[0], [line.split()[-1] for line in lines]
 
 
-@needs("dig")
+@pytest.mark.host("dig")
 @pytest.mark.parametrize(
     ("arguments", "status", "values"),
     [
@@ -114,7 +112,7 @@ def test_dig_reports_expected_status_and_records(
     assert dig(dns.port("a"), *arguments) == (status, values)
 
 
-@needs("dig")
+@pytest.mark.host("dig")
 def test_dig_gets_200_addresses_by_falling_back_to_tcp(dns: DnsProcess) -> None:
     status, values = dig(dns.port("a"), "many")
     assert status == "NOERROR"
@@ -270,7 +268,7 @@ def test_unknown_names_get_nxdomain_immediately(dns: DnsProcess) -> None:
         assert resolve(port, "unknown", AAAA).rcode == Rcode.NXDOMAIN
 
 
-@needs_root
+@pytest.mark.host("root")
 def test_process_has_no_privileges(dns: DnsProcess) -> None:
     assert read_privileges(dns.process.pid) == Privileges.confined(DNS_UID)
 

@@ -28,8 +28,6 @@ from tests.unit.netproxy.dns.support import (
     DnsProcess,
     dns_process,
     eventually,
-    needs,
-    needs_root,
     parse_response,
     query,
     record,
@@ -38,7 +36,7 @@ from tests.unit.netproxy.dns.support import (
     zone,
 )
 
-pytestmark = [needs_root, needs("unshare", "nsenter", "ip", "mount")]
+pytestmark = [pytest.mark.host("root"), pytest.mark.host("unshare", "nsenter", "ip", "mount")]
 
 TASK_DNS = "127.0.0.11"
 MANY = tuple(f"10.0.7.{n}" for n in range(40))
@@ -138,7 +136,7 @@ RESOLVABLE_NAMES = [
 ]
 
 
-@needs("getent")
+@pytest.mark.host("getent")
 @pytest.mark.parametrize(("name", "addresses"), RESOLVABLE_NAMES)
 def test_glibc_resolves_cluster_names(client_task: Task, name: str, addresses: list[str]) -> None:
     status, output = client_task.run("getent", "ahosts", name)
@@ -146,13 +144,13 @@ def test_glibc_resolves_cluster_names(client_task: Task, name: str, addresses: l
     assert sorted({line.split()[0] for line in output.splitlines()}) == addresses
 
 
-@needs("getent")
+@pytest.mark.host("getent")
 @pytest.mark.parametrize("name", ["unknown", "empty", "example.org"])
 def test_glibc_fails_immediately_on_unknown_names(client_task: Task, name: str) -> None:
     assert client_task.run("getent", "ahosts", name) == (2, "")
 
 
-@needs("getent")
+@pytest.mark.host("getent")
 def test_glibc_handles_long_responses_and_reverse_lookups(client_task: Task) -> None:
     _, output = client_task.run("getent", "ahosts", "many")
     assert {line.split()[0] for line in output.splitlines()} == set(MANY)
@@ -161,7 +159,7 @@ def test_glibc_handles_long_responses_and_reverse_lookups(client_task: Task) -> 
     assert client_task.run("getent", "hosts", "10.0.0.200") == (2, "")
 
 
-@needs("busybox")
+@pytest.mark.host("busybox")
 @pytest.mark.parametrize(("name", "addresses"), RESOLVABLE_NAMES)
 def test_busybox_resolves_cluster_names(client_task: Task, name: str, addresses: list[str]) -> None:
     status, output = client_task.run("busybox", "nslookup", name)

@@ -88,6 +88,7 @@ def test_flood_of_datagrams_is_forwarded_completely(lab: DatagramHarness) -> Non
     lab.loop.run_until(lambda: len(task.seen) == 200)
 
 
+@pytest.mark.host
 @pytest.mark.parametrize("listen", ["::1", "::", "0.0.0.0"])
 def test_listeners_of_every_kind(lab: DatagramHarness, listen: str) -> None:
     if ":" in listen and not has_ipv6():

@@ -121,7 +121,7 @@ def test_removed_volume_is_deleted_by_engine_that_owned_it(
     run_with_volumes(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
+@pytest.mark.host("root")
 def test_volume_commands_cannot_access_devices_or_host_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,7 +156,7 @@ def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
     run_with_volumes(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
+@pytest.mark.host("root")
 def test_volume_with_device_is_mounted_temporarily(tmp_path: Path) -> None:
     async def body(volumes: VolumeOperations) -> None:
         options = pairs({"type": "tmpfs", "device": "tmpfs", "o": "size=1m"})

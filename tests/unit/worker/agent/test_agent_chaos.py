@@ -193,7 +193,6 @@ async def scenario(world: World) -> None:
         world.problem(problem)
 
 
-@pytest.mark.sim
 @pytest.mark.parametrize("seed", range(5))
 def test_an_agent_survives_random_faults(seed: int) -> None:
     simulate("worker-chaos", scenario, seed)
@@ -209,7 +208,6 @@ def is_bug_detected(seeds: range) -> bool:
     return False
 
 
-@pytest.mark.sim
 def test_ablation_reporting_unsaved_statuses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check that the scenario fails if statuses are reported before they are saved.
 
@@ -231,7 +229,6 @@ def test_ablation_reporting_unsaved_statuses(monkeypatch: pytest.MonkeyPatch) ->
     assert is_bug_detected(range(30))
 
 
-@pytest.mark.sim
 def test_ablation_appending_to_the_file_of_an_earlier_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

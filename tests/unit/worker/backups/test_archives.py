@@ -100,7 +100,7 @@ def test_incomplete_archives_are_rejected(tmp_path: Path) -> None:
         assert set(plain.getnames()) == {".", "./a", "./b"}
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can access other users' files")
+@pytest.mark.host("root")
 def test_symlink_cannot_redirect_an_extraction(tmp_path: Path) -> None:
     """In a mount point, root in a container can modify the staged files."""
     (outside := tmp_path / "outside").mkdir()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import subprocess
 import sys
@@ -23,7 +22,6 @@ from tests.unit.worker.copies.inventory import TASK, Node, node, replace_directo
 __all__ = ["node"]
 
 BUILD = TaskId("t2")
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
 
 
 def shell(script: str, directory: Path) -> None:
@@ -63,7 +61,7 @@ def list_copy_commands(copy: LocalCopy) -> list[str]:
     return [line for line in explain._advise_copying(record, "n1") if line.startswith(" ")]
 
 
-@pytest.mark.skipif(not shutil.which("rsync"), reason="requires rsync")
+@pytest.mark.host("rsync")
 @pytest.mark.parametrize(
     "move",
     [
@@ -105,14 +103,14 @@ def test_a_reboot_may_replace_tmp_itself(node: Node, monkeypatch: pytest.MonkeyP
     run(check)
 
 
-@needs_root
+@pytest.mark.host("root")
 def test_a_node_in_a_container_reboots_without_its_kernel() -> None:
     script = f"import {proc.__name__} as proc; print(proc.read_startup_id(), end='')"
     command = ("unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", script)
     assert subprocess.check_output(command, text=True) != proc.read_startup_id()
 
 
-@needs_root
+@pytest.mark.host("root")
 @pytest.mark.parametrize("is_bind", [True, False])
 def test_a_task_is_kept_for_a_renamed_directory_but_not_a_deleted_one(
     node: Node, tmp_path: Path, is_bind: bool, monkeypatch: pytest.MonkeyPatch
@@ -165,7 +163,7 @@ def test_a_replaced_mount_does_not_vouch_for_a_path_in_it(node: Node) -> None:
     run(check)
 
 
-@needs_root
+@pytest.mark.host("root")
 @pytest.mark.parametrize("level", ["data", "data/_data"])
 def test_an_application_does_not_vouch_for_an_unmounted_disk(node: Node, level: str) -> None:
     async def check() -> None:
@@ -178,7 +176,7 @@ def test_an_application_does_not_vouch_for_an_unmounted_disk(node: Node, level: 
     run(check)
 
 
-@needs_root
+@pytest.mark.host("root")
 @pytest.mark.parametrize("is_bind", [True, False])
 def test_a_disk_below_a_copy_is_part_of_it(node: Node, tmp_path: Path, is_bind: bool) -> None:
     name, point, disk = str(node.data) if is_bind else "data", node.data / "p g", tmp_path / "disk"
@@ -204,7 +202,7 @@ def test_a_disk_below_a_copy_is_part_of_it(node: Node, tmp_path: Path, is_bind: 
     run(check)
 
 
-@needs_root
+@pytest.mark.host("root")
 def test_transient_mounts_are_not_part_of_a_copy(node: Node, tmp_path: Path) -> None:
     name, layer = str(node.root), node.root / "btrfs/subvolumes" / ("a" * 64)
 
@@ -221,7 +219,7 @@ def test_transient_mounts_are_not_part_of_a_copy(node: Node, tmp_path: Path) -> 
     run(check)
 
 
-@needs_root
+@pytest.mark.host("root")
 def test_a_tmpfs_differs_from_a_mount_point_of_the_same_age(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

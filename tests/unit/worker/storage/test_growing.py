@@ -14,9 +14,7 @@ from skep.errors import Retryable
 from skep.worker.storage.adapters import brick, gluster
 from skep.worker.storage.core.gluster import ACCUSATION, VolumeInfo, is_behind, next_command
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0, reason="only root can write trusted extended attributes"
-)
+pytestmark = pytest.mark.host("root")
 
 CLIENTS = "<clientsStatus><client><hostname>a:1</hostname></client></clientsStatus>"
 OLD_S = 1_000.0

@@ -23,7 +23,7 @@ from skep.worker.storage.adapters.confined import (
 )
 from skep.worker.storage.adapters.sandbox import Sandbox
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a sandbox")
+pytestmark = pytest.mark.host("root")
 
 # Prints the attempts that succeed. $0 is a canary file, and $1 is a PID outside the sandbox.
 PROBES = """

@@ -118,7 +118,7 @@ def test_symlink_in_place_of_volumes_directory_is_not_followed(
     assert sorted((directory / "host").rglob("*")) == [canary.parent, canary]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount")
+@pytest.mark.host("root")
 def test_a_pinned_volume_cannot_be_redirected(storage: Storage, directory: Path) -> None:
     data, host = directory / "shared/volumes/data", directory / "host"
     host.mkdir()

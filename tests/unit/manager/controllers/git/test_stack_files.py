@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -21,8 +20,6 @@ from skep.manager.controllers.git.core.checkout import ROOT
 from skep.manager.controllers.git.core.repositories import CommitStack, ReadRequest, Remote
 from skep.manager.controllers.git.core.stack_files import read_stack
 from skep.manager.controllers.git.core.tree import TreeEntry
-
-pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="requires git")
 
 WEB = "services:\n  web:\n    image: app:1\n"
 MOUNTS_CONF = WEB + "    volumes: ['./conf:/conf:ro']\n"

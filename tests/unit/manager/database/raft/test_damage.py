@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 
 import pytest
@@ -14,12 +13,12 @@ from skep.manager.database.raft.core.log import LogEntry
 from skep.manager.database.raft.storage.journal import DIRECTORY, LABEL, Journal
 from skep.manager.database.raft.storage.keystore import KeyStore
 from skep.manager.database.raft.storage.snapshot_store import SnapshotMissing, write
+from tests.support.settings import IS_LONG
 from tests.unit.manager.database.raft.journals import FakeStateMachine, open_node
 from tests.unit.manager.database.raft.support import SlowDisk, settle
 
-# Each byte gets one mask, and its neighbors get others. `make test SUITE=soak` tries all.
+# Each byte gets one mask, and its neighbors get others. `make test SUITE=fuzz` tries all.
 MASKS = (0x01, 0x10, 0x80, 0xFF, 0x02)
-IS_LONG = os.environ.get("SKEP_FUZZ") == "long"
 
 
 def durable_state(journal: Journal, state: FakeStateMachine) -> tuple[object, ...]:

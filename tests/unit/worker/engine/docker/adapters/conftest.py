@@ -9,7 +9,13 @@ import pytest
 from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
 
 
-@pytest.fixture(scope="session")
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Mark the tests that use the engine."""
+    if "engine" in item.fixturenames:
+        item.add_marker("host")
+
+
+@pytest.fixture(scope="package")
 def engine() -> Iterator[Dockerd]:
     if reason := unavailable_reason():
         pytest.skip(reason)

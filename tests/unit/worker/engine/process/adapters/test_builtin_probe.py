@@ -185,6 +185,7 @@ def test_failure_of_the_probe_process_does_not_fail_the_task(
     run_with_harness(tmp_path, body)
 
 
+@pytest.mark.host
 @pytest.mark.parametrize("address", ["0.0.0.0", "127.9.16.1", "::", "::ffff:127.0.0.1"])
 def test_task_is_found_at_any_address(tmp_path: Path, foreign: socket.socket, address: str) -> None:
     if ":" in address and not Path("/proc/net/tcp6").exists():
@@ -199,7 +200,7 @@ def test_task_is_found_at_any_address(tmp_path: Path, foreign: socket.socket, ad
     run_with_harness(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="PID namespaces require root")
+@pytest.mark.host("root")
 def test_server_that_detaches_is_found(tmp_path: Path, foreign: socket.socket) -> None:
     async def body(harness: Harness) -> None:
         port, python = str(foreign.getsockname()[1]), os.path.realpath(sys.executable)

@@ -416,7 +416,7 @@ def test_missing_interpreter_exits_with_127(tmp_path: Path) -> None:
     run_with_harness(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
+@pytest.mark.host("root")
 def test_a_task_runs_as_its_user(tmp_path: Path) -> None:
     async def body(harness: Harness) -> None:
         for user, expected in [
@@ -455,7 +455,7 @@ def test_signals_that_the_agent_ignores_are_not_ignored_by_its_tasks(tmp_path: P
         signal.signal(signal.SIGHUP, before)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
+@pytest.mark.host("root")
 def test_a_task_of_another_user_can_reopen_its_output(tmp_path: Path) -> None:
     async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", "echo one >>/dev/stdout", user="nobody")

@@ -135,9 +135,7 @@ def test_hook_children_are_killed_when_hook_exits(tmp_path: Path) -> None:
     run_with_harness(tmp_path, body)
 
 
-@pytest.mark.parametrize(
-    "uid", [0, pytest.param(TASK_UIDS[0], marks=pytest.mark.skipif("os.geteuid() != 0"))]
-)
+@pytest.mark.parametrize("uid", [0, pytest.param(TASK_UIDS[0], marks=pytest.mark.host("root"))])
 def test_pre_start_hooks_run_before_task_starts(tmp_path: Path, uid: int) -> None:
     """Hooks also run as a stack's dedicated user, in a separate PID namespace."""
 

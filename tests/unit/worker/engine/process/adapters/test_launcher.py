@@ -99,7 +99,7 @@ def test_task_survives_launcher_and_agent_restarts(tmp_path: Path, launcher: Lau
     run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root has capabilities")
+@pytest.mark.host("root")
 def test_agent_works_with_capabilities_of_systemd_unit(
     tmp_path: Path, world_writable_dir: Path, launcher: Launcher
 ) -> None:
@@ -116,7 +116,7 @@ def test_agent_works_with_capabilities_of_systemd_unit(
     subprocess.run((*restricted, "-c", script, *arguments), check=True)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can restore file ownership")
+@pytest.mark.host("root")
 def test_restore_preserves_setuid_bit(tmp_path: Path, launcher: Launcher) -> None:
     (tmp_path / "volumes/data").mkdir(parents=True)
     program = tmp_path / "volumes/data/program"

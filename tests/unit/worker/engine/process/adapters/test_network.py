@@ -7,7 +7,6 @@ real.
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -36,8 +35,6 @@ from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters.engine import ProcessEngine
 from skep.worker.engine.process.adapters.files import search_line
 from tests.unit.worker.engine.process.adapters.harness import GROUP, NODE, assignment
-
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="namespaces and mounts require root")
 
 
 class FakeNetproxy:
@@ -112,7 +109,7 @@ async def output_of(engine: ProcessEngine, tmp_path: Path, task: Assignment) -> 
     return (tmp_path / "tasks" / task_id / "stdout").read_text()
 
 
-@needs_root
+@pytest.mark.host("root")
 def test_task_has_private_hosts_and_resolv_conf(tmp_path: Path) -> None:
     async def body(engine: ProcessEngine, netproxy: FakeNetproxy) -> None:
         netproxy.response = AttachResponse(
@@ -143,7 +140,7 @@ def namespace() -> Iterator[str]:
     subprocess.run(("ip", "netns", "delete", name), check=True)
 
 
-@needs_root
+@pytest.mark.host("root")
 def test_a_task_and_its_probes_run_in_its_namespace(tmp_path: Path, namespace: str) -> None:
     print_namespace = "readlink /proc/self/ns/net"
     expected = f"net:[{Path(namespace).stat().st_ino}]"
@@ -165,7 +162,7 @@ def test_a_task_and_its_probes_run_in_its_namespace(tmp_path: Path, namespace: s
     run_with_netproxy(tmp_path, body, plane="kernel")
 
 
-@needs_root
+@pytest.mark.host("root")
 def test_health_check_on_the_relay_plane_finds_its_own_task(tmp_path: Path) -> None:
     async def body(engine: ProcessEngine, netproxy: FakeNetproxy) -> None:
         netproxy.response = AttachResponse(resolv_conf="nameserver 127.33.255.0\n")

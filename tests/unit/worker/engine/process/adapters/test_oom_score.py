@@ -62,6 +62,7 @@ def test_extra_commands_get_the_score_but_the_shim_does_not(tmp_path: Path) -> N
     run_with_harness(tmp_path, body)
 
 
+@pytest.mark.host
 @pytest.mark.process
 def test_task_is_killed_before_a_larger_daemon(tmp_path: Path) -> None:
     cgroups = detect(GROUP)

@@ -26,7 +26,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users"),
+    pytest.mark.host("root"),
 ]
 
 T1 = TaskId("t1")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from pathlib import Path
 
 import pytest
@@ -101,7 +100,7 @@ def test_probe_output_is_bounded_and_does_not_block(tmp_path: Path) -> None:
     run_with_harness(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
+@pytest.mark.host("root")
 def test_probe_runs_with_user_and_cgroup_of_task(tmp_path: Path) -> None:
     async def body(harness: Harness) -> None:
         limits = Resources(pids=20)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
     run_with_harness,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.process, pytest.mark.host("root")]
 T1 = TaskId("t1")
 
 

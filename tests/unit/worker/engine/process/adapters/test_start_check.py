@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -58,7 +57,7 @@ def test_interpreter_is_checked(tmp_path: Path, content: bytes, said: str) -> No
     run_with_harness(tmp_path / "engine", body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
+@pytest.mark.host("root")
 def test_mounts_and_working_directory_are_tried(tmp_path: Path, world_writable_dir: Path) -> None:
     (tmp_path / "volumes").mkdir()
     defaults = TaskDefaults("nobody", Storage(DriverPlaces(str(tmp_path), str(tmp_path))))

@@ -35,7 +35,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root"),
+    pytest.mark.host("root"),
 ]
 
 

@@ -1,0 +1,56 @@
+"""A pytest plugin that makes pytest-xdist safe for tests that start clusters."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+E2E = Path(__file__).parents[1] / "e2e"
+# Time for a worker to remove its clusters and container engines.
+CLEANUP_TIMEOUT_S = 180.0
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each worker a separate session, so that only the controller interrupts it."""
+    if hasattr(config, "workerinput"):
+        os.setsid()
+        # Linux divides CPU time between sessions (autogroups), and a new one ignores `nice`.
+        with contextlib.suppress(OSError):
+            Path("/proc/self/autogroup").write_text(str(os.nice(0)))
+    else:
+        config.pluginmanager.register(Workers())
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Keep tests that share fixtures on one worker: a file, or a directory of end-to-end tests."""
+    scope = item.path.parent if E2E in item.path.parents else item.path
+    item.add_marker(pytest.mark.xdist_group(str(scope)))
+
+
+class Workers:
+    """Lets interrupted workers tear down their fixtures. pytest-xdist kills them after 10 s."""
+
+    def __init__(self) -> None:
+        self._pids: dict[Any, int] = {}
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node: Any) -> None:
+        """Look up the PID of a new worker."""
+        channel = node.gateway.remote_exec("import os; channel.send(os.getpid())")
+        self._pids[node] = channel.receive()
+        channel.waitclose()
+
+    def pytest_keyboard_interrupt(self) -> None:
+        """Interrupt the running workers, and wait for them to finish."""
+        running = [node for node in self._pids if not node.channel.isclosed()]
+        for node in running:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._pids[node], signal.SIGINT)
+        for node in running:
+            with contextlib.suppress(OSError, EOFError, node.channel.RemoteError):
+                node.channel.waitclose(CLEANUP_TIMEOUT_S)
