@@ -195,7 +195,11 @@ SUITES: Mapping[str, Suite] = {
     ),
     "traffic": Suite("releases under real traffic", ("traffic",), tools=("javac", "curl")),
     # These repeat tests in another environment, or at a larger scale.
-    "docker": Suite("containers on a newer Docker", _CONTAINER_TESTS, command=_WITH_DOCKER),
+    "docker": Suite(
+        "containers on a newer Docker",
+        (*_CONTAINER_TESTS, "e2e/dedicated/test_deploy_from_source.py"),
+        command=_WITH_DOCKER,
+    ),
     "podman": Suite(
         "containers on Podman",
         _CONTAINER_TESTS,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 PODMAN = "requires Podman instead of Docker: `make test SUITE=podman` covers it"
 SOURCE = "requires the source code: `.ci/run` does the same for every change"
-GLUSTER = "requires GlusterFS on three machines: tests/e2e/test_storage.py covers it"
+GLUSTER = "requires GlusterFS on three machines: tests/e2e/machines/test_storage.py covers it"
 INSTALLS = "`make test SUITE=install` installs, upgrades and removes packages"
 MOVES = "depends on where the volume is: tests/backups/test_moves.py runs these commands"
 JOINS = "the tutorial test does the same on three machines"
@@ -63,7 +63,10 @@ LEFT_OUT = {
     ("backups.md", "skep backup *"): "requires restic: tests/backups/test_schedule.py runs them",
     ("backup-destinations.md", "*"): "requires S3 and SFTP servers: `make test SUITE=backups`",
     ("notifications.md", "*"): "requires receivers: tests/backups/test_notifications.py runs them",
-    ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
+    (
+        "managers.md",
+        "skep unlock",
+    ): "prompts for a key: tests/e2e/machines/test_autolock.py enters it",
     ("install-and-upgrade.md", "*"): INSTALLS,
     (
         "clustered-databases.md",

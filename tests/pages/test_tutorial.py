@@ -296,5 +296,5 @@ def restore_cluster(reader: Reader, steps: list[text.Step], key: str, old_token:
     assert "The cluster has been restored" in read_output()
     assert "skep cluster resume" in read_output()
     # The later sections are about other disasters: see tests/backups/test_survivors.py and
-    # tests/e2e/test_reverted_manager.py.
+    # tests/e2e/dedicated/test_reverted_manager.py.
     reader.play(take_through(steps, "skep cluster resume"))

@@ -132,7 +132,7 @@ def test_readiness_gates_traffic_and_never_stops_a_task(job: Job) -> None:
     _run(job)
 
 
-@pytest.mark.parametrize("job", [*_jobs_for("calm", 0, 2), ("drains", 0)], ids=str)
+@pytest.mark.parametrize("job", [*_jobs_for("calm", 2), ("drains", 0)], ids=str)
 def test_no_violations_without_faults(job: Job) -> None:
     _run(job)
 
@@ -251,7 +251,6 @@ STEPS = (
     "stranded-restore",
     "handovers",
     "stable-addresses",
-    "stacks",
     "overlapping-monitors",
     "group-changes",
     "git-after-revert",

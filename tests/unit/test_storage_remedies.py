@@ -83,7 +83,9 @@ REMEDIES = {
         "volume create",
         "volume move",
     ),
-    "e2e/test_storage.py::test_shared_volumes_on_built_in_storage": ("cluster update --storage",),
+    "e2e/machines/test_storage.py::test_shared_volumes_on_built_in_storage": (
+        "cluster update --storage",
+    ),
     "unit/manager/workloads/authorization/test_ownership.py"
     "::test_later_stack_with_a_nested_name_does_not_use_a_volume_silently": ("stack deploy",),
 }

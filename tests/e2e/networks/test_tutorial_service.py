@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
+import pytest
+
 from tests.support.course import Course, in_containers
 from tests.support.dockerd import Dockerd
-from tests.support.local_cluster import LocalCluster, eventually, kill_pid
+from tests.support.local_cluster import LocalCluster, eventually, kill_pid, local_cluster
 
 # The example stack also has a `timecheck`, whose full name is demo_timecheck.
 NAME = "timecheck"
@@ -54,6 +56,12 @@ class Swarm:
     """Kills a task without notifying the managers."""
     is_output_kept: bool
     """Whether the logs of a killed task remain available."""
+
+
+@pytest.fixture
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with local_cluster(tmp_path_factory.mktemp("skep"), "--managers=1", stack=None) as cluster:
+        yield cluster
 
 
 def test_process_service_lifecycle(cluster: LocalCluster) -> None:

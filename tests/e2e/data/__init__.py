@@ -1,0 +1,1 @@
+"""The images and volumes that nodes store for containers."""

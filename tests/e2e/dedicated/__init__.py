@@ -1,0 +1,1 @@
+"""Tests that each start a dedicated cluster."""

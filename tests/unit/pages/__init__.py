@@ -1,0 +1,1 @@
+"""The documentation's commands are complete, and the code that runs them works."""
