@@ -76,10 +76,10 @@ def make_image(*files: dict[str, bytes], architecture: str = "amd64", **config: 
     return image_of((_tools(), *map(layer_of, files)), architecture, **{"Cmd": ["sh"], **config})
 
 
-def make_data_image(*files: dict[str, bytes], architecture: str = "amd64") -> Image:
+def make_data_image(*files: dict[str, bytes]) -> Image:
     """Return an image like `make_image` that needs no BusyBox, and therefore cannot be run."""
     base = {"base": random.Random(0).randbytes(BASE_BYTES)}
-    return image_of(tuple(map(layer_of, (base, *files))), architecture)
+    return image_of(tuple(map(layer_of, (base, *files))))
 
 
 def image_of(layers: tuple[bytes, ...], architecture: str = "amd64", **config: Any) -> Image:

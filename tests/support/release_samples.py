@@ -6,6 +6,7 @@ import asyncio
 import enum
 import json
 import lzma
+import subprocess
 import typing
 from contextlib import closing
 from pathlib import Path
@@ -76,6 +77,13 @@ def read_node_files(directory: Path, config: ConfigFile, worker: Node) -> dict[s
     return saved | {
         "tasks": {task.name: read_record(task) for task in (directory / "tasks").iterdir()}
     }
+
+
+def unpack(archive: Path, directory: Path) -> None:
+    """Extract a release's sample into a directory."""
+    # tar needs a separate package for xz, and Debian 12's tarfile module has no extraction filters.
+    data = lzma.decompress(archive.read_bytes())
+    subprocess.run(("tar", "--extract"), input=data, cwd=directory, check=True)
 
 
 def read_archive(directory: Path) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import socket
 import ssl
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 ACCEPT_DEADLINE_S = 10.0
@@ -21,7 +21,8 @@ def tls_listener(identity: Path, *protocols: str) -> Iterator[str]:
 
     def serve() -> None:
         plain, _ = listener.accept()
-        with plain, context.wrap_socket(plain, server_side=True) as tls:
+        # Clients disconnect as soon as they have seen the certificate.
+        with plain, suppress(ConnectionError), context.wrap_socket(plain, server_side=True) as tls:
             tls.recv(1)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -36,6 +36,7 @@ def list_violations() -> list[str]:
     return violations
 
 
+@pytest.mark.host
 def test_samples_and_stable_names_of_published_releases_are_unchanged() -> None:
     is_shallow = build.git("rev-parse", "--is-shallow-repository").strip() == "true"
     is_snapshot = not build.git("log", "-1", "--format=%P").strip()

@@ -67,7 +67,16 @@ def test_pages_mentioned_in_tracked_files_exist() -> None:
     """Covers messages, comments, systemd units and the changelog."""
     pattern = r"\b(docs|doc/skep)/[a-z0-9_/-]+\.md(#[a-z0-9_-]+)?"
     # The tests of the release record create their own repository, with fictitious pages.
-    command = ("git", "grep", "-IoE", pattern, "--", ":!tests/unit/test_record.py")
+    command = (
+        "git",
+        "grep",
+        "--no-index",
+        "--exclude-standard",
+        "-IoE",
+        pattern,
+        "--",
+        ":!tests/unit/test_record.py",
+    )
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     broken = []
     for line in sorted(set(result.stdout.splitlines())):

@@ -33,7 +33,7 @@ from skep.worker.adapters.installation import start_installation
 from skep.worker.agent import state_store
 from skep.worker.core.state import Change
 from tests.support.debs import write_package
-from tests.support.release_samples import CURRENT_FILES, read_database
+from tests.support.release_samples import CURRENT_FILES, read_database, unpack
 from tests.support.sources import ROOT
 
 REASON = "a Skep release before 0.4.0"
@@ -99,7 +99,7 @@ def test_daemon_exits_for_good_and_changes_nothing(unit: str, package: str, tmp_
 
 
 def test_database_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    subprocess.run(("tar", "-xf", CURRENT_FILES, "-C", tmp_path), check=True)
+    unpack(CURRENT_FILES, tmp_path)
     monkeypatch.setattr(records, "OLDEST_FORMAT", records.FORMAT + 1)
     with pytest.raises(EarlierRelease, match="the database was written by"):
         asyncio.run(read_database(tmp_path))

@@ -261,7 +261,7 @@ def test_no_text_recommends_installing_skep_by_name() -> None:
 def methods() -> Iterator[tuple[Path, ast.FunctionDef | ast.AsyncFunctionDef]]:
     """Yield the methods of public classes, except stubs, which mirror another library."""
     for path in sources(*OURS):
-        for node in ast.walk(ast.parse((ROOT / path).read_text())):
+        for node in statements(ast.parse((ROOT / path).read_text())):
             if isinstance(node, ast.ClassDef) and not re.match(r"_|\w*Stub", node.name):
                 for member in node.body:
                     if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):

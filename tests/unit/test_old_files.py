@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from tests.support.release_samples import (
     differences,
     read_archive,
     to_plain_json,
+    unpack,
 )
 
 
@@ -21,7 +21,7 @@ from tests.support.release_samples import (
     "archive", sorted(DATA.glob("release-*.tar.xz")), ids=lambda path: path.name
 )
 def test_old_objects_decode_unchanged(archive: Path, tmp_path: Path) -> None:
-    subprocess.run(("tar", "-xf", str(archive), "-C", str(tmp_path)), check=True)
+    unpack(archive, tmp_path)
     written = json.loads((tmp_path / "objects.json").read_text())
     assert all(written["database"][table] for table in ("service", "task", "secret", "user"))
     assert differences(written, to_plain_json(read_archive(tmp_path))) == []

@@ -78,6 +78,7 @@ class InProcessCluster:
         self._client: Env
         self._addresses: tuple[str, ...] = ()
         self._frozen: list[str] = []
+        self._databases = contextlib.ExitStack()
 
     # Lifecycle
 
@@ -92,6 +93,7 @@ class InProcessCluster:
         problems = self._world.problems() if self.is_running else []
         self.is_running = False
         self._enter(self._loop.dispose)
+        self._databases.close()
         assert not problems, "\n".join(problems)
 
     async def _boot(self, count: int) -> None:
@@ -152,12 +154,14 @@ class InProcessCluster:
         self, address: str, config: ManagerConfig, settings: Settings, env: Env
     ) -> None:
         fatal: asyncio.Future[BaseException] = asyncio.Future()
+        history = MemoryDisk()
+        self._databases.callback(history.database.close)
         node = ManagerNode(
             env,
             env.transport,
             config,
             settings=settings,
-            history=MemoryDisk(),
+            history=history,
             on_fatal=fatal.set_result,
         )
         await node.start()

@@ -12,6 +12,7 @@ import gzip
 import hashlib
 import io
 import json
+import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import IO, Any
 
@@ -134,7 +135,9 @@ class FakeEngine:
         async with aiohttp.ClientSession(f"http://{server}", headers=headers) as session:
             layers = []
             for content in (*CONTENT, CONFIG):
-                data = content if content is CONFIG else gzip.compress(content, self.level, mtime=0)
+                data = (
+                    content if content is CONFIG else zlib.compress(content, self.level, wbits=31)
+                )
                 path = f"/v2/{repository}/blobs"
                 async with session.head(f"{path}/{digest_of(data)}") as response:
                     exists = response.status == 200

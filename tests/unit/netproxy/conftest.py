@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from skep.netproxy.relay.adapters import reserved_ports
 from tests.support import forked
 
 
@@ -19,3 +20,9 @@ def forked_parts() -> Iterator[None]:
     forked.ensure_server()
     with forked.forking_for_netproxy():
         yield
+
+
+@pytest.fixture
+def no_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without root, a new netproxy briefly attributes its user's sockets to its predecessor."""
+    monkeypatch.setattr(reserved_ports, "REPLACED_S", 0.0)

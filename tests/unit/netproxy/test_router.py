@@ -195,6 +195,7 @@ async def connect_as_router(directory: Path) -> tuple[asyncio.StreamReader, asyn
         return await asyncio.open_unix_connection(path)
 
 
+@pytest.mark.process
 def test_router_reads_from_a_dedicated_directory(tmp_path: Path) -> None:
     async def scenario(directory: Path) -> None:
         async with serving(directory) as (server, _):

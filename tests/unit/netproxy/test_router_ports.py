@@ -9,10 +9,12 @@ import pytest
 
 from skep.netproxy.adapters import workercalls
 from skep.netproxy.adapters.workercalls import RouterPorts
-from skep.netproxy.relay.adapters import reserved_ports
 from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from skep.runtime.env import Env
 from tests.unit.netproxy.support import MemoryDisk, MemoryTransport, fresh_host, make_env
+
+pytestmark = pytest.mark.usefixtures("no_predecessor")
+
 
 # These tests bind the wildcard address, so no other test may use these ports on any address.
 HTTP, HTTPS, PING_PORT = 18181, 18443, 17419
@@ -22,12 +24,6 @@ HTTP, HTTPS, PING_PORT = 18181, 18443, 17419
 def no_other_router(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use a different ping port, because other tests' clusters may run a router."""
     monkeypatch.setattr(workercalls, "PING_PORT", PING_PORT)
-
-
-@pytest.fixture(autouse=True)
-def no_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without root, a new netproxy briefly attributes its user's sockets to its predecessor."""
-    monkeypatch.setattr(reserved_ports, "REPLACED_S", 0.0)
 
 
 def new_env(disk: MemoryDisk) -> Env:

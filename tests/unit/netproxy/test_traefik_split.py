@@ -29,6 +29,8 @@ from tests.unit.netproxy.routing import (
     service,
 )
 
+pytestmark = pytest.mark.host("micromamba")
+
 
 class Named(Web):
     """A task that responds with its name."""

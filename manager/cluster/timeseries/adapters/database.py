@@ -120,8 +120,12 @@ class Database:
 
     def _open(self, path: Path) -> None:
         self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-        self._db.executescript(_SCHEMA)
-        self._db.execute("SELECT count(*) FROM series").fetchone()
+        try:
+            self._db.executescript(_SCHEMA)
+            self._db.execute("SELECT count(*) FROM series").fetchone()
+        except sqlite3.DatabaseError:
+            self._db.close()
+            raise
 
     def close(self) -> None:
         """Close the database."""

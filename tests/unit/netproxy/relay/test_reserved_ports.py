@@ -21,6 +21,9 @@ from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import RESERVED_LIMIT, HeldPort, ReservedPorts
 from tests.unit.netproxy.support import MemoryDisk, Netproxy, fresh_host, service
 
+pytestmark = pytest.mark.process
+
+
 # These tests bind the wildcard address, so no other test may use this port on any address.
 PORT = 18180
 IN_USE, KEPT = (
@@ -63,8 +66,9 @@ async def restarted(previous: Netproxy) -> AsyncIterator[Netproxy]:
         yield node
 
 
+@pytest.mark.usefixtures("no_predecessor")
 @pytest.mark.parametrize("protocol", list(Protocol))
-@pytest.mark.parametrize("host", ["", "0.0.0.0", "::"])
+@pytest.mark.parametrize("host", ["", "0.0.0.0", pytest.param("::", marks=pytest.mark.host)])
 def test_port_is_not_taken_while_its_host_process_restarts(protocol: Protocol, host: str) -> None:
     async def scenario() -> None:
         web = published(protocol=protocol)
@@ -85,6 +89,7 @@ def test_port_is_not_taken_while_its_host_process_restarts(protocol: Protocol, h
     asyncio.run(scenario())
 
 
+@pytest.mark.usefixtures("no_predecessor")
 def test_service_gets_a_port_that_nothing_else_uses() -> None:
     """A reservation is dropped once no service publishes the port."""
 
@@ -127,6 +132,7 @@ def test_client_source_port_is_not_reserved() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.usefixtures("no_predecessor")
 @pytest.mark.parametrize("data", [b"", b"\0", b'{"format": 1, "ports": [{"port": "x"}]}'])
 def test_corrupt_reservation_file_is_reset(data: bytes) -> None:
     async def scenario() -> None:

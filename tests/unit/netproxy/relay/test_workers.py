@@ -201,6 +201,7 @@ def test_workers_share_a_port_and_their_counts_are_summed() -> None:
     run("uvloop", scenario())
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("protocol", [TCP, UDP])
 @pytest.mark.parametrize("count", [1, 3])
 def test_port_is_never_shared_with_other_processes(count: int, protocol: str) -> None:

@@ -12,11 +12,11 @@ from skep.domain.manifest import parse_references
 from skep.domain.messages.session import AssignedImage
 from skep.domain.spec.imagename import ImageName
 from skep.rpc.registry import RegistryError
-from tests.support.images import make_image
+from tests.support.images import make_data_image
 from tests.support.registry import Registry
 from tests.unit.worker.images.pull_cache import LOGIN, Cluster, Node, run
 
-IMAGE = make_image({"data": b"copy"})
+IMAGE = make_data_image({"data": b"copy"})
 
 
 def assigned(name: ImageName) -> AssignedImage:

@@ -26,13 +26,13 @@ from skep.errors import CallError, Code, Retryable
 from skep.manager.workloads.images.core.needs import image_needs
 from skep.worker.images.adapters import node as node_module
 from skep.worker.images.adapters.node import NodeImages
-from tests.support.images import make_image
+from tests.support.images import make_data_image
 from tests.support.registry import Registry, serving
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.workloads.images.rows import DIGEST, image, image_node
 from tests.unit.worker.images.stores import node_images
 
-IMAGE, NEWER = make_image({"v": b"1"}), make_image({"v": b"2"})
+IMAGE, NEWER = make_data_image({"v": b"1"}), make_data_image({"v": b"2"})
 
 
 @dataclass

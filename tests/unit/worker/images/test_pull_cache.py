@@ -16,13 +16,13 @@ from skep.domain.base import replace
 from skep.domain.manifest import parse_references
 from skep.domain.spec.imagename import parse_image
 from skep.rpc.registry import RegistryError
-from tests.support.images import Image, make_image
+from tests.support.images import Image, make_data_image
 from tests.support.registry import Registry
 from tests.unit.worker.images.pull_cache import LOGIN, Cluster, Node, run
 
 
 def large_image() -> Image:
-    return make_image({"big": os.urandom(3_000_000)})
+    return make_data_image({"big": os.urandom(3_000_000)})
 
 
 def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> None:
@@ -41,7 +41,7 @@ def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> N
 
 def test_platforms_are_read_from_the_configuration_or_the_index(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        image, images = make_image({"v": b"1"}), cluster.nodes[0].images
+        image, images = make_data_image({"v": b"1"}), cluster.nodes[0].images
         assert await images.platforms(cluster.put(image), None) == (("amd64", image.digest),)
         tagged = parse_image(cluster.registry.put_list("team/web", "2", image, "arm64"))
         index = parse_image(f"{tagged.name}@{await images.digest(tagged, None)}")

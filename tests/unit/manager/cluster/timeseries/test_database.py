@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from array import array
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -61,8 +63,9 @@ def range_query(
 
 
 @pytest.fixture
-def history(tmp_path: Path) -> Database:
-    return Database(tmp_path / "history.db")
+def history(tmp_path: Path) -> Iterator[Database]:
+    with closing(Database(tmp_path / "history.db")) as database:
+        yield database
 
 
 def test_tasks_of_a_service_are_summed_across_nodes(history: Database) -> None:
@@ -104,12 +107,14 @@ def test_query_includes_minutes_not_yet_on_disk(history: Database) -> None:
 
 def test_minute_split_by_a_restart_is_merged(tmp_path: Path) -> None:
     middle_s = START_S + 30
-    Database(tmp_path / "db").write(minutes(task_sample("web", "1", 1.0), last_s=middle_s))
+    with closing(Database(tmp_path / "db")) as database:
+        database.write(minutes(task_sample("web", "1", 1.0), last_s=middle_s))
     reopened = Database(tmp_path / "db")
     reopened.write(minutes(task_sample("web", "1", 1.0), first_at_s=middle_s))
     assert reopened.read(range_query(HistoryScope.SERVICES))["web"][CPU] == pytest.approx([1.0])
     points = reopened.read(range_query(HistoryScope.SERVICES, steps=12, step_s=5))["web"][CPU]
     assert points == pytest.approx([1.0] * 12)
+    reopened.close()
 
 
 def test_old_minutes_are_downsampled_to_quarters_and_retained_for_two_weeks(
@@ -160,6 +165,7 @@ def test_corrupt_file_is_quarantined(tmp_path: Path) -> None:
     )
     assert history.marks(0) == (Annotation(at_s=1, kind="crash", text="exit 1"),)
     assert (tmp_path / "history.db.damaged").exists()
+    history.close()
 
 
 def test_minute_completes_after_grace_period_for_late_reports() -> None:

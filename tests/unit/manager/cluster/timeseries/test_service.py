@@ -168,6 +168,8 @@ def test_manager_replicates_from_all_reachable_peers(tmp_path: Path) -> None:
         manager.leader.call = call  # type: ignore[method-assign, assignment]
         await manager.history._replicate()
         assert await manager.highest(HistoryScope.SERVICES, "cpu") == {"at_m3": 1.0, "at_m4": 1.0}
+        for peer in peers.values():
+            await peer.history.close()
 
     run(tmp_path, body)
 

@@ -125,6 +125,7 @@ secrets: {key: {file: key.txt}}
 }
 
 
+@pytest.mark.process
 def test_commit_gives_the_same_stack_as_a_clone(tmp_path: Path) -> None:
     origin, clone = commit(tmp_path, PROJECT), tmp_path / "repository"
     git(tmp_path, "clone", str(origin), str(clone))

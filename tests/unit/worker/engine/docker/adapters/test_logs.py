@@ -21,7 +21,7 @@ from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.logs import ContainerLog, open_log
 from skep.worker.engine.protocol import LogQuery
 from tests.support import podman
-from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files
+from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, unavailable_reason
 from tests.unit.worker.engine.process.adapters.harness import eventually, new_env
 
 DEADLINE_S = 60.0
@@ -353,6 +353,7 @@ def test_log_of_removed_container_ends_and_cannot_be_reopened(engine: Dockerd) -
     run_with_harness(engine, body)
 
 
+@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason())
 def test_follow_survives_engine_crash() -> None:
     daemon = Dockerd()
 

@@ -146,7 +146,7 @@ def test_pre_start_hooks_run_before_task_starts(tmp_path: Path, uid: int) -> Non
         second = hook("echo gone; exit 1", name="pre_start.1", is_before=True)
         assert await harness.engine.run_hook(T1, first) == ""
         assert await harness.engine.run_hook(T1, second) == "exit code 1: gone"
-        assert harness.output("t1") == f"{uid}\ngone\n"
+        assert harness.output("t1") == f"{uid or os.geteuid()}\ngone\n"
         (task,) = await harness.engine.existing()
         assert task.started is None
         waiting = hook("sleep 1000", name="pre_start.2", is_before=True)
