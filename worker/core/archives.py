@@ -23,7 +23,8 @@ CREATE_COMMAND = (
 )
 """Archives the current directory, without the workspace that a mount point contains."""
 CREATE_GRANT = Grant(reads_volume=True, privileged_xattrs=True)
-EXTRACT_COMMAND = f"{_TAR} --extract --ignore-zeros --file=-"
+# Only root gets --same-permissions by default.
+EXTRACT_COMMAND = f"{_TAR} --extract --same-permissions --ignore-zeros --file=-"
 # Of the extended attributes, tar extracts only `user.*`.
 EXTRACT_GRANT = Grant(writes_volume=True)
 
