@@ -94,7 +94,7 @@ SUITES: Mapping[str, Suite] = {
         reads_all_files=True,
     ),
     "slow": Suite(
-        "the unit tests that need the most CPU time",
+        "the unit tests that take the longest",
         ("unit",),
         "slow and not host",
         _PARALLEL,

@@ -107,6 +107,7 @@ def test_nonblocking_send_to_full_waiting_mailbox_raises() -> None:
     in_simulation(body)
 
 
+@pytest.mark.slow
 def test_canceled_waiters_neither_lose_messages_nor_hang() -> None:
     """Senders and receivers are canceled at random times, including just after they are woken."""
 

@@ -19,6 +19,9 @@ from tests.pages.text import is_stack_file
 from tests.support.command_lines import find_problem, list_mentions
 from tests.support.docs import PAGE_PATHS
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 TOP_PAGES = ("README.md", "CONTRIBUTING.md", "SECURITY.md")
 PAGES = sorted((ROOT / "docs").rglob("*.md"))

@@ -56,6 +56,7 @@ def list_files(root: Path) -> dict[Path, tuple[int, int]]:
     return {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in root.rglob("*")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit", "package"),
     [(layout.MANAGER, "manager"), (layout.AGENT, "worker"), (layout.NETPROXY, "netproxy")],

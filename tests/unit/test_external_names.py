@@ -14,11 +14,14 @@ by its members, as in `{address:str port:int}`.
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.external_names import collect_names, find_removed, read_pinned
 
 UPDATE = "python -m tests.support.external_names"
 
 
+@pytest.mark.slow
 def test_external_names_are_pinned() -> None:
     pinned, current = read_pinned(), collect_names()
     removed = "\n".join(find_removed(pinned, current))

@@ -268,6 +268,7 @@ def methods() -> Iterator[tuple[Path, ast.FunctionDef | ast.AsyncFunctionDef]]:
                         yield path, member
 
 
+@pytest.mark.slow
 def test_public_methods_have_docstrings() -> None:
     """If several classes share a method, as with a Protocol, only one has to document it."""
     all_methods = list(methods())

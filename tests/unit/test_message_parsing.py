@@ -111,6 +111,7 @@ def _find_parsers(source: str) -> Iterator[str]:
             yield getattr(node, "name", "")
 
 
+@pytest.mark.slow
 def test_no_function_parses_a_message() -> None:
     paths = (path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
     parsers = {

@@ -22,6 +22,7 @@ from tests.support.release_samples import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", sorted(DATA.glob("messages-*.xz")), ids=lambda path: path.name)
 def test_old_messages_decode_unchanged(file: Path) -> None:
     kinds = {kind.__name__: kind for kind in list_kinds()}

@@ -441,6 +441,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_grpc_fork_handlers_are_disabled() -> None:
     """Agents fork constantly, and gRPC's fork handlers sometimes crashed them.
 

@@ -36,6 +36,7 @@ def test_the_timer_stops_when_a_function_raises() -> None:
     assert signal.getitimer(signal.ITIMER_VIRTUAL) == (0, 0)
 
 
+@pytest.mark.slow
 def test_child_returns_results_and_exceptions() -> None:
     async def run() -> None:
         box = ProcessSandbox(child_niceness=NICENESS)
@@ -47,6 +48,7 @@ def test_child_returns_results_and_exceptions() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "reason"),
     [

@@ -27,6 +27,9 @@ from tests.support.inprocess.agents import Exit, Hold
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 T = TypeVar("T")
 
 TIMEOUT_S = 40

@@ -16,6 +16,7 @@ from tests.suites import ALL, ROOT, SUITES
 from tests.support.suite import Unavailable
 
 
+@pytest.mark.slow
 def test_every_test_file_belongs_to_a_suite() -> None:
     files = [str(file.relative_to(ROOT)) for file in ROOT.glob("tests/**/test_*.py")]
     suites = SUITES.values()
@@ -56,6 +57,7 @@ def test_missing_tools_are_mapped_to_packages(
     assert packages.list_missing(tools) == ["chromium", "chromium-driver", "restic"]
 
 
+@pytest.mark.slow
 def test_skips_are_counted_by_reason_in_a_real_report(tmp_path: Path) -> None:
     (tmp_path / "test_module.py").write_text(
         "import pytest\npytest.skip('requires a GPU', allow_module_level=True)\n"

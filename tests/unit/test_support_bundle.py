@@ -18,6 +18,7 @@ def phrases() -> Phrases:
     return Phrases()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -23,6 +23,7 @@ def source() -> str:
     return re.sub(r"""["']\n +f?["']""", "", text)
 
 
+@pytest.mark.slow
 def test_quoted_messages_exist_in_the_source(source: str) -> None:
     """Messages are assembled at run time, so match the parts between placeholders and colons."""
     assert MESSAGES

@@ -25,6 +25,7 @@ deep = settings(max_examples=settings().max_examples // 10)
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("web",))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", all_structs(), ids=lambda kind: kind.__name__)
 @deep
 @given(data=st.data())
@@ -101,6 +102,7 @@ def test_last_value_of_duplicate_key_wins() -> None:
     assert labels == (("a", "2"), ("b", "3"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", all_structs(), ids=lambda kind: kind.__name__)
 def test_pairs_are_sorted_in_every_type(kind: type[Struct]) -> None:
     names = [

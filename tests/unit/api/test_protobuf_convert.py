@@ -66,6 +66,7 @@ def _normalize(value: Any) -> Any:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SENT, ids=lambda kind: kind.__name__)
 @deep
 @given(data=st.data())
@@ -78,6 +79,7 @@ def test_every_api_type_has_a_message() -> None:
     assert {kind for kind in descriptors.api_types() if issubclass(kind, Struct)} == set(SENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SENT, ids=lambda kind: kind.__name__)
 def test_absent_fields_get_domain_defaults(kind: type[Struct]) -> None:
     message = protobuf_convert.to_wire(minimal_instance(kind))

@@ -34,6 +34,7 @@ service Rows {
 """
 
 
+@pytest.mark.slow
 def test_proto_files_are_up_to_date() -> None:
     files = {path.name: path.read_text() for path in protofiles.PROTO_DIR.iterdir()}
     assert files == protofiles.render_files(), "run `make api`"
@@ -132,6 +133,7 @@ def test_removed_field_numbers_refer_to_existing_types() -> None:
     assert set(descriptors.REMOVED) <= {kind.__name__ for kind in descriptors.api_types()}
 
 
+@pytest.mark.slow
 def test_generator_does_not_write_breaking_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -208,6 +208,7 @@ def test_push_resumes_on_the_same_node_after_disconnect(is_local: bool) -> None:
     assert result.image.startswith("skep.internal/shop/web:1@sha256:")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [True, False])
 def test_push_moves_to_another_node_if_one_is_full(is_local: bool) -> None:
     cluster = FakeCluster(full_count=2)

@@ -61,6 +61,7 @@ def test_equal_builds_run_once_and_different_builds_do_not(tmp_path: Path) -> No
     assert build(stack, tmp_path, app="FROM x") == [f"{key} FROM x" for key in "acde"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preview", ["", "pr-1"])
 @pytest.mark.parametrize(("image", "name"), [("image: base", "base:latest"), ("", "shop-base")])
 def test_base_image_is_built_first_and_referenced_by_id(

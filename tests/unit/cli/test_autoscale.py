@@ -25,6 +25,9 @@ from skep.manager.workloads.stacks.core.migrations import find_migrations
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 NAME = "shop_mail"
 STACK = """
 services:

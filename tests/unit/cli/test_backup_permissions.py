@@ -15,6 +15,9 @@ from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
 from tests.support.principals import DEPLOYER_PRINCIPAL
 
+pytestmark = pytest.mark.slow
+
+
 FILES = """\
 services:
   app: {image: app, x-engine: docker, volumes: ["data:/data"], x-backup: {stop: true}}

@@ -41,6 +41,9 @@ from tests.support.inprocess.restores import (
 from tests.support.inprocess.shell import Shell, fail, succeed
 from tests.support.restores import add_backup
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["nodes"]
 
 

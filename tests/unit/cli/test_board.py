@@ -165,6 +165,7 @@ def test_wide_terminal_shows_the_time_and_the_full_problem() -> None:
     assert web.endswith("Updating: web.2: exit code 1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [1, 2, 7, 20, 40, 80, 200])
 @pytest.mark.parametrize("height", [1, 2, 5, 9, 15, 24, 60])
 def test_dashboard_fits_any_terminal_size(columns: int, height: int) -> None:

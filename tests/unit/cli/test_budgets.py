@@ -10,6 +10,9 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DisruptionBudget
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 STACK = """
 services:
   db:

@@ -8,6 +8,8 @@ from skep.cli.errors import Exit
 from tests.support.inprocess.canaries import CANARY, write
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def awaiting(shell: Shell) -> Shell:

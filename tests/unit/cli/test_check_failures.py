@@ -8,6 +8,7 @@ from skep.domain.base import SECOND_NS
 from tests.support.inprocess.shell import Shell
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "replicas", "interval_s"),
     [("", 3, 5), ("", 11, 3), ("x-disruption-budget: {max_unavailable: 1}", 3, 20)],

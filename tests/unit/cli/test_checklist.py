@@ -122,6 +122,7 @@ def test_other_clusters_get_every_item_with_its_command(shell: Shell) -> None:
     assert list(read_items(shell)) == [topic.value for topic in ChecklistTopic]
 
 
+@pytest.mark.slow
 def test_managers_must_be_reachable(shell: Shell) -> None:
     shell.cluster.start(managers=3)
     assert check(shell, "managers") == "passed: 3 voting managers are reachable ()"
@@ -145,6 +146,7 @@ def test_command_for_one_machine_names_it(shell: Shell) -> None:
     assert " run on m3: systemctl restart skep-manager\n" in shell.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runs_tasks", [False, True])
 def test_remedy_removes_a_manager_that_is_gone(shell: Shell, runs_tasks: bool) -> None:
     shell.cluster.start(managers=3)
@@ -157,6 +159,7 @@ def test_remedy_removes_a_manager_that_is_gone(shell: Shell, runs_tasks: bool) -
     assert check(shell, "managers").endswith("(skep join-token manager)")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["GetClusterStatus", "ListManagers"])
 def test_follower_responds_promptly_if_the_other_managers_hang(shell: Shell, method: str) -> None:
     cluster = shell.cluster
@@ -207,6 +210,7 @@ def test_nodes_must_be_up_and_active(shell: Shell) -> None:
     assert check(shell, "disk") == "unknown: no current report from w2 (skep node ls)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["viewer", "deployer"])
 def test_other_roles_get_no_results_for_admins(shell: Shell, role: str) -> None:
     shell.cluster.start(managers=3)
@@ -363,6 +367,7 @@ def test_missing_recovery_key_cannot_be_confirmed(shell: Shell) -> None:
     assert "no recovery key yet" in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("run_job")
 def test_each_backup_problem_fails_the_check(shell: Shell) -> None:
     cluster = shell.cluster
@@ -422,6 +427,7 @@ def back_up_again(shell: Shell, **fields: Any) -> None:
     cluster.advance(1)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("run_job")
 @pytest.mark.parametrize(
     "change",
@@ -437,6 +443,7 @@ def test_restore_test_counts_only_for_similar_backups(shell: Shell, change: dict
     assert check(shell, "backups").startswith(UNTESTED if change else "passed")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("run_job")
 def test_restore_test_of_an_older_backup_does_not_count(shell: Shell) -> None:
     back_up_again(shell)
@@ -446,6 +453,7 @@ def test_restore_test_of_an_older_backup_does_not_count(shell: Shell) -> None:
     assert check(shell, "backups").startswith("passed")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("run_job")
 def test_recreated_volume_needs_a_new_backup_and_restore_test(shell: Shell) -> None:
     assert shell.skep("backup verify shop_data") == 0, shell.err
@@ -459,6 +467,7 @@ def test_recreated_volume_needs_a_new_backup_and_restore_test(shell: Shell) -> N
     assert check(shell, "backups") == UNTESTED
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("run_job")
 def test_each_copy_needs_a_restore_test(shell: Shell) -> None:
     assert shell.skep("backup verify shop_data") == 0, shell.err

@@ -140,6 +140,7 @@ def test_node_rm_requires_the_node_to_be_down(shell: Shell) -> None:
 # ---------------------------------------------------------------------------- services
 
 
+@pytest.mark.slow
 def test_service_lifecycle(shell: Shell) -> None:
     assert shell.skep("service create --name web --replicas 2 -p 8080:80 -- serve -v") == 0
     assert re.fullmatch("[0-9a-z]{25}\n", shell.out)
@@ -205,6 +206,7 @@ def test_scale_accepts_several_services(shell: Shell) -> None:
         assert "must be SERVICE=REPLICAS" in shell.err
 
 
+@pytest.mark.slow
 def test_restart_accepts_services_and_tasks(shell: Shell) -> None:
     shell.skep("service create -q --name a --replicas 2 -- x")
     shell.skep("service create -q --name b -- x")
@@ -273,6 +275,7 @@ def test_ps_truncates_long_errors_unless_no_trunc(shell: Shell) -> None:
     assert shell.rows("service ps web")[0]["error"] == error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "message", "is_shown"),
     [
@@ -303,6 +306,7 @@ def test_ps_shows_the_allocated_host_port(shell: Shell) -> None:
     assert f"*:{port.published}->80/tcp (host)" in shell.out
 
 
+@pytest.mark.slow
 def test_ps_shows_the_image_and_host_ports_of_each_task(shell: Shell) -> None:
     shell.skep(
         "service create --engine process --name web --image v1 "
@@ -320,6 +324,7 @@ def test_ps_shows_the_image_and_host_ports_of_each_task(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {shell.file('services: {a: {command: x}}')}") == 0
 
 
+@pytest.mark.slow
 def test_wait_times_out_unless_detached(shell: Shell) -> None:
     for node in ("w1", "w2", "w3"):
         shell.skep(f"node update {node} --availability pause")
@@ -340,6 +345,7 @@ def test_wait_times_out_unless_detached(shell: Shell) -> None:
     assert "not removed after 2 s: web" in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "availability", "step"),
     [
@@ -408,6 +414,7 @@ def test_wait_fails_fast_if_a_task_will_not_be_restarted(shell: Shell) -> None:
     assert shell.rows("service ls")[0]["failed"] is True
 
 
+@pytest.mark.slow
 def test_service_ls_shows_update_and_rollback_status(shell: Shell) -> None:
     cluster = shell.cluster
     shell.skep("service create --name web --replicas 2 --restart-delay 1h -- serve")
@@ -447,6 +454,7 @@ def test_service_ls_shows_update_and_rollback_status(shell: Shell) -> None:
     assert shell.rows("service ls")[0]["update"] == "rollback_paused"
 
 
+@pytest.mark.slow
 def test_manual_rollback_is_shown_as_converged(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     shell.skep("service update web -- other")

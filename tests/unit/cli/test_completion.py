@@ -241,6 +241,7 @@ def names(kind: str, of: str | None = None) -> list[str]:
     return list(completion.names(kind, options))
 
 
+@pytest.mark.slow
 def test_resource_names_are_listed(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
     assert names("services") == ["shop_clock", "shop_web"]
@@ -265,6 +266,7 @@ def test_name_with_shell_metacharacters_is_not_offered(shell: Shell) -> None:
     assert names("nodes") == ["m1", "w2", "w3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -281,6 +283,7 @@ def test_errors_are_silent(shell: Shell, words: tuple[str, ...]) -> None:
     assert shell.capsys.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_completion_does_not_wait_for_an_unresponsive_manager(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]

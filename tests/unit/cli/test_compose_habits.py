@@ -9,6 +9,9 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 FILE = """
 name: shop
 services:

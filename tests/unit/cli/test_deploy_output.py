@@ -14,6 +14,9 @@ from tests.support import inprocess
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell, columns
 
+pytestmark = pytest.mark.slow
+
+
 PROJECT = """\
 name: shop
 x-app: &app

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
+import pytest
 
 from skep.domain.base import replace
 from skep.domain.options.autoscale import AUTOSCALE_DEFAULTS
@@ -197,6 +198,7 @@ CHANGED = [
 ]
 
 
+@pytest.mark.slow
 def test_diff_covers_every_field() -> None:
     assert len(Protocol) == 2
     undetected = [path for path, spec in CHANGED if not diff.changes(FULL, spec)]

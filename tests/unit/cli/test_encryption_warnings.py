@@ -38,6 +38,7 @@ def deploy(shell: Shell, settings: str, network: str = "driver_opts: {encrypted:
     assert shell.skep(f"stack deploy shop -c {path}") == 0, shell.err
 
 
+@pytest.mark.slow
 def test_deploy_update_and_rollback_succeed_with_a_warning(shell: Shell) -> None:
     report(shell, "w2", REASON)
     deploy(shell, "mode: global")
@@ -63,6 +64,7 @@ def test_running_tasks_are_retained(shell: Shell) -> None:
     assert {task.id for task in shell.cluster.tasks("shop_web") if task.is_wanted} == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

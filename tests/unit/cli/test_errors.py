@@ -109,6 +109,7 @@ def test_missing_revision_is_not_a_usage_error(shell: Shell) -> None:
         assert "has no revision 99" in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "has_hint"),
     [("nginx", True), ("docker.io/my/app:1.2", True), ("nginx -g", False), ("./nginx", False)],
@@ -263,6 +264,7 @@ def test_version_does_not_import_slow_modules() -> None:
     assert re.fullmatch(r"skep \d+\.\d+\.\d+\n\[\]\n", result.stdout)
 
 
+@pytest.mark.slow
 def test_non_ascii_output_is_escaped_on_an_ascii_terminal() -> None:
     script = (
         "import sys; from skep.cli.terminal import output; from skep.cli.commands import version; "
@@ -293,6 +295,7 @@ def test_broken_pipe_is_not_an_error() -> None:
     assert result.stderr == ""
 
 
+@pytest.mark.slow
 def test_reading_commands_do_not_import_the_checks_of_specs() -> None:
     script = (
         "import sys, skep.cli.commands.service; "

@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.inprocess.shell import STACK, Shell
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def lists(shell: Shell) -> Shell:

@@ -133,6 +133,7 @@ def test_follow_shows_the_plan_and_waits_for_the_release(shell: Shell, git: GitS
     assert "is up to date at revision 1" in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "stdin", "code", "message"),
     [
@@ -176,6 +177,7 @@ def test_retried_confirmation_is_applied_once(shell: Shell, git: GitServer) -> N
     assert get_source(shell).generation == 1
 
 
+@pytest.mark.slow
 def test_failed_release_has_its_exit_code_and_can_be_retried(shell: Shell, git: GitServer) -> None:
     assert shell.skep(f"{FOLLOW} -y") == 0, shell.err
     git.commit(WEB.replace("serve}", "crash}"))
@@ -187,6 +189,7 @@ def test_failed_release_has_its_exit_code_and_can_be_retried(shell: Shell, git: 
     assert "1 updated" in shell.err
 
 
+@pytest.mark.slow
 def test_plan_says_why_the_commit_was_not_deployed(shell: Shell, git: GitServer) -> None:
     assert shell.skep(f"{FOLLOW} -y") == 0, shell.err
     assert shell.skep("stop -p shop") == 0, shell.err
@@ -244,6 +247,7 @@ def test_only_the_keys_row_has_secrets(
         assert secret not in caplog.text + repr(keys)
 
 
+@pytest.mark.slow
 def test_deployer_inherits_nothing_from_an_admin(shell: Shell, git: GitServer) -> None:
     git.commit(AS_ROOT)
     assert shell.skep(f"{FOLLOW} -y") == 5

@@ -110,6 +110,7 @@ def test_user_provided_wildcard_certificate_covers_subdomains() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_host_conflict_is_reported_by_every_command(shell: Shell) -> None:
     """The services are created in alphabetical order, so age and name agree on precedence."""
     assert shell.skep("service create --name a --http shop.org -- serve") == 0
@@ -149,6 +150,7 @@ def test_containerized_router_does_not_need_a_local_traefik(
     assert shell.out == "ingress\n"
 
 
+@pytest.mark.slow
 def test_enable_waits_for_a_slow_pull(shell: Shell) -> None:
     cluster = shell.cluster
     cluster.agents.script("ingress", Hold(TaskState.PREPARING))
@@ -162,6 +164,7 @@ def test_enable_waits_for_a_slow_pull(shell: Shell) -> None:
     assert shell.skep("ingress enable --engine docker") == 0, shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "error",
     [

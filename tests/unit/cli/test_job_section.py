@@ -42,6 +42,7 @@ def find(shell: Shell, name: str) -> Service:
     return next(service for service in shell.cluster.all(Service) if service.name == name)
 
 
+@pytest.mark.slow
 def test_deploy_runs_no_job_and_ignores_a_failed_run(shop: Shell) -> None:
     assert list_runs(shop) == []
     shop.cluster.agents.script("shop_migrate", Exit(7, error="exit code 7", output=["no table"]))
@@ -71,6 +72,7 @@ def test_rollback_restores_a_removed_job(shop: Shell) -> None:
     assert list_runs(shop) == []
 
 
+@pytest.mark.slow
 def test_run_starts_services_and_runs_jobs_that_it_depends_on(shop: Shell) -> None:
     assert shop.skep("stop") == 0, shop.err
     assert shop.skep("run --no-deps seed") == 0, shop.err
@@ -87,6 +89,7 @@ def test_failed_dependency_prevents_the_run(shop: Shell) -> None:
     assert list_runs(shop) == [("shop_migrate", "failed")]
 
 
+@pytest.mark.slow
 def test_run_that_times_out_exits_with_124(shop: Shell) -> None:
     shop.cluster.agents.script("shop_migrate", Run())
     assert shop.skep("run migrate") == 124
@@ -110,6 +113,7 @@ def test_manual_false_forbids_every_manual_run(shop: Shell) -> None:
     assert list_runs(shop) == []
 
 
+@pytest.mark.slow
 def test_update_of_a_dependency_runs_no_job(shop: Shell) -> None:
     needs_db = "depends_on: {db: {condition: service_started, restart: true}}"
     text = STACK.replace("depends_on: [db]", needs_db).replace("rotate,", f"rotate, {needs_db},")
@@ -119,6 +123,7 @@ def test_update_of_a_dependency_runs_no_job(shop: Shell) -> None:
     assert list_runs(shop) == []
 
 
+@pytest.mark.slow
 def test_automatic_rollback_restores_a_pruned_job(shop: Shell) -> None:
     shop.cluster.agents.script("shop_web", Exit(1))
     text = STACK.partition("jobs:")[0] + "  web: {command: web, restart: always}"
@@ -146,6 +151,7 @@ def test_resuming_a_stopped_job_says_how_to_start_it(shop: Shell) -> None:
     assert not find(shop, "shop_rotate").is_stopped
 
 
+@pytest.mark.slow
 def test_run_without_a_node_says_why_it_waits(shop: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_run, "QUIET_S", 0)
     assert shop.skep("service update --constraint-add node.labels.a==b migrate") == 0, shop.err
@@ -153,6 +159,7 @@ def test_run_without_a_node_says_why_it_waits(shop: Shell, monkeypatch: pytest.M
     assert shop.err.count("run 1 is waiting: no suitable node") == 1, shop.err
 
 
+@pytest.mark.slow
 def test_run_requires_the_current_definition_of_a_job_with_a_profile(shop: Shell) -> None:
     text = STACK + "  tool: {command: v1, triggers: {manual: true}, profiles: [tools]}"
     for version, problem in (("v1", "must be deployed"), ("v2", "has changed")):

@@ -84,6 +84,7 @@ def test_drain_reports_running_jobs_and_how_to_stop_them(shell: Shell) -> None:
     assert shell.err.endswith("--job-deadline requires --availability drain\n")
 
 
+@pytest.mark.slow
 def test_drain_waits_for_jobs_until_their_deadline(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,6 +20,7 @@ def shop(shell: Shell) -> Shell:
     return shell
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "template", "first_line"),
     [
@@ -123,6 +124,7 @@ def test_json_template_prints_one_row_per_line(shop: Shell) -> None:
     assert names == ["shop_clock", "shop_web"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "problem"),
     [

@@ -275,6 +275,7 @@ def test_follow_warns_once_per_node_outage(shell: Shell, reader: FakeLogReader) 
     assert len(shell.err.splitlines()) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "message"),
     [
@@ -335,6 +336,7 @@ def notice(kind: LogNoticeKind, **fields: Any) -> LogEvent:
     return LogEvent(notice=LogNotice(kind=kind), problem=kind.value, **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "-f"])
 def test_missing_logs_of_removed_tasks_are_reported_once_and_are_not_errors(
     shell: Shell, reader: FakeLogReader, flags: str

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from skep.api import codec
 from skep.domain.messages.control import GetClusterRequest, GetClusterResponse
 from tests.support.inprocess.shell import Shell
 
 
+@pytest.mark.slow
 def test_lost_manager_is_not_handed_out(shell: Shell) -> None:
     cluster = shell.cluster
     cluster.start(managers=3)

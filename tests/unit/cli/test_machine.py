@@ -142,6 +142,7 @@ def test_tasks_cannot_take_the_machine_lock(tmp_path: Path) -> None:
         assert [path.stat().st_mode & 0o077 for path in layout.config.iterdir()] == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["agent", "manager", "netproxy"])
 def test_forced_leave_completes_with_a_corrupt_configuration(
     shell: Shell, data: Path, monkeypatch: pytest.MonkeyPatch, name: str

@@ -83,6 +83,7 @@ def set_metrics(shell: Shell, metrics: ManagerMetrics, *names: str) -> None:
     shell.cluster.transport.edit("GetClusterStatus", ClusterStatus, change)
 
 
+@pytest.mark.slow
 def test_status_shows_the_leader_and_each_manager(shell: Shell) -> None:
     assert shell.skep("cluster transfer-leader m2") == 0
     assert shell.skep("cluster transfer-leader m1") == 0

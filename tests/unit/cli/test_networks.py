@@ -108,6 +108,7 @@ def test_network_update_adds_a_subnet(shell: Shell) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "is_encrypted"),
     [

@@ -43,6 +43,7 @@ def test_waiting_for_a_release_that_is_rolled_back_fails(shell: Shell) -> None:
     assert "rolled back" in shell.err
 
 
+@pytest.mark.slow
 def test_a_release_does_not_take_the_outcome_of_its_rollback(shell: Shell) -> None:
     start_release(shell)
     assert shell.skep("rollback -p shop") == 0, shell.err

@@ -41,6 +41,7 @@ def parsed_type(action: argparse.Action) -> Any:
     return value | None if action.default is None and not action.required else value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", list(leaf_commands(command_line.build())), ids=lambda command: command.prog
 )

@@ -21,6 +21,7 @@ def deploy(shell: Shell, **versions: str) -> int:
     return shell.skep(f"stack deploy -c {shell.file(json.dumps({'services': services}))} shop")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["shop_cache", "shop_db"])
 def test_restart_long_after_a_deploy_does_not_fail_it(shell: Shell, name: str) -> None:
     assert deploy(shell, api="v1", db="v1", web="v1") == 0
@@ -33,6 +34,7 @@ def test_restart_long_after_a_deploy_does_not_fail_it(shell: Shell, name: str) -
     assert "converged on revision 2" in shell.out + shell.err
 
 
+@pytest.mark.slow
 def test_added_service_that_stays_down_still_fails_its_deploy(shell: Shell) -> None:
     assert deploy(shell, api="v1") == 0
     assert deploy(shell, api="v2", cache="v2") == 0

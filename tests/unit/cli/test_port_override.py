@@ -85,6 +85,7 @@ def test_conflicts_that_the_file_leaves_are_reported_with_it(shell: Shell) -> No
 KEPT = "services: {web: {environment: {KEPT: canary}}}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "files",
     [
@@ -122,6 +123,7 @@ def test_an_override_file_that_is_not_read_causes_a_warning(
     assert "warning: docker-compose.override.yml is ignored" in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_router", [True, False])
 def test_a_deployer_gets_one_error_with_the_file(shell: Shell, has_router: bool) -> None:
     assert not has_router or shell.skep(ENABLE) == 0

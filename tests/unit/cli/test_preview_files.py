@@ -41,6 +41,7 @@ def read(web: str = "", top: str = "", *env: str, preview: str = "pr-1") -> Pars
     return read_stack(stack_sources(options), DOCKER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["../private", "link", "up/private", ".git/config", "indirect"])
 @pytest.mark.parametrize(
     ("web", "top"),

@@ -19,6 +19,9 @@ from skep.domain.rows.states import TaskState
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 FILE = """
 name: shop
 services:

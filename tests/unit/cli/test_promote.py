@@ -29,6 +29,7 @@ def test_keep_images_requires_a_running_image(shell: Shell) -> None:
     assert "'prod_db' has no running image" in shell.err
 
 
+@pytest.mark.slow
 def test_promotion_maps_and_skips_services(shell: Shell) -> None:
     assert deploy(shell, "staging", front="web:2", db="db:2") == 0
     assert deploy(shell, "prod", web="web:1", db="db:1") == 0
@@ -51,6 +52,7 @@ def test_unfinished_release_can_be_neither_promoted_nor_kept(shell: Shell) -> No
     assert "has not completed" in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stack", ["staging", "prod"])
 def test_promotion_requires_access_to_both_stacks(shell: Shell, stack: str) -> None:
     assert deploy(shell, "staging", web="web:2") == deploy(shell, "prod", web="web:1") == 0
@@ -91,6 +93,7 @@ def test_paused_service_update_marks_its_image(shell: Shell) -> None:
     assert failed_images(shell) == [new]
 
 
+@pytest.mark.slow
 def test_steps_keep_the_images_of_their_own_repositories(shell: Shell) -> None:
     def steps(line: str, *images: str) -> list[str]:
         hooks = ", ".join(f"{{image: '{name}', command: [run]}}" for name in images)
@@ -103,6 +106,7 @@ def test_steps_keep_the_images_of_their_own_repositories(shell: Shell) -> None:
     assert steps("prod --keep-images", "psql:2", "redis:1") == ["psql:1", "redis:1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_automatic", [False, True])
 def test_rolled_back_migration_image_does_not_return(shell: Shell, is_automatic: bool) -> None:
     def release(line: str, name: str, level: str = "info") -> int:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from unittest import mock
 
+import pytest
+
 from skep.domain.base import replace
 from skep.manager.operations.restores import jobs
 from tests.support.inprocess.restores import STACK, Nodes, get_volume, is_running
@@ -12,6 +14,7 @@ from tests.support.inprocess.shell import Shell, succeed
 from tests.support.restores import NODE_ATTRIBUTES, add_backup
 
 
+@pytest.mark.slow
 def test_next_leader_recovers_the_data_of_the_dead_leader(shell: Shell) -> None:
     cluster, workers = shell.cluster, ("w1", "w2", "w3")
     cluster.start(managers=3)

@@ -58,6 +58,7 @@ def add_machine(
     return shell.skep("node add", f"{user}@127.0.0.1", "--port", port, *key, *args)
 
 
+@pytest.mark.slow
 def test_add_installs_and_joins_a_machine_and_is_idempotent(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
@@ -83,6 +84,7 @@ def test_add_installs_and_joins_a_machine_and_is_idempotent(
     assert not (machine.root / "skep.deb").exists()
 
 
+@pytest.mark.slow
 def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: SshServer) -> None:
     machine.write("release", "0.9")
     assert add_machine(shell, machine, "--yes") == 0, shell.err
@@ -134,6 +136,7 @@ def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
     assert not machine.commands
 
 
+@pytest.mark.slow
 def test_all_preflight_failures_are_reported_before_any_change(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:

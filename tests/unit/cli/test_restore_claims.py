@@ -38,6 +38,9 @@ from tests.support.inprocess.restores import (
 from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
 
+pytestmark = pytest.mark.slow
+
+
 OTHER = "other"
 RECOVER = "service recover shop_db --latest --allow-empty -y"
 STALLED = OperationWait(reason=WaitReason.BUDGET, is_preemptible=True)

@@ -22,6 +22,9 @@ from tests.support.inprocess.restores import (
 )
 from tests.support.inprocess.shell import Shell, fail, succeed
 
+pytestmark = pytest.mark.slow
+
+
 __all__ = ["nodes"]
 
 MIXED = """\

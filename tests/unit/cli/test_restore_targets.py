@@ -33,6 +33,7 @@ def act_as_deployer(shell: Shell) -> None:
     shell.cluster.act_as("anna")
 
 
+@pytest.mark.slow
 def test_only_an_admins_node_overrides_constraints_for_a_task(shell: Shell) -> None:
     home = get_volume(shell).locations[0].node_id
     other = min({"w1", "w2", "w3"} - {home.removesuffix("-id")})
@@ -46,6 +47,7 @@ def test_only_an_admins_node_overrides_constraints_for_a_task(shell: Shell) -> N
     assert {restore.node_id for restore in list_restores(shell)} == {f"{other}-id"}
 
 
+@pytest.mark.slow
 def test_new_volumes_must_be_empty_and_suggest_another_node(shell: Shell, nodes: Nodes) -> None:
     succeed(shell, "backup restore shop_data --to shop_copy")
     succeed(shell, "backup verify shop_data --backup dump")
@@ -77,6 +79,7 @@ def test_deployer_does_not_recover_onto_an_unknown_copy(shell: Shell, nodes: Nod
     assert list_restores(shell)[0].node_id != node_id
 
 
+@pytest.mark.slow
 def test_deployer_recovers_only_with_files_that_skep_knows(shell: Shell) -> None:
     name = kill_database_node(shell)
     other = shell.cluster.node(min({"w1", "w2", "w3"} - {name}))

@@ -31,6 +31,9 @@ from tests.support.inprocess.restores import Nodes, get_volume
 from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
 
+pytestmark = pytest.mark.slow
+
+
 FILES = """\
 services:
   app: {image: app, x-engine: docker, volumes: ["data:/data"], x-backup: {destination: s3%s}, %s}

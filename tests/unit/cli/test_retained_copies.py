@@ -44,6 +44,7 @@ def test_printed_commands_bring_back_and_delete_the_copy(shell: Shell, nodes: No
     assert "RETAINED" not in succeed(shell, "volume ls")
 
 
+@pytest.mark.slow
 def test_reverted_restore_retains_what_services_have_written(shell: Shell, nodes: Nodes) -> None:
     nodes.failing["swap"] = Code.FAILED_PRECONDITION
     assert "--retained" not in fail(shell, "backup restore shop_data -y")
@@ -53,6 +54,7 @@ def test_reverted_restore_retains_what_services_have_written(shell: Shell, nodes
     assert [copy.remaining_ns for copy in get_volume(shell).retained_copies] == [RETENTION_NS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("must_discard", [False, True])
 def test_waiver_deletes_first_only_if_needed(
     shell: Shell, nodes: Nodes, must_discard: bool
@@ -71,6 +73,7 @@ def test_waiver_deletes_first_only_if_needed(
     assert is_running(shell, "shop_db")
 
 
+@pytest.mark.slow
 def test_number_of_copies_is_limited(shell: Shell) -> None:
     volume = get_volume(shell)
     copy = RetainedCopy(node_id=volume.locations[0].node_id, engine="docker", retained_at_ns=0)

@@ -39,6 +39,7 @@ def upgraded(shell: Shell) -> Shell:
     return shell
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stdin", "flags", "code", "revision"),
     [

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from tests.support.inprocess import Run
@@ -43,6 +45,7 @@ def test_run_of_the_default_command_excludes_a_single_writer(shell: Shell) -> No
     assert shell.skep(f"service wait {run.service_name}") == 0
 
 
+@pytest.mark.slow
 def test_run_on_a_lost_node_fails_and_is_not_repeated(shell: Shell) -> None:
     deploy(shell)
     run = start_run(shell, "psql")
@@ -83,6 +86,7 @@ def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell
     assert shell.cluster.tasks(name)[0].is_wanted
 
 
+@pytest.mark.slow
 def test_run_is_stopped_at_the_deadline_of_a_drain(shell: Shell) -> None:
     deploy(shell)
     run = start_run(shell, "psql")
@@ -95,6 +99,7 @@ def test_run_is_stopped_at_the_deadline_of_a_drain(shell: Shell) -> None:
     assert "drained" in shell.err
 
 
+@pytest.mark.slow
 def test_run_is_removed_when_its_preview_expires(shell: Shell) -> None:
     shell.cluster.agents.script(None, Run())
     assert shell.skep("deploy -p shop --preview pr-1 --expires 2m -c", shell.file(STACK)) == 0, (

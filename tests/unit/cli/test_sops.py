@@ -65,6 +65,7 @@ def test_a_rejected_deploy_leaves_no_secrets(
     assert not project.cluster.all(Secret)
 
 
+@pytest.mark.slow
 def test_only_services_with_a_changed_value_are_updated(project: Shell) -> None:
     assert project.skep(PREVIEW) == 0, project.err
     before = revisions(project)
@@ -95,6 +96,7 @@ def test_commands_that_deploy_nothing_need_no_key(project: Shell) -> None:
         assert "ENC[" not in project.out + project.err
 
 
+@pytest.mark.slow
 def test_a_large_file_is_shared_by_many_services(project: Shell) -> None:
     write_variables(project, "\n".join(f"V{number}=value" for number in range(130)))
     services = "".join(f"\n  s{number}: {{command: x, env_file: .env}}" for number in range(2))
@@ -130,6 +132,7 @@ def test_the_printed_stack_does_not_take_a_value_from_another_file(project: Shel
     assert "variable 'prod.env:PW' is not set" in project.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secrets", ["{}", "{db: {file: missing}}", "{db: {environment: UNSET}}"])
 @pytest.mark.parametrize("place", ["%s", "post_start: [{command: x, %s}]"])
 def test_an_invalid_secret_in_a_variable_is_one_error(

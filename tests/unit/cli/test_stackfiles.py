@@ -27,6 +27,7 @@ def stack_config(shell: Shell, line: str) -> Any:
     return json.loads(shell.out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["-c", "-f", "--compose-file", "--file"])
 def test_later_files_are_merged_over_earlier_ones(shell: Shell, flag: str) -> None:
     first, second = shell.file(STACK), shell.file(OVER, "over.yml")
@@ -160,6 +161,7 @@ UNDEPLOYABLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", UNDEPLOYABLE)
 def test_config_warns_about_errors_that_deploy_rejects(shell: Shell, name: str) -> None:
     service, error = UNDEPLOYABLE[name]
@@ -406,6 +408,7 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     assert "revision 9 of stack 'shop' not found; available revisions: 4, 2, 1" in shell.err
 
 
+@pytest.mark.slow
 def test_rollback_is_suggested_only_if_the_deploy_changed_something(shell: Shell) -> None:
     line = f"stack deploy --timeout 5s -c {shell.file(STACK)}"
     suggestion = "skep rollback -p shop"
@@ -418,6 +421,7 @@ def test_rollback_is_suggested_only_if_the_deploy_changed_something(shell: Shell
     assert suggestion not in shell.err
 
 
+@pytest.mark.slow
 def test_revision_that_never_completed_is_not_suggested(shell: Shell) -> None:
     shell.cluster.agents.script(None, Hold())
     for text in (STACK, STACK.replace("tick", "tock")):

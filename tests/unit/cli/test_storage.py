@@ -70,6 +70,7 @@ def test_template_config_or_secret(shell: Shell, kind: str) -> None:
     assert "Hidden" not in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["config", "secret"])
 def test_config_or_secret_lifecycle(shell: Shell, kind: str) -> None:
     path = shell.file("hello\n", "hello.txt")
@@ -255,6 +256,7 @@ def test_password_is_prompted_without_echo(shell: Shell, monkeypatch: pytest.Mon
     assert (row.username, row.password) == ("me", SECRET_VALUE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "message"),
     [
@@ -423,6 +425,7 @@ def deploy(shell: Shell, monkeypatch: pytest.MonkeyPatch, stack: ParsedStack) ->
     return shell.skep("stack deploy -c shop.yml")
 
 
+@pytest.mark.slow
 def test_deploy_creates_configs_and_secrets_before_the_services_that_use_them(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,9 @@ from skep.domain.rows.stacks import Stack
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import Shell, Terminal
 
+pytestmark = pytest.mark.slow
+
+
 FILE = """
 name: shop
 services:

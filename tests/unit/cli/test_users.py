@@ -113,6 +113,7 @@ def test_rotate_overwrites_only_the_same_users_file(desk: Shell) -> None:
     assert path.read_text() == other_cluster_file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "code", "message"),
     [

@@ -197,6 +197,7 @@ def test_hung_manager_does_not_consume_entire_deadline(cluster: InProcessCluster
     assert cluster.now() - started_at == pytest.approx(4, abs=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "kind"),
     [

@@ -258,6 +258,7 @@ def test_abandoned_slot_does_not_fail_wait_during_update(
     assert harness.views[28].given_up == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("condition", "states", "kind"),
     [
@@ -358,6 +359,7 @@ def test_flapping_service_does_not_converge(harness: Harness) -> None:
     harness.run(script, with_restart(SPEC, delay_ns=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "why", ["no suitable node (1 node not available for new tasks)", "exit code 7"]
 )
@@ -393,6 +395,7 @@ def test_stall_after_update_fails_before_update_timeout(
     harness.run(script)
 
 
+@pytest.mark.slow
 def test_port_conflict_fails_before_update_timeout(
     harness: Harness,
 ) -> None:

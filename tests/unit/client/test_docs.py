@@ -71,6 +71,7 @@ def run_session(namespace: dict[str, Any], after: Callable[[int], None]) -> None
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("managers")
 def test_documented_session_runs(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -121,6 +122,7 @@ def test_grpcurl_examples_are_valid_api_calls() -> None:
         json_format.Parse(json.dumps(json.loads(words[3])), request)
 
 
+@pytest.mark.slow
 def test_code_generation_command_works(tmp_path: Path) -> None:
     (words,) = [words for words in commands() if words[0] == "python"]
     *protoc, pattern = [sys.executable, *words[1:]]

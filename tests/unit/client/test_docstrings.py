@@ -66,6 +66,7 @@ def test_all_resources_are_covered() -> None:
     assert {*WITH_EXAMPLE, *WITHOUT_ERRORS, Execution.send.__qualname__} <= FUNCTIONS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_public_function_is_documented(name: str) -> None:
     function = FUNCTIONS[name]

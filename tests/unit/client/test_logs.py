@@ -96,6 +96,7 @@ def test_permanent_errors_raise_and_retries_are_bounded(
     run(cluster, script)
 
 
+@pytest.mark.slow
 def test_long_lived_stream_resets_retry_deadline(
     cluster: InProcessCluster,
 ) -> None:

@@ -321,6 +321,7 @@ def test_callback_exception_aborts_wait(cluster: InProcessCluster) -> None:
             sdk.wait_converged(["web"], timeout_s=5)
 
 
+@pytest.mark.slow
 def test_change_retries_on_conflict(cluster: InProcessCluster) -> None:
     with connected(cluster) as sdk:
         sdk.services.create(SPEC)
@@ -431,6 +432,7 @@ def test_source_error_is_raised_after_all_items(loop: LoopThread) -> None:
 # -------------------------------------------------------------------- threads and signals
 
 
+@pytest.mark.slow
 def test_many_threads_share_one_connection(cluster: InProcessCluster) -> None:
     with connected(cluster) as sdk:
         sdk.services.create(SPEC)
@@ -620,6 +622,7 @@ def run_script(text: str) -> tuple[int, str, str]:
     return result.returncode, result.stdout, result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_process_exits_with_open_connection_and_waiting_threads() -> None:
     text = """
@@ -641,6 +644,7 @@ print("end", flush=True)
     assert run_script(text) == (0, "end\nleft\nleft\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_forked_child_gets_error_and_parent_connection_survives() -> None:
     text = """
@@ -671,6 +675,7 @@ manager.close()
     assert run_script(text) == (0, 2 * output + "m1-id\n0 m1-id\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_connect_after_fork_raises_instead_of_hanging() -> None:
     text = """

@@ -46,6 +46,7 @@ def can_reveal(source: str) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_only_listed_modules_reveal_task_text() -> None:
     modules = {
         str(path.resolve().relative_to(ROOT.resolve()))

@@ -66,6 +66,7 @@ def test_published_version_is_not_replaced(
         release.main()
 
 
+@pytest.mark.slow
 @pytest.mark.host  # Requires a Git checkout.
 @pytest.mark.usefixtures("unpublished")
 def test_sources_without_a_test_record_are_rejected_before_anything_is_built(
@@ -81,6 +82,7 @@ def test_sources_without_a_test_record_are_rejected_before_anything_is_built(
     assert "| podman | missing |" in notes
 
 
+@pytest.mark.slow
 @pytest.mark.host  # Requires a Git checkout.
 @pytest.mark.usefixtures("unpublished")
 @pytest.mark.parametrize(("status", "error"), [("", "check"), ("?? new.py", "uncommitted")])
@@ -98,6 +100,7 @@ def test_uncommitted_files_and_failing_checks_stop_a_release_with_a_complete_rec
     assert not output.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.host  # Requires a Git checkout.
 def test_notes_link_to_the_site_and_name_the_commit(
     release: ModuleType, monkeypatch: pytest.MonkeyPatch

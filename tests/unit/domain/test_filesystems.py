@@ -45,5 +45,6 @@ def test_innermost_mount_determines_filesystem(path: str, expected: Filesystem) 
     assert filesystem_of(reporting, path) is expected
 
 
+@pytest.mark.slow
 def test_oversized_table_is_omitted_instead_of_truncated() -> None:
     assert describe_mounts(mountinfo(*((f"/mnt/{n}", "nfs") for n in range(2000)))) == ""

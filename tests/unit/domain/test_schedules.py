@@ -135,6 +135,7 @@ def reference_next_run(cron: str, zone: str, after: datetime) -> datetime:
                 return at
 
 
+@pytest.mark.slow
 @given(st.sampled_from(CHANGES), MINUTES, HOURS, st.integers(-240, 240))
 def test_dst_transitions_match_reference(
     change: tuple[str, str], minute: str, hour: str, start: int

@@ -167,6 +167,7 @@ def test_renewal_keeps_private_key(tmp_path: Path) -> None:
     assert credentials.for_renewal().tls_material.chain == issued.renewal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["key.pem", "cert.pem", "ca.pem", "identity.json"])
 @pytest.mark.parametrize("corruption", ["missing", "empty", "garbage", "folder"])
 def test_corrupt_identity_error_explains_how_to_rejoin(

@@ -172,6 +172,7 @@ def test_running_task_without_namespace_is_found_by_its_environment(relay_node: 
         task.wait()
 
 
+@pytest.mark.slow
 def test_cleanup_options_require_clean(relay_node: Node) -> None:
     command = relay_node.arguments("--dry-run")
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from skep.netproxy.kernel.wireguard.core import public_key
 
 SCRIPT = """
@@ -21,6 +23,7 @@ assert not {"cryptography", "pyroute2", "skep.netproxy.sleep"} & sys.modules.key
 """
 
 
+@pytest.mark.slow
 def test_keys_are_created_without_loading_large_libraries(tmp_path: Path) -> None:
     key, pem = subprocess.check_output((sys.executable, "-c", SCRIPT), text=True).split("\n", 1)
     assert key == public_key(bytes(range(32))).hex()

@@ -30,8 +30,11 @@ def new_env(disk: MemoryDisk) -> Env:
     return make_env(MemoryTransport({}), disk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_wildcard", [False, True])
-@pytest.mark.parametrize("process_host", ["", "0.0.0.0", "::"])
+@pytest.mark.parametrize(
+    "process_host", ["", "0.0.0.0", pytest.param("::", marks=pytest.mark.host)]
+)
 def test_ports_are_left_to_host_processes(process_host: str, is_wildcard: bool) -> None:
     async def scenario() -> None:
         node_host = fresh_host()

@@ -12,6 +12,7 @@ from tests.pages.scenes import ONE_MACHINE, SEVERAL
 from tests.support.docs import PAGE_PATHS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGE_PATHS)
 def test_every_page_with_commands_is_tested(page: str) -> None:
     """A page without a scene may contain only skipped commands."""
@@ -33,6 +34,7 @@ def test_skipped_commands_exist_on_their_pages() -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGE_PATHS)
 def test_no_other_block_calls_skep(page: str) -> None:
     for step in text.read(PAGE_PATHS[page]):

@@ -36,6 +36,7 @@ def run(stderr: str, ending: str) -> ResticError | None:
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stderr", "ending", "failure"),
     [

@@ -163,6 +163,7 @@ def read_case(case: Any, workspace: Workspace) -> StackResult | str:
     return workspace.read(*case["args"], **case["env"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in CASES if name not in EXCEPTIONS])
 def test_result_matches_compose(name: str, workspace: Workspace) -> None:
     case = CASES[name]

@@ -171,6 +171,7 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "expected"), SETTINGS)
 def test_container_setting_is_parsed(line: str, expected: dict[str, Any]) -> None:
     stack = load(container(line))
@@ -196,6 +197,7 @@ def test_every_container_key_is_covered() -> None:
 
 
 # `build` is excluded because it makes the service a container.
+@pytest.mark.slow
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.container - {"build"}))
 def test_process_engine_rejects_container_key(key: str) -> None:
     # `volumes_from` is parsed for the start order before the service's engine is known.
@@ -207,6 +209,7 @@ def test_process_engine_rejects_container_key(key: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.container - {"build"}))
 @pytest.mark.parametrize("value", ["{a: {b: {c: d}}}", "[[[a]]]", "[{a: {b: c}}]"])
 def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:

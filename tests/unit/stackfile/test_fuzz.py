@@ -24,6 +24,9 @@ from skep.stackfile import (
 from skep.stackfile.interpolate import InterpolationError, interpolate
 from tests.unit.stackfile.files import append_text, load_errors, whole_files
 
+pytestmark = pytest.mark.slow
+
+
 SECTIONS = [value for value in vars(keys).values() if isinstance(value, keys.Section)]
 KNOWN_KEYS = sorted({key for section in SECTIONS for key in section.known_keys()})
 WORDS = [

@@ -12,6 +12,7 @@ SECRET = "secrets: {key: {file: site.conf}}"
 DAY_NS = 86_400 * 10**9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("written", "meant"),
     [

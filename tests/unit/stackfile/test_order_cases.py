@@ -34,6 +34,7 @@ def problems(case: dict[str, Any], **environ: str) -> list[str]:
     return []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_reference_case(name: str) -> None:
     errors = problems(CASES[name])

@@ -80,6 +80,7 @@ def assert_nothing_is_quoted(messages: list[str]) -> None:
     assert [message for message in messages if CANARY in message.lower()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS, ids=".".join)
 def test_messages_about_a_field_do_not_quote_it(path: tuple[str, ...]) -> None:
     spec = plant(WEB, path, CANARY)

@@ -202,6 +202,7 @@ def with_service(*lines: str) -> str:
     return "\n".join(["services:", "  a:", "    command: x", *(f"    {line}" for line in lines)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "expected"),
     [

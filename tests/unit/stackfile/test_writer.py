@@ -37,6 +37,7 @@ def test_unicode_line_separators_round_trip() -> None:
         assert yaml.safe_load(to_yaml([text], allow_unicode=allow_unicode)) == [text]
 
 
+@pytest.mark.slow
 @whole_files
 @given(stacks())
 def test_any_stack_round_trips(stack: StackSpec) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 
 from skep.domain.base import replace
@@ -22,6 +23,7 @@ def reparse(values: Any) -> ParsedStack:
     return read([StackText("again.yml", to_yaml(values, allow_unicode=False))], options)
 
 
+@pytest.mark.slow
 @whole_files
 @given(services())
 def test_any_container_service_round_trips(service: ServiceSpec) -> None:
@@ -31,6 +33,7 @@ def test_any_container_service_round_trips(service: ServiceSpec) -> None:
     assert reparse(stack_values(stack)).spec == stack
 
 
+@pytest.mark.slow
 @given(FULL_TEXT)
 def test_any_user_round_trips(user: str) -> None:
     run = spec.RunSpec(image="a", stop_signal="", user=user)

@@ -224,6 +224,7 @@ def generate_history(seed: int, count: int, clients: int) -> list[Operation]:
     return history
 
 
+@pytest.mark.slow
 def test_single_wrong_response_is_found_in_long_history() -> None:
     history = generate_history(1, 2000, 8)
     assert anomaly(history) is None

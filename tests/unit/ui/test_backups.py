@@ -30,6 +30,8 @@ from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, succeed
 from tests.support.ui import list_offers, plan_and_apply, read_page
 
+pytestmark = pytest.mark.slow
+
 
 def call(shell: Shell, script: Callable[[Cluster], Awaitable[Any]]) -> Any:
     async def run() -> Any:

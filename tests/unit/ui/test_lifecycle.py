@@ -77,6 +77,7 @@ def test_stack_is_stopped_and_started(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "params"),
     [
@@ -136,6 +137,7 @@ def test_job_is_paused_resumed_and_run(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "params", "is_undone"),
     [

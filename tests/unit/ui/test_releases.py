@@ -73,6 +73,7 @@ def read_secrets(shell: Shell, service: str) -> dict[str, bytes]:
     return {use.target or use.name: data[use.id] for use in uses}
 
 
+@pytest.mark.slow
 def test_rotation_is_one_release_that_a_rollback_undoes(shell: Shell) -> None:
     shell.file("old", "key")
     deploy(shell, STACK % "{file: key}")
@@ -91,6 +92,7 @@ def test_rotation_is_one_release_that_a_rollback_undoes(shell: Shell) -> None:
     assert read_secrets(shell, "shop_web") == read_secrets(shell, "shop_api") == {"key": b"hunter2"}
 
 
+@pytest.mark.slow
 def test_rotation_of_an_external_secret_reaches_all_users(shell: Shell) -> None:
     assert shell.skep(f"secret create key {shell.file('old', 'key')}") == 0
     deploy(shell, STACK % "{external: true}")
@@ -174,6 +176,7 @@ def test_new_host_key_needs_confirmation(shell: Shell, monkeypatch: pytest.Monke
     assert not do("resume-following", name="shop")["confirmation"]
 
 
+@pytest.mark.slow
 def test_rotation_in_a_preview(shell: Shell) -> None:
     shell.file("old", "key")
     path = shell.file("name: shop" + STACK % "{file: key}")

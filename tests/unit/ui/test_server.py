@@ -178,6 +178,7 @@ def test_change_is_applied_only_after_confirmation(cluster: InProcessCluster) ->
     run(cluster, script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("role", "may"), [(UserRole.VIEWER, False), (UserRole.DEPLOYER, True), (UserRole.ADMIN, True)]
 )

@@ -122,6 +122,7 @@ async def plan(sdk: Cluster, params: dict[str, object]) -> tuple[Any, list[tuple
     return result, services
 
 
+@pytest.mark.slow
 def test_deploy_plan_compares_with_running_stack(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         result, services = await plan(sdk, deploy_params())
@@ -171,6 +172,7 @@ def test_plan_lists_services_missing_from_file(cluster: InProcessCluster) -> Non
     run(cluster, script)
 
 
+@pytest.mark.slow
 def test_stack_rollback_restores_all_services(cluster: InProcessCluster) -> None:
     text = """\
 name: shop

@@ -75,6 +75,7 @@ def test_locks_are_bounded_and_end_with_the_job(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_limits_protect_other_stacks_and_allow_pruning(tmp_path: Path) -> None:
     async def test(node: StoreNode) -> None:
         await node.create(SHOP, BLOG, WIKI, "cluster")

@@ -18,6 +18,9 @@ from tests.support.agent_process import agent_process, fake_leader, until
 from tests.support.suspended import suspend
 from tests.unit.worker.fakes import assignment
 
+pytestmark = pytest.mark.slow
+
+
 T1, T2 = TaskId("t1"), TaskId("t2")
 
 

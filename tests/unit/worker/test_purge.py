@@ -30,6 +30,7 @@ async def save(directory: Path, change: Change) -> None:
     disk.close()
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_purge_uses_latest_stop_policy(tmp_path: Path) -> None:
     async def body(harness: Harness) -> None:

@@ -54,6 +54,7 @@ def test_url_is_never_fetched_as_root() -> None:
     assert "Uid:" + f"\t{FETCH_UID}" * 4 in status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "first_byte"), [("http", b"G"), ("https", b"\x16")])
 def test_localhost_is_the_address_of_the_task(scheme: str, first_byte: bytes) -> None:
     command = (sys.executable, "-I", "-S", fetch.__file__, str(FETCH_UID))

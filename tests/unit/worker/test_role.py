@@ -11,7 +11,7 @@ from skep.discovery.layout import MANAGER, Layout
 from skep.domain.rows.nodes import NodeRole
 from skep.worker.adapters.membership import _set_role
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 @pytest.fixture

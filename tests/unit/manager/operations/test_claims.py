@@ -155,6 +155,7 @@ _REQUESTS = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(_REQUESTS, max_size=8))
 def test_any_requests_end_without_a_conflict(
     requests: list[tuple[list[OperationClaim], OperationPriority, bool]],

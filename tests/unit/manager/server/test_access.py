@@ -56,6 +56,7 @@ from tests.unit.manager.server.stage import DEADLINE_S, GET, USERS_SERVICE, Stag
 CREATE = "skep.v1.Control/CreateService"
 
 
+@pytest.mark.slow
 def test_access_of_each_kind_of_caller(tmp_path: Path) -> None:
     async def test() -> None:
         async with running_manager(tmp_path) as stage:

@@ -94,6 +94,7 @@ def test_values_are_counted_as_the_decoder_sees_them() -> None:
     assert not budgets.has_more_values(data, count)
 
 
+@pytest.mark.slow
 def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
@@ -139,6 +140,7 @@ def test_each_message_of_a_reflection_stream_is_checked(tmp_path: Path) -> None:
     protobuf_client.run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_responses_count_only_until_they_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,6 +186,7 @@ class SlowTransactions(Sandbox):
         return result
 
 
+@pytest.mark.slow
 def test_the_time_limit_applies_to_new_specs_only(tmp_path: Path) -> None:
     async def test() -> None:
         async with running_manager(tmp_path, SlowTransactions()) as stage:
@@ -250,6 +253,7 @@ class CountingSandbox(ProcessSandbox):
         return await super().run_isolated(function, *arguments)
 
 
+@pytest.mark.slow
 def test_the_web_ui_parses_files_after_authorization_and_in_a_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ def test_deployer_cannot_copy_files_even_of_own_task(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
+@pytest.mark.slow
 def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) -> None:
     async def test() -> None:
         async with running_manager(tmp_path) as stage:

@@ -55,6 +55,7 @@ def run(
     asyncio.run(body())
 
 
+@pytest.mark.slow
 def test_lists_documents_and_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(stage: Stage) -> None:
         viewer = await stage.user("eve", UserRole.VIEWER)

@@ -131,6 +131,7 @@ def test_process_keeps_serving_without_client_and_is_adopted_by_the_next(
     run_on_loop(work())
 
 
+@pytest.mark.slow
 def test_process_keeps_serving_after_client_is_killed() -> None:
     """The client's whole process group is sent SIGKILL."""
     script = (

@@ -160,6 +160,7 @@ def test_stays_connected_to_manager_that_sends_keepalives(loop: str) -> None:
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_restart_without_managers_serves_from_disk(loop: str) -> None:
     async def scenario() -> None:
         disk, host, manager = MemoryDisk(), fresh_host(), FakeManager()
@@ -198,6 +199,7 @@ def test_discovers_managers_added_after_initial_configuration(loop: str) -> None
     run(loop, scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", ["a", "b"])
 def test_unusable_saved_state_is_ignored(loop: str, node_id: str) -> None:
     async def scenario() -> None:

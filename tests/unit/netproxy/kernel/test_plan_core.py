@@ -185,6 +185,7 @@ def variant(name: str, number: int) -> ServiceEndpoints:
 
 
 # Two services claim one address, and the one that did not get it changes.
+@pytest.mark.slow
 @example([({"a": 0, "b": 0}, True, True), ({"a": 1, "b": 0}, True, True)])
 @given(STEPS)
 def test_incremental_plan_equals_fresh_plan_for_any_steps(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -74,6 +75,7 @@ def test_range_renders_as_numgen_rule() -> None:
     assert NumgenRange(0, 1, 80).rule() == "dnat to numgen inc mod 1 offset 0 map @backends : 80"
 
 
+@pytest.mark.slow
 @given(st.lists(targets, min_size=1, max_size=8))
 def test_range_outlives_the_update_that_retires_it(steps: list[dict[str, Target]]) -> None:
     state: RoundRobinState[str] = RoundRobinState()

@@ -183,6 +183,7 @@ backends = st.sets(st.sampled_from([ONE, TWO, THREE])).map(lambda subset: tuple(
 desired_states = st.dictionaries(st.sampled_from([WEB, API]), backends)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(desired_states, st.integers(0, 9)), max_size=8), desired_states)
 def test_pass_repairs_state_left_by_interrupted_passes(
     interrupted: list[tuple[dict[bytes, tuple[bytes, ...]], int]],

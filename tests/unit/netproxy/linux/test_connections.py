@@ -25,7 +25,7 @@ from skep.netproxy.linux.owners import except_from_tasks
 from tests.support import netns
 from tests.support.local_cluster import eventually
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 TASK, OTHER = "127.77.16.1", "127.77.16.2"
 # Allows for the kernel's clock ticks and a machine busy with other tests.

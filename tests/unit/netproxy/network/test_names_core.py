@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -220,6 +221,7 @@ STACKS = ((BACK.network_id, "shop"), (FRONT.network_id, "shop"))
 ServiceSpecs = dict[str, tuple[set[str], set[str], dict[int, str], bool]]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), SERVICE_SPECS), max_size=8))
 def test_incrementally_built_names_equal_freshly_built_names(
     steps: list[tuple[bool, ServiceSpecs]],

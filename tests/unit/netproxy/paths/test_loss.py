@@ -59,6 +59,7 @@ class Node:
         return (self.overlay.packets[OWN] - packets) / span_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", [LINKS[:1], LINKS], ids=["one way", "both ways"])
 @pytest.mark.parametrize("loss", [0.15, 0.25, 0.5])
 def test_lossy_path_is_avoided_steadily_until_it_is_clean(

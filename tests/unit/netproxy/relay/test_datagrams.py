@@ -27,6 +27,8 @@ from tests.unit.netproxy.relay.datagram_support import (
     fresh_host,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def lab() -> Iterator[DatagramHarness]:

@@ -31,6 +31,7 @@ from tests.unit.netproxy.support import (
 
 LOOPBACK6 = "::1"
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.parametrize("loop", LOOPS),
     pytest.mark.usefixtures("forked_parts"),
 ]

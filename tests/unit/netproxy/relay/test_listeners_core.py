@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -166,6 +167,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_incrementally_built_listeners_equal_those_of_a_new_table(
     steps: list[dict[str, tuple[set[int], bool, dict[str, str]]]],

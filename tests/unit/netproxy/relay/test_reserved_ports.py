@@ -21,7 +21,7 @@ from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import RESERVED_LIMIT, HeldPort, ReservedPorts
 from tests.unit.netproxy.support import MemoryDisk, Netproxy, fresh_host, service
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 # These tests bind the wildcard address, so no other test may use this port on any address.

@@ -40,6 +40,7 @@ from tests.unit.netproxy.support import (
 )
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.parametrize("loop", LOOPS),
     pytest.mark.usefixtures("forked_parts"),
 ]

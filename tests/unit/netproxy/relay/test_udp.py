@@ -27,7 +27,7 @@ from tests.unit.netproxy.support import (
     run,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("forked_parts")]
+pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.usefixtures("forked_parts")]
 
 PORT, TARGET = 15300, 15353
 WORKERS = 2

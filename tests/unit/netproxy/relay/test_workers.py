@@ -35,6 +35,8 @@ from tests.unit.netproxy.support import (
     web_counts,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def web(*tasks: FakeTask) -> Listener:
     """Return a listener for `serve`, which sets its host."""

@@ -25,6 +25,9 @@ from skep.worker.core.reports import Reports
 from tests.sim.environment.world import SeedFailed, SimNode, World, simulate
 from tests.unit.worker.fakes import HEALTH, FakeLeader, FakeMachine, agent, assignment
 
+pytestmark = pytest.mark.slow
+
+
 MANAGERS = tuple(f"127.0.0.{number}:7000" for number in (1, 2, 3))
 STEPS = 60
 CALM_S = 90.0

@@ -47,6 +47,7 @@ def test_changes_accumulate() -> None:
     simulate("store", scenario, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_a_power_failure_loses_no_saved_change(seed: int) -> None:
     async def scenario(world: World) -> None:

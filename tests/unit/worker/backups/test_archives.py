@@ -36,6 +36,7 @@ def extract(directory: Path, chunks: Iterable[bytes]) -> Path:
     return parent / "data"
 
 
+@pytest.mark.slow
 def test_import_retains_the_previous_files_which_can_be_exported(tmp_path: Path) -> None:
     """`tar -cf FILE *` creates archives without an entry for the root."""
     (volume := tmp_path / "volumes/data").mkdir(parents=True)
@@ -76,6 +77,7 @@ def test_abandoned_upload_is_not_taken_for_a_whole_archive(tmp_path: Path) -> No
     asyncio.run(body())
 
 
+@pytest.mark.slow
 def test_incomplete_archives_are_rejected(tmp_path: Path) -> None:
     (volume := tmp_path / "volume").mkdir()
     (volume / "a").write_bytes(b"x" * 512 + bytes(7168))

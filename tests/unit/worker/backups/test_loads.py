@@ -19,6 +19,7 @@ from tests.unit.worker.volume_jobs import backup_job, create_jobs
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "pg"])
 def test_mount_points_and_other_mounts_are_no_data(tmp_path: Path, path: str) -> None:
     (uploads := tmp_path / "volumes/data/pg/uploads").mkdir(parents=True)

@@ -79,6 +79,7 @@ def crash(step: Callable[[str], object], count: int) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_mount_point", [False, True])
 @pytest.mark.parametrize(
     ("interrupted", "recovery"),
@@ -171,6 +172,7 @@ def test_revert_retains_what_tasks_have_written(tmp_path: Path) -> None:
         assert read_retained(workspace)["op"][1]["new"] == "written"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_mount_point", [False, True])
 @pytest.mark.parametrize("outcome", ["commit", "revert"])
 def test_crash_while_a_retained_copy_is_restored(

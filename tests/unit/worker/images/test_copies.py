@@ -38,6 +38,7 @@ def test_private_copy_is_served_only_with_its_credentials(tmp_path: Path) -> Non
     run(tmp_path, Registry(auth="token", users=dict([LOGIN])), 2, test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["delete", "overwrite"])
 def test_damaged_copy_is_reported_and_fetched_from_a_peer(tmp_path: Path, damage: str) -> None:
     async def test(cluster: Cluster) -> None:

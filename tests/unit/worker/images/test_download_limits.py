@@ -299,6 +299,7 @@ def test_challenge_response_from_user_domain_is_limited(body: bytes, expected: s
     asyncio.run(test())
 
 
+@pytest.mark.slow
 def test_daemons_have_no_other_http_client() -> None:
     client = re.compile(r"ClientSession\(|http\.client|urlopen\(|urlretrieve\(")
     files = [

@@ -20,6 +20,8 @@ from tests.support.images import Image, make_data_image
 from tests.support.registry import Registry
 from tests.unit.worker.images.pull_cache import LOGIN, Cluster, Node, run
 
+pytestmark = pytest.mark.slow
+
 
 def large_image() -> Image:
     return make_data_image({"big": os.urandom(3_000_000)})

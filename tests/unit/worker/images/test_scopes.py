@@ -68,6 +68,7 @@ async def obtain(node: Node, name: ImageName) -> bytes:
     return content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", ["pushed", "pulled"])
 def test_external_registry_cannot_reference_blobs_of_another_stack(
     tmp_path: Path, origin: str

@@ -98,6 +98,7 @@ async def test_unusual_lines(node: Node) -> None:
     assert await node.read("empty", tail=3) == []
 
 
+@pytest.mark.slow
 @in_loop
 async def test_filters_tails_and_positions(node: Node) -> None:
     await node.store.retain(origin("a"), Source(LINES[:600]))

@@ -88,6 +88,7 @@ def test_removing_deletes_the_files(storage: Storage, directory: Path) -> None:
         assert not list((directory / "shared/volumes").iterdir())
 
 
+@pytest.mark.slow
 def test_deeply_nested_volume_can_be_removed(storage: Storage, directory: Path) -> None:
     """Otherwise, one task could break all volume removals on its node."""
     path = storage.source(volume()).device

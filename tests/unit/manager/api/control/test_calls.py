@@ -150,6 +150,7 @@ def test_errors_match_those_of_individual_calls() -> None:
     with_manager_and_client(test)
 
 
+@pytest.mark.slow
 def test_in_flight_calls_are_limited_and_all_complete() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined_channel(env)

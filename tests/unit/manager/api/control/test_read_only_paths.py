@@ -9,6 +9,9 @@ import pytest
 from skep.domain.spec.storage import MountKind
 from tests.unit.manager.api.control.shipping import Site, read_files, write_files
 
+pytestmark = pytest.mark.slow
+
+
 COPY, VOLUME = MountKind.TMPFS, MountKind.VOLUME
 
 

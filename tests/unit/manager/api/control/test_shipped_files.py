@@ -49,6 +49,7 @@ def test_local_changes_are_deployed_and_rolled_back_and_data_is_kept(tmp_path: P
     assert read_files(data) == FIRST | {"b": "app", "upload": "app"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_git", [True, False])
 def test_conflict_stops_until_a_side_is_chosen(tmp_path: Path, is_in_git: bool) -> None:
     site = Site(tmp_path, is_in_git=is_in_git, web=["./app.ini:/app.ini"])
@@ -82,6 +83,7 @@ def test_conflict_stops_until_a_side_is_chosen(tmp_path: Path, is_in_git: bool) 
     assert file.read_text() == "5"
 
 
+@pytest.mark.slow
 def test_untracked_files_are_shipped_only_at_first_or_by_choice(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path, is_in_git=True, **{"ignored/db": "1", "ignored.env": "1"})
     data, before = site.data("conf"), site.stack().spec
@@ -263,6 +265,7 @@ def test_task_of_another_release_does_not_undo_a_shipment(tmp_path: Path) -> Non
     assert read_files(site.data("d")) == {"a": "2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_record_outlives_the_stack_and_a_move(tmp_path: Path, is_moved: bool) -> None:
     site = deploy_directory(tmp_path, ignored="1")

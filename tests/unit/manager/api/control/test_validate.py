@@ -165,6 +165,7 @@ INVALID_SERVICES: list[tuple[ServiceSpec, str, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "field", "text"), INVALID_SERVICES)
 def test_invalid_service_is_rejected_with_field_path(
     spec: ServiceSpec, field: str, text: str

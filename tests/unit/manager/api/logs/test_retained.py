@@ -146,6 +146,7 @@ def test_recent_lines_of_a_service_without_tasks_come_from_its_last_task() -> No
     run_scenario(body, ONCE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"tail": 2500}, {"pattern": "[0-8]$"}])
 def test_log_that_moves_to_the_store_during_a_read_is_sent_once(fields: dict[str, Any]) -> None:
     async def body(harness: Harness) -> None:

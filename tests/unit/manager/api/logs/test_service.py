@@ -182,6 +182,7 @@ class StuckEngine:
         await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 def test_slow_reader_applies_backpressure_to_publishers() -> None:
     async def body(harness: Harness) -> None:
         machine = harness.machines[NodeId("w1")]

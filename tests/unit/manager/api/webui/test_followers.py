@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import aiohttp
+import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest, RemoveRequest, ResolveImage
@@ -70,6 +71,7 @@ def list_watch_tasks() -> list[asyncio.Task[object]]:
     return [running for running in asyncio.all_tasks() if running.get_name() == "ui/changes"]
 
 
+@pytest.mark.slow
 def test_limited_users_see_errors_and_digests_of_their_stacks_only(tmp_path: Path) -> None:
     async def script(browser: Browser) -> None:
         stage = browser.stage
@@ -94,6 +96,7 @@ def test_limited_users_see_errors_and_digests_of_their_stacks_only(tmp_path: Pat
     visit(tmp_path, script)
 
 
+@pytest.mark.slow
 def test_watch_ends_with_its_user_while_other_users_keep_watching(tmp_path: Path) -> None:
     async def script(browser: Browser) -> None:
         stage = browser.stage

@@ -156,6 +156,7 @@ async def _add_certificate(stage: Stage, env: Env, issuer: Identities, host: str
     await stage.call(stage.admin, "skep.v1.Control/CreateSecret", request)
 
 
+@pytest.mark.slow
 def test_manager_does_not_import_optional_features_at_startup() -> None:
     code = "import sys, skep.manager.main; print([m for m in sys.modules if m in sys.argv[1:]])"
     command = (

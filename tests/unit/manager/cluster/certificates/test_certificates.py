@@ -183,6 +183,7 @@ def test_each_host_gets_a_certificate_from_one_account() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_one_deployer_cannot_exhaust_the_order_rate_limit() -> None:
     """CAs limit orders per account, and the whole cluster shares one account."""
 
@@ -211,6 +212,7 @@ def test_nothing_is_ordered_without_a_ca() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("suggested_days", "renewed_day"), [(None, 60), (30, 30)])
 def test_a_certificate_is_renewed_in_time(suggested_days: int | None, renewed_day: int) -> None:
     async def body(harness: Harness) -> None:
@@ -241,6 +243,7 @@ def test_failed_order_is_retried_with_backoff() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_certificate_is_renewed_after_the_ca_has_lost_the_account() -> None:
     async def body(harness: Harness) -> None:
         await harness.start(router(), shop("a.org", "b.org"))
@@ -251,6 +254,7 @@ def test_certificate_is_renewed_after_the_ca_has_lost_the_account() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_retry_orders_immediately_and_keeps_the_certificate() -> None:
     async def body(harness: Harness) -> None:
         async def retry() -> tuple[str, ...]:
@@ -355,6 +359,7 @@ def test_removed_certificate_is_reordered_immediately() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_a_failed_renewal_keeps_the_certificate() -> None:
     async def body(harness: Harness) -> None:
         await harness.start(router(), shop("a.org"))

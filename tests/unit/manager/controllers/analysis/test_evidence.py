@@ -114,6 +114,7 @@ def test_latency_is_not_compared_with_a_revision_that_serves_nothing() -> None:
     assert judge(lambda _: SLOW, lambda _: FAILING).startswith("180 promote")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "servers",
     [

@@ -40,6 +40,7 @@ def judge(canary: Counts, stable: Counts | None = None) -> str:
     return f"{action.value}: {verdict}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("canary", "stable", "expected"),
     [

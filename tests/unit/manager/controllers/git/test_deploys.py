@@ -52,6 +52,7 @@ def test_each_change_of_the_branch_is_an_ordinary_deploy(shop: Following) -> Non
     assert (shop.status.commit, shop.status.revision) == (first, 3)
 
 
+@pytest.mark.slow
 def test_unrelated_commit_undoes_and_reruns_nothing(shop: Following) -> None:
     job = "  migrate: {image: base, command: [migrate], deploy: {mode: replicated-job}}\n"
     text = compose(web="deploy: {replicas: 1}, volumes: ['./html:/html:ro'], image: app", rest=job)
@@ -67,6 +68,7 @@ def test_unrelated_commit_undoes_and_reruns_nothing(shop: Following) -> None:
     assert shop.attempt.state is AttemptState.DEPLOYED
 
 
+@pytest.mark.slow
 def test_failed_release_runs_again_only_on_request(shop: Following) -> None:
     shop.start()
     shop.push(compose("bad"))
@@ -87,6 +89,7 @@ def test_failed_release_runs_again_only_on_request(shop: Following) -> None:
     shop.wait_for("following")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["paused", "stuck", "rolling back", "canary", "crash loop"])
 def test_release_never_blocks_its_fix(shop: Following, obstacle: str) -> None:
     web = {
@@ -117,6 +120,7 @@ def test_release_never_blocks_its_fix(shop: Following, obstacle: str) -> None:
     shop.wait_for("following")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("web", "version", "expected"),
     [
@@ -140,6 +144,7 @@ def test_commit_for_another_service_does_not_hide_an_earlier_release(
     shop.wait_for("following")
 
 
+@pytest.mark.slow
 def test_missing_image_is_retried_and_leaves_nothing_behind(shop: Following) -> None:
     shop.start(compose(web="image: 'app:1', secrets: [key]", rest=SECRET), key="1")
     shop.cluster.agents.registry_error = "manifest unknown"
@@ -179,6 +184,7 @@ def test_missing_branch_file_or_services_remove_nothing(shop: Following) -> None
     assert (shop.cluster.stack("shop").revision, shop.git.reads) == (1, reads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_rewind", [True, False])
 def test_downgrade_of_data_needs_a_confirmation(shop: Following, is_rewind: bool) -> None:
     def database(tag: int, version: str = "v1") -> str:
@@ -196,6 +202,7 @@ def test_downgrade_of_data_needs_a_confirmation(shop: Following, is_rewind: bool
     assert shop.version == "v1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["before following", "unchanged", "skipped"])
 def test_rewind_to_a_commit_without_a_revision(shop: Following, target: str) -> None:
     old, new = (compose(v, "image: db, volumes: ['data:/data']", VOLUME) for v in ("v1", "v2"))
@@ -211,6 +218,7 @@ def test_rewind_to_a_commit_without_a_revision(shop: Following, target: str) -> 
     assert shop.version == "v1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mounts", ["[]", "['other:/data']", "['data:/moved']"])
 def test_leaving_data_behind_needs_a_confirmation(shop: Following, mounts: str) -> None:
     volumes = "volumes: {data: {}, other: {}}"
@@ -221,6 +229,7 @@ def test_leaving_data_behind_needs_a_confirmation(shop: Following, mounts: str) 
     assert shop.version == "v2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"html/index": None}, {"a.conf": None}, {"key": ""}])
 def test_deleting_used_files_is_not_retried(shop: Following, change: dict[str, str | None]) -> None:
     web = "image: app, secrets: [key], volumes: ['./html:/html:ro', './a.conf:/a.conf:ro']"
@@ -240,6 +249,7 @@ def test_commit_waits_for_a_stopped_service(shop: Following) -> None:
     shop.wait_for("following")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

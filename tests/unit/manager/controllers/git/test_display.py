@@ -103,6 +103,7 @@ def test_warnings_of_a_deploy_are_shown(shop: Following, shell: Shell) -> None:
     assert (read_git(shell)["error"], "kept" in run(shell, "cluster status")) == ("", False)
 
 
+@pytest.mark.slow
 def test_stack_is_listed_before_its_first_deploy(shop: Following, shell: Shell) -> None:
     shop.git.push({"compose.yaml": INVALID})
     shop.follow()
@@ -115,6 +116,7 @@ def test_stack_is_listed_before_its_first_deploy(shop: Following, shell: Shell) 
     assert read_git(shell)["deployed_commit"] is None
 
 
+@pytest.mark.slow
 def test_pause_is_announced_and_shown(shop: Following, shell: Shell) -> None:
     first = shop.start()
     shop.push(compose("v2"))

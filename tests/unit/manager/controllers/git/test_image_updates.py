@@ -15,6 +15,9 @@ from tests.support.inprocess.agents import Exit
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.controllers.git.following import Following, compose
 
+pytestmark = pytest.mark.slow
+
+
 AUTO = "image: example.com/app:stable, x-auto-update: {schedule: '* * * * *', stable_for: 0s}"
 
 

@@ -22,6 +22,8 @@ from tests.support.inbox import URL, Inbox
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.controllers.git.following import Following, compose
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def shop(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Following:

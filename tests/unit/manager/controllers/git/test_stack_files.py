@@ -172,6 +172,7 @@ def test_files_and_variables_are_selected_as_in_compose(
     assert stack.spec.services[0].task.run.image == image
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compose", "files", "error"),
     [

@@ -33,6 +33,7 @@ def test_child_process_posts_to_the_exact_url() -> None:
     assert server.messages == [{**MESSAGE, "text": "Node w1 is down\nServices: db"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("action", "scheme"), [("post", "http"), ("notify", "json")])
 def test_errors_and_redirects_fail_without_quoting_the_url(action: str, scheme: str) -> None:
     with http_receiver() as server:

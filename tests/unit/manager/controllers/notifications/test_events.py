@@ -21,6 +21,9 @@ from tests.support.inprocess.agents import Behavior, Exit, Hold, Reject
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.controllers.notifications.expectations import expect
 
+pytestmark = pytest.mark.slow
+
+
 DAY_S = 86_400
 CRASH = Exit(3, after_s=1, error="task: non-zero exit (3): canary", output=["canary"])
 STACK = """

@@ -16,6 +16,9 @@ from skep.manager.controllers.routes.core.status import update_routes
 from tests.support.inbox import URL, Inbox
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 STACK = """\
 name: shop
 services:

@@ -48,6 +48,7 @@ async def build_data_directory() -> dict[str, bytes]:
     return disk.files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shift", range(len(MASKS) if IS_LONG else 1))
 def test_any_corrupt_byte_is_harmless_or_detected(shift: int) -> None:
     async def body() -> None:

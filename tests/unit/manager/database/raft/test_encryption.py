@@ -89,6 +89,7 @@ async def simulate_crashes(checker: LeakChecker, runs: list[tuple[int, int, bool
 RUNS = st.lists(st.tuples(st.integers(0, 12), st.integers(0, 30), st.booleans()), max_size=6)
 
 
+@pytest.mark.slow
 @given(RUNS)
 def test_nothing_is_readable_and_no_nonce_is_used_twice(runs: list[tuple[int, int, bool]]) -> None:
     asyncio.run(simulate_crashes(LeakChecker(), runs))

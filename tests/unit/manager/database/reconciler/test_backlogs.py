@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from unittest import mock
 
+import pytest
+
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import NetworkSpec, NetworkUse, Placement, Resources
 from skep.manager.orchestration.allocator.core import numbers
@@ -62,6 +64,7 @@ def test_tasks_that_rank_all_nodes_are_placed_in_batches() -> None:
     assert Counter(task.node_id for task in stage.tasks()) == {"n0": 3, "n1": 3, "n2": 3}
 
 
+@pytest.mark.slow
 def test_address_exhaustion_is_reported_on_every_task_and_allocator_goes_idle() -> None:
     stage = Stage()
     stage.register("n1")
@@ -98,6 +101,7 @@ def test_backlog_without_addresses_is_processed_in_batches() -> None:
     assert stage.task("late.1").status.state is TaskState.RUNNING
 
 
+@pytest.mark.slow
 def test_large_service_is_created_in_batches() -> None:
     stage = Stage()
     for number in range(5):

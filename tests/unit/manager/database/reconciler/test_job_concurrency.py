@@ -129,6 +129,7 @@ def finish(life: RandomCluster) -> Service:
     return stage.service()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("seed", range(40))
 def test_runs_never_overlap_and_latest_spec_runs_last(seed: int, mode: ServiceMode) -> None:

@@ -237,6 +237,7 @@ class Reconcilers(RuleBasedStateMachine):
             self.life.end()
 
 
+@pytest.mark.slow
 def test_invariants_hold_and_cluster_converges_for_any_events() -> None:
     options: Any = settings(
         max_examples=60,
@@ -308,6 +309,7 @@ def apply_random_event(life: RandomCluster, rng: Random) -> None:
     rng.choices([do for _, do in actions], [weight for weight, _ in actions])[0]()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("global_services", [(), NAMES[:1]], ids=["replicated", "global"])
 @pytest.mark.parametrize("seed", range(40))
 def test_invariants_hold_in_long_random_runs(seed: int, global_services: tuple[str, ...]) -> None:

@@ -173,6 +173,7 @@ def reads(tables: Tables) -> Any:
     )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(commands(), max_size=12))
 def test_indexes_follow_every_write_and_a_snapshot_holds_everything(
@@ -272,6 +273,7 @@ def test_idempotency_records_are_limited_by_count() -> None:
     assert database.tables.get(IdempotencyRecord, "r1000") is not None
 
 
+@pytest.mark.slow
 def test_idempotency_records_are_limited_by_size() -> None:
     database = Database()
     response = b"a" * (REQUESTS_BYTES_LIMIT // 4)

@@ -125,6 +125,7 @@ def test_deferrable_writes_are_batched_under_load() -> None:
     with_store(body)
 
 
+@pytest.mark.slow
 def test_deferred_writes_that_did_not_fit_are_not_deferred_again() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         def many(number: int) -> Callable[[Transaction], None]:
@@ -352,6 +353,7 @@ def test_oversized_write_is_rejected_and_large_batches_are_split() -> None:
     with_store(body)
 
 
+@pytest.mark.slow
 def test_commands_stay_within_raft_size_limit() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         big = [add(node(f"n{number}", message="x" * 500_000)) for number in range(7)]

@@ -137,6 +137,7 @@ def test_commands_run_in_a_task_that_has_never_been_ready() -> None:
     run_shop(body)
 
 
+@pytest.mark.slow
 def test_export_fails_instead_of_skipping_its_commands() -> None:
     async def body(shop: Shop) -> None:
         await shop.deploy((1, ""), (2, "new"))

@@ -47,6 +47,7 @@ def test_import_that_fails_while_replacing_files_is_reverted(name: str) -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["media", "data"])
 def test_import_that_cannot_be_reverted_blocks_the_volume(name: str) -> None:
     async def body(harness: Harness) -> None:

@@ -221,6 +221,7 @@ async def test_shorter_retention_frees_space_although_backups_fail(leader: Leade
     assert list(leader.snapshots) == [latest.snapshot_id]
 
 
+@pytest.mark.slow
 @with_leader
 async def test_one_owner_cannot_occupy_all_slots(leader: Leader) -> None:
     leader.backend.save_s = HOUR_S

@@ -47,6 +47,7 @@ async def send_all_but_the_end(cluster: Cluster) -> execution.Execution:
     return upload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("address", [M1, M2])
 def test_package_arrives_intact_and_only_once(address: str) -> None:
     async def body(harness: Harness) -> None:

@@ -87,6 +87,7 @@ def duplicates(setup: Setup) -> list[str]:
     return [duplicate.machine.address for duplicate in setup.node().duplicates]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "later",
     [
@@ -111,6 +112,7 @@ def test_a_duplicate_never_locks_out_the_original(copy: Host, later: Host) -> No
     with_setup(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("original", "copy", "later"),
     [

@@ -272,6 +272,7 @@ def test_a_node_that_becomes_active_while_others_are_recorded_as_down_is_ready()
     with_setup(body)
 
 
+@pytest.mark.slow
 def test_batch_with_long_messages_is_stored_in_several_transactions() -> None:
     async def body(setup: Setup) -> None:
         stream, _ = setup.open(hello())

@@ -387,6 +387,7 @@ def test_every_field_that_a_worker_can_write_has_a_budget() -> None:
     assert declared == needed
 
 
+@pytest.mark.slow
 def test_every_budget_is_enforced_on_decoding() -> None:
     for path, annotation in PATHS:
         root, (kind, name) = path[0][0], path[-1]

@@ -226,6 +226,7 @@ def changes(draw: st.DrawFn) -> Object | WireChange:
     )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(st.lists(changes(), max_size=4), min_size=1, max_size=12),
@@ -254,6 +255,7 @@ def test_follower_converges_from_any_version(
             assert follower.version == manager.database.version
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.lists(changes(), max_size=3), min_size=1, max_size=8), st.data())
 def test_follower_can_switch_managers_at_any_version(

@@ -194,6 +194,7 @@ def test_denial_lists_three_roles_with_commas() -> None:
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", INVALID_CALLERS)
 def test_invalid_caller_is_denied_every_method(kind: str) -> None:
     who, reason = INVALID_CALLERS[kind]

@@ -282,6 +282,7 @@ def test_slot_without_replacement_is_refilled() -> None:
 # ------------------------------------------------------------------- every pair of states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("desired", "state"), list(itertools.product(DesiredState, TaskState)))
 def test_slot_in_any_state_converges_to_one_desired_task(
     desired: DesiredState, state: TaskState
@@ -320,6 +321,7 @@ def test_decision_is_never_split_across_batches() -> None:
 # ----------------------------------------------------------------------------------- reaping
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("desired", "state"), list(itertools.product(DesiredState, TaskState)))
 def test_only_tasks_that_cannot_be_running_are_reaped(
     desired: DesiredState, state: TaskState

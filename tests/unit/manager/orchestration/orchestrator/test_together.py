@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import CreateServiceRequest, UpdateServiceRequest
 from skep.domain.rows.nodes import NodeState
@@ -56,6 +58,7 @@ def simulate_workers(tx: Transaction) -> None:
         )
 
 
+@pytest.mark.slow
 def test_update_does_not_stop_task_for_capacity_that_another_update_takes() -> None:
     """The node has capacity for only one of the two larger revisions."""
 

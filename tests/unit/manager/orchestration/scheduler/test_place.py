@@ -81,6 +81,7 @@ def test_task_with_missing_revision_is_skipped() -> None:
     assert list(place(waiting("a"), loads, lambda _: None, VolumeLocations((), loads))) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", TaskState)
 @pytest.mark.parametrize("desired", DesiredState)
 def test_only_desired_pending_tasks_are_placeable(desired: DesiredState, state: TaskState) -> None:

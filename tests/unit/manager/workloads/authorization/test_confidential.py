@@ -139,6 +139,7 @@ def find_differences(user: User) -> set[str]:
     return {name for name in first if first[name] != second[name]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "user",
     [VIEWER, replace(VIEWER, stacks=("bank",)), replace(ANNA, id="bob")],

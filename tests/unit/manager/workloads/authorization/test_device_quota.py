@@ -41,6 +41,7 @@ async def equip(api: QuotaApi, inventory: DeviceInventory) -> None:
     await api.store.update(write)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("container", "charged"),
     [

@@ -95,6 +95,7 @@ async def upload(api: QuotaApi, user: str, stack: str, *entries: bundles.Entry) 
     return replace(local, parts=(part.name,), expanded_bytes=1)
 
 
+@pytest.mark.slow
 def test_project_files_count_per_mount_and_task_across_stacks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -127,6 +128,7 @@ def test_small_files_count_as_pages_and_inodes(monkeypatch: pytest.MonkeyPatch) 
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_plan_is_rejected_before_the_upload(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         await set_quota(api, memory_bytes=11 * MIB)
@@ -142,6 +144,7 @@ def test_plan_is_rejected_before_the_upload(monkeypatch: pytest.MonkeyPatch) -> 
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_preview_has_its_own_limits_even_for_an_admin(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         local = await upload(api, "admin", "shop-pr1", FILE)
@@ -196,6 +199,7 @@ def test_templates_count_after_expansion(monkeypatch: pytest.MonkeyPatch) -> Non
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -116,11 +116,13 @@ def find_differences(user: User) -> set[str]:
     return {first[0].rpartition("v1.")[2] for first, second in pairs if first != second}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [UserRole.DEPLOYER, UserRole.VIEWER])
 def test_no_response_depends_on_secrets_of_another_stack(role: UserRole) -> None:
     assert find_differences(replace(ANNA, role=role)) == set()
 
 
+@pytest.mark.slow
 def test_stack_owner_sees_the_differences() -> None:
     calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
     calls += " GetHistory Watch ReadLogs GetTable StreamCalls ListBackups"

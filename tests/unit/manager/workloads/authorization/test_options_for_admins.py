@@ -264,6 +264,7 @@ def test_every_restricted_option_has_a_test_case() -> None:
     assert [name for name in restricted if not any(path.startswith(name) for path in covered)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "expected"), ADMIN_ONLY_CASES, ids=[expected for _, expected in ADMIN_ONLY_CASES]
 )

@@ -240,6 +240,7 @@ def test_service_cannot_use_objects_of_another_stack() -> None:
     world.as_user(deploy_stack, deployment("shop", joined))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [

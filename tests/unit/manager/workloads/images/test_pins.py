@@ -162,6 +162,7 @@ async def test_a_deleted_index_is_replaced_unless_there_is_storage(tag: Tag) -> 
     assert digest(await tag.setup.update(db(), resolve_image=ALWAYS)) == "b"
 
 
+@pytest.mark.slow
 @with_tag
 async def test_storage_keeps_its_digest_until_a_flag_asks(tag: Tag) -> None:
     reader = db("reader", replace(DATA, is_read_only=True))
@@ -269,6 +270,7 @@ async def test_a_mistyped_tag_that_waits_for_a_step_changes_nothing(tag: Tag) ->
     assert set((await tag.deploy(service)).values()) == {"a"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_the_digest_survives_mistyped_tags_and_removals(tag: Tag) -> None:
     await tag.setup.put(Volume(id=VolumeId("v"), name="data", stack="shop"))
@@ -284,6 +286,7 @@ async def test_the_digest_survives_mistyped_tags_and_removals(tag: Tag) -> None:
     assert await tag.deploy(*specs) == {"db": "a", "nfs": "a"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_a_tag_is_new_again_once_another_has_been_released(tag: Tag) -> None:
     await tag.setup.put(Volume(id=VolumeId("v"), name="data", stack="shop"))

@@ -56,6 +56,7 @@ def test_a_templated_hostname_on_an_allowed_network_is_rejected() -> None:
         Shop().deploy_preview(text, "network:proxy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "allowance"),
     [
@@ -198,6 +199,7 @@ NEED_AN_ALLOWANCE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "allowance"), NEED_AN_ALLOWANCE)
 def test_outside_access_needs_an_allowance(option: str, allowance: str) -> None:
     shop = Shop()

@@ -43,6 +43,7 @@ def test_malformed_filters(text: str) -> None:
         parse_filters(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "text", "expected"),
     [

@@ -79,6 +79,7 @@ def crash_after(steps: int) -> Iterator[list[bool]]:
         yield crashed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 def test_crash_at_any_step_is_completed_or_rolled_back(data: Path, is_rolled_back: bool) -> None:
     for steps in itertools.count():

@@ -24,7 +24,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
     run_with_harness,
 )
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 Corruption = Callable[[Path], None]
 

@@ -26,7 +26,7 @@ from tests.support.privileges import Privileges, read_privileges
 from tests.support.suspended import suspend
 from tests.unit.worker.engine.process.adapters.harness import Harness, eventually, run_with_harness
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 T1 = TaskId("t1")
 
 # The arguments are the address, the port, a file to create once the server is listening, and

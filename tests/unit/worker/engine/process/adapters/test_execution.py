@@ -16,7 +16,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
     run_with_harness,
 )
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 T1 = TaskId("t1")
 SLEEP = ("sleep", "1000")

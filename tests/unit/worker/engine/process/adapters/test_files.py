@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from skep.worker.engine.process.adapters import files
 from tests.unit.worker.engine.process.records import RECORD
 
@@ -34,6 +36,7 @@ for thread in threads:
 """
 
 
+@pytest.mark.slow
 def test_concurrent_first_reads_of_records_do_not_crash(tmp_path: Path) -> None:
     files.write_task(tmp_path, RECORD)
     for _ in range(5):

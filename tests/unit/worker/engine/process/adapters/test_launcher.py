@@ -41,7 +41,7 @@ from tests.unit.worker.engine.process.adapters.launching import (
 )
 from tests.unit.worker.volume_jobs import import_archive, read_until_exit, volume_job
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 @pytest.fixture

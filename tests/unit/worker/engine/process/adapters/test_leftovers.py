@@ -21,7 +21,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
     run_with_harness,
 )
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 LINES = 100_000
 POLICY = LogPolicy(max_bytes=64 * 1024, max_files=20)

@@ -30,7 +30,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
     run_with_harness,
 )
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 T1 = TaskId("t1")
 NUMBERS = "i=0; while [ $i -lt 30 ]; do echo $i; i=$((i+1)); done"

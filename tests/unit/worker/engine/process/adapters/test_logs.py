@@ -19,6 +19,9 @@ from tests.unit.worker.engine.process.adapters.harness import (
     run_with_harness,
 )
 
+pytestmark = pytest.mark.slow
+
+
 COUNT = 200_000
 # Numbered lines, written as fast as possible, show any missing or duplicate byte.
 WRITER = f"""\

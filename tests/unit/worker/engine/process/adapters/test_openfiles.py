@@ -12,7 +12,7 @@ from skep.domain.tasktext import quote
 from skep.worker.engine.protocol import Healthy
 from tests.unit.worker.engine.process.adapters.harness import Harness, run_with_harness
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 TASK = "task4711"
 
 

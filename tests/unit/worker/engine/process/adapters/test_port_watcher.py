@@ -17,7 +17,7 @@ from skep.worker.engine.adapters import port_watcher
 from skep.worker.engine.protocol import PortWatch
 from tests.unit.worker.engine.process.adapters.harness import Harness, eventually, run_with_harness
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 T1, OWN = TaskId("t1"), "127.9.16.1"
 
 # The arguments are the address, the port, whether to exclude IPv4, and a file for the PID.

@@ -18,7 +18,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
     run_with_harness,
 )
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 T1 = TaskId("t1")
 
 

@@ -15,7 +15,7 @@ from skep.worker.engine.adapters.procfs import read_boot_id
 from skep.worker.engine.process.adapters import proc
 from skep.worker.engine.process.core.records import MainProcess
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from tests.unit.worker.engine.process.adapters.harness import (
     with_volume,
 )
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 def waiting(new: Assignment) -> Assignment:
