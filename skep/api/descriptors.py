@@ -136,9 +136,12 @@ def pool() -> descriptor_pool.DescriptorPool:
         if issubclass(kind, Struct):
             _describe(kind, file.message_type.add(name=kind.__name__))
         else:
-            values = file.enum_type.add(name=kind.__name__).value
+            enum_proto = file.enum_type.add(name=kind.__name__)
+            for number in REMOVED.get(kind.__name__, ()):
+                # Unlike a message's range, an enum's range includes its end.
+                enum_proto.reserved_range.add(start=number, end=number)
             for name, number in enum_values(kind).items():
-                values.add(name=name, number=number)
+                enum_proto.value.add(name=name, number=number)
     for service, methods in SERVICES.items():
         method_protos = file.service.add(name=service).method
         for name, method in methods.items():

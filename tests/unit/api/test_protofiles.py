@@ -57,6 +57,23 @@ def test_protoc_output_matches_server_descriptors(tmp_path: Path) -> None:
     ) == _index_definitions([FileDescriptorProto.FromString(server_descriptor)])
 
 
+@pytest.mark.process
+def test_numbers_of_removed_fields_and_values_are_reserved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = tmp_path / "skep/v1"
+    directory.mkdir(parents=True)
+    monkeypatch.setattr(protofiles, "PROTO_DIR", directory)
+    monkeypatch.setitem(descriptors.REMOVED, "NodeRole", (1,))
+    # The numbers of fields are cached, so this one is beyond them.
+    monkeypatch.setitem(descriptors.REMOVED, "GetRequest", (99,))
+    monkeypatch.setattr(descriptors, "pool", descriptors.pool.__wrapped__)
+    protofiles.main()
+    assert "enum NodeRole {\n  reserved 1;" in (directory / "objects.proto").read_text()
+    assert "message GetRequest {\n  reserved 99;" in (directory / "control.proto").read_text()
+    test_protoc_output_matches_server_descriptors(tmp_path)
+
+
 def _index_definitions(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
     definitions: dict[str, Any] = {}
     for file in files:
