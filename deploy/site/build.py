@@ -30,6 +30,7 @@ REFERENCES = {
     "reference/all-commands.md": references.commands,
     "reference/all-keys.md": references.stack_keys,
     "reference/python-api.md": references.python_client,
+    "reference/grpc-api.md": references.grpc_api,
 }
 # Sphinx's built-in search only finds pages that contain every word of the query.
 SEARCH = "minisearch@7.2.0"

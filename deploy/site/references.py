@@ -1,4 +1,4 @@
-"""Generates the reference pages for commands, stack file keys and the Python client.
+"""Generates the reference pages for commands, stack file keys, the API and the Python client.
 
 Pages are returned as Markdown. The client reference uses Sphinx's Python domain directives.
 """
@@ -14,6 +14,9 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, cast
 
 from skep import client
+from skep.api import descriptors, protofiles
+from skep.api.internal import is_internal
+from skep.api.methods import SERVICES
 from skep.cli.parser import command_line
 from skep.cli.parser.examples import examples
 from skep.domain.base import Struct
@@ -188,6 +191,35 @@ def _default(option: Option, defaults: Struct | None) -> str:
     return f"`{str(default).lower() if default in (True, False) else default}`"
 
 
+# -------------------------------------------------------------------------------------------- API
+
+# An internal field or method, with the comment above it.
+_INTERNAL_MEMBER = re.compile(rf"(?m)^(?:  //.*\n)*.*;{re.escape(protofiles.INTERNAL_MARK)}\n")
+
+
+def grpc_api() -> str:
+    """Return the reference page for the public services, messages and enums of the gRPC API."""
+    kinds = {kind.__name__: kind for kind in descriptors.api_types()}
+    sections = {
+        "Services": {name: protofiles.render_service(name) for name in SERVICES},
+        "Messages and enums": {name: protofiles.render_type(kinds[name]) for name in sorted(kinds)},
+    }
+    parts = [
+        "# gRPC API reference",
+        f"This page lists the [public](stability.md) part of the package `{descriptors.PACKAGE}`. "
+        "The objects of the Python client have the same fields. To connect, see [Use the API from "
+        "other languages](../guides/python-client.md#use-the-api-from-other-languages).",
+    ]
+    for title, definitions in sections.items():
+        parts.append(f"## {title}")
+        parts += (
+            f"### {name}\n\n```protobuf\n{_INTERNAL_MEMBER.sub('', text)}```"
+            for name, text in definitions.items()
+            if not is_internal(name)
+        )
+    return "\n\n".join(parts) + "\n"
+
+
 # ----------------------------------------------------------------------------------------- client
 
 
@@ -201,7 +233,8 @@ def python_client() -> str:
         [
             "# Python client reference",
             "For examples, see [Python client](../guides/python-client.md). "
-            "`skep.client.sync` provides the same classes with blocking methods.",
+            "`skep.client.sync` provides the same classes with blocking methods. For the fields of "
+            "objects, see the [gRPC API reference](grpc-api.md).",
             "## Connecting",
             _render_function("function", "skep.client.connect", client.connect),
             _render_class(client.Cluster, "skep.client.Cluster"),

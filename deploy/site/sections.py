@@ -20,6 +20,7 @@ WEIGHTS = {
     "simulator": 0.3,
     "testing": 0.3,
     "python-api": 0.4,
+    "grpc-api": 0.2,
     "all-commands": 0.6,
     "all-keys": 0.6,
     "prometheus-metrics": 0.6,

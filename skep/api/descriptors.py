@@ -12,7 +12,7 @@ import functools
 import itertools
 import re
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -100,17 +100,24 @@ def enum_values(enum_type: type[enum.Enum]) -> dict[str, int]:
 @functools.cache
 def api_types() -> tuple[type[Struct] | type[enum.Enum], ...]:
     """Return every struct and enum type that is reachable from an API method."""
+    return list_reachable(kind for method in METHODS.values() for kind in method[:2])
+
+
+def list_reachable(
+    roots: Iterable[type[Struct]], is_skipped: Callable[[str, str], bool] = lambda *_: False
+) -> tuple[type[Struct] | type[enum.Enum], ...]:
+    """Return `roots` and the types that they contain. `is_skipped` gets a type and a field name."""
     types: dict[type[Struct] | type[enum.Enum], None] = {}
 
     def add(kind: type[Struct] | type[enum.Enum]) -> None:
         if kind not in types and kind not in SCALARS:
             types[kind] = None
             for field in fields(kind) if issubclass(kind, Struct) else ():
-                add(field.value_type)
+                if not is_skipped(kind.__name__, field.name):
+                    add(field.value_type)
 
-    for method in METHODS.values():
-        add(method.request)
-        add(method.response)
+    for root in roots:
+        add(root)
     return tuple(types)
 
 

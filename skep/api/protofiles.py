@@ -26,12 +26,15 @@ from skep.api.descriptors import (
     enum_values,
     fields,
 )
+from skep.api.internal import is_internal
 from skep.api.methods import SERVICES, Streamed
 from skep.domain.base import Struct
 
 PROTO_DIR = Path(__file__).parents[2] / "proto" / "skep" / "v1"
 
 OBJECTS = "objects"
+INTERNAL_MARK = "  // Internal."
+_INTERNAL_NOTE = 'Anything marked "Internal" can change in any release without notice.'
 _REMOVED = "a removed field"
 _TYPE = re.compile(r"\b([A-Z]\w*) ")
 # For each file: its description, and the modules of skep/domain that provide its types. Types from
@@ -143,9 +146,10 @@ def _render_file(file: str, description: str) -> str:
         kind for methods in services.values() for method in methods.values() for kind in method[:2]
     ]
     imports = {_file_of(part) for part in parts if part not in SCALARS} - {file}
+    description += f"\n\n{_INTERNAL_NOTE}"
     head = f'{_comment(description)}syntax = "proto3";\n\npackage {PACKAGE};\n'
     lines = "".join(f'import "skep/v1/{name}.proto";\n' for name in sorted(imports))
-    blocks = [head, lines, *map(_render_type, kinds), *map(_render_service, services)]
+    blocks = [head, lines, *map(render_type, kinds), *map(render_service, services)]
     return "\n".join(filter(None, blocks))
 
 
@@ -162,7 +166,8 @@ def _file_of(kind: type) -> str:
     return next((file for file, (_, modules) in FILES.items() if module in modules), OBJECTS)
 
 
-def _render_type(kind: type[Struct] | type[enum.Enum]) -> str:
+def render_type(kind: type[Struct] | type[enum.Enum]) -> str:
+    """Return the definition of a message or an enum."""
     lines = []
     if removed := REMOVED.get(kind.__name__):
         lines.append(f"reserved {', '.join(map(str, removed))};")
@@ -172,7 +177,7 @@ def _render_type(kind: type[Struct] | type[enum.Enum]) -> str:
             lines += _field_comment(kind, name)
             value = SCALARS.get(value_type, value_type.__name__)
             value = f"map<string, {value}>" if label is Label.MAP else f"{label.value} {value}"
-            lines.append(f"{value.strip()} {name} = {number};")
+            lines.append(f"{value.strip()} {name} = {number};{_mark(kind.__name__, name)}")
     else:
         keyword = "enum"
         members = {number: member.name for member, number in enum_numbers(kind).items()}
@@ -180,7 +185,7 @@ def _render_type(kind: type[Struct] | type[enum.Enum]) -> str:
             lines += _field_comment(kind, members.get(number, ""))
             lines.append(f"{name} = {number};")
     about = inspect.getdoc(kind) or ""
-    return _block(f"{keyword} {kind.__name__}", about, lines)
+    return _block(keyword, kind.__name__, about, lines)
 
 
 def _field_comment(kind: type, attribute: str) -> list[str]:
@@ -206,20 +211,28 @@ def _read_field_docstrings(module: str) -> dict[tuple[str, str], str]:
     return docstrings
 
 
-def _render_service(service: str) -> str:
+def render_service(service: str) -> str:
+    """Return the definition of a service."""
     lines = []
     for name, (request, response, streamed) in SERVICES[service].items():
         sent = "stream " if Streamed.REQUESTS in streamed else ""
         returned = "stream " if Streamed.RESPONSES in streamed else ""
         lines += _comment(COMMENTS.get(f"{service}/{name}", ""), 98).splitlines()
         sent, returned = sent + request.__name__, returned + response.__name__
-        lines.append(f"rpc {name}({sent}) returns ({returned});")
-    return _block(f"service {service}", COMMENTS.get(service, ""), lines)
+        lines.append(f"rpc {name}({sent}) returns ({returned});{_mark(service, name)}")
+    return _block("service", service, COMMENTS.get(service, ""), lines)
 
 
-def _block(title: str, description: str, lines: list[str]) -> str:
+def _mark(owner: str, member: str) -> str:
+    """Return the trailing comment of a field or method, unless its owner is marked as a whole."""
+    return INTERNAL_MARK if is_internal(owner, member) and not is_internal(owner) else ""
+
+
+def _block(keyword: str, name: str, description: str, lines: list[str]) -> str:
     body = textwrap.indent("".join(f"{line}\n" for line in lines), "  ")
-    return f"{_comment(description)}{title} {{{body and chr(10)}{body}}}\n"
+    if is_internal(name):
+        description = f"Internal. {description}"
+    return f"{_comment(description)}{keyword} {name} {{{body and chr(10)}{body}}}\n"
 
 
 def _comment(text: str, width: int = 100) -> str:
@@ -235,7 +248,7 @@ def parse_field_numbers(text: str) -> dict[tuple[str, int], str]:
     """
     definitions = {}
     kind = ""
-    for line in text.splitlines():
+    for line in text.replace(INTERNAL_MARK, "").splitlines():
         if match := re.match(r"(?:message|enum) (\w+)", line):
             kind = match[1]
         elif match := re.fullmatch(r"  (?:optional )?(.+) = (\d+);", line):

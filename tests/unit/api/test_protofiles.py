@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -12,6 +13,7 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from skep.api import descriptors, protofiles
+from skep.api.internal import INTERNAL, is_internal
 from skep.api.methods import METHODS, SERVICES
 
 BEFORE = """
@@ -95,6 +97,9 @@ def _index_definitions(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
         ("RED = 1;", "RED = 1;\n  COLOUR_BLUE = 2;"),
         ("repeated Node", "repeated Machine"),
         ("optional int64", "int64"),
+        ("id = 1;", "id = 1;  // Internal."),
+        ("  rpc GetRow(Asked) returns (stream Row);\n", ""),
+        ("COLOUR_RED = 1;", "reserved 1;"),
         ("2;\n  string id = 1;", "1, 2;"),
         (BEFORE[BEFORE.index("enum") : BEFORE.index("service")], ""),
     ],
@@ -103,6 +108,9 @@ def _index_definitions(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
         "new value",
         "renamed type",
         "changed default",
+        "internal field",
+        "removed method",
+        "removed value",
         "removed field",
         "unused type",
     ],
@@ -176,3 +184,27 @@ def test_field_docstrings_become_comments() -> None:
     text = protofiles.render_files()["objects.proto"]
     assert "  // Reported by the node.\n  NodeDescription description =" in text
     assert "`x-on-disconnect: keep`.\n  FENCING_KEEP =" in text
+
+
+def test_internal_names_exist() -> None:
+    kinds = descriptors.api_types()
+    members = {kind.__name__: getattr(kind, "__struct_fields__", ()) for kind in kinds}
+    members |= {service: ("*", *methods) for service, methods in SERVICES.items()}
+    for owner, names in INTERNAL.items():
+        assert set(names.split()) <= set(members[owner]), owner
+
+
+def test_type_is_internal_unless_a_public_method_or_field_leads_to_it() -> None:
+    assert is_internal("WorkerMessage")
+    assert is_internal("Epoch", "id")
+    # Workers send it, but users read it too.
+    assert not is_internal("TaskStatus")
+
+
+def test_internal_parts_are_marked() -> None:
+    text = "".join(protofiles.render_files().values())
+    assert re.search(r" feature_level = \d+;  // Internal\.\n", text)
+    assert re.search(r"rpc ReportAudit.*;  // Internal\.\n", text)
+    marked = set(re.findall(r"(?m)^// Internal\..*\n(?://.*\n)*\w+ (\w+)", text))
+    assert {"Workers", "WorkerMessage"} <= marked
+    assert not {"Control", "Task"} & marked

@@ -14,6 +14,9 @@ from types import ModuleType
 import pytest
 
 from skep import client
+from skep.api.descriptors import api_types
+from skep.api.internal import is_internal
+from skep.api.methods import SERVICES
 from skep.cli.parser import command_line
 from skep.cli.parser.parser import Parser
 from skep.domain.options.service import SERVICE
@@ -96,3 +99,17 @@ def test_every_client_method_is_documented(references: ModuleType) -> None:
             if name[0] != "_"
         ]
         assert [name for name in methods if f"}} {name}(" not in text] == []
+
+
+def test_references_omit_exactly_the_internal_names(references: ModuleType) -> None:
+    text = references.grpc_api()
+    documented = {
+        (owner, method or field)
+        for owner, body in re.findall(r"(?ms)^(?:service|message) (\w+) (.*?)```", text)
+        for method, field in re.findall(r"(?m)^  (?:rpc (\w+)|\w.* (\w+) = )", body)
+    }
+    fields = {kind.__name__: getattr(kind, "__struct_fields__", ()) for kind in api_types()}
+    members = {(owner, name) for owner, names in {**fields, **SERVICES}.items() for name in names}
+    assert documented == {member for member in members if not is_internal(*member)}
+    signatures = " ".join(re.findall(r"{py:method}.*", references.python_client()))
+    assert set(filter(is_internal, fields)) & set(re.findall(r"\w+", signatures)) == set()
