@@ -39,6 +39,11 @@ def list_baselines() -> dict[str, str]:
     return {version: commits[version] for version in versions if commits[version]}
 
 
+def get_previous() -> str:
+    """Return the release that the current version upgrades from."""
+    return next(version for version in list_baselines() if version != __version__)
+
+
 def check_unreleased() -> None:
     """Exit if the current version has been published."""
     if __version__ in list_baselines():

@@ -17,7 +17,8 @@ from typing import Any
 import msgspec
 
 from skep.api import descriptors
-from skep.api.methods import METHODS
+from skep.api.internal import is_internal
+from skep.api.methods import METHODS, SERVICES
 from skep.cli.parser import command_line
 from skep.domain.base import Struct
 from skep.domain.options.option import Option
@@ -121,6 +122,17 @@ def list_grpc_names() -> Iterator[str]:
             values = [*descriptors.enum_values(kind).items()][1:]
             for member, (constant, value) in zip(kind, values, strict=True):
                 yield f"enum {name}.{constant} {value} {member.value}"
+
+
+def list_internal_names() -> Iterator[str]:
+    """Yield the internal services and types, and the internal members of the public ones."""
+    kinds = descriptors.api_types()
+    fields = {kind.__name__: getattr(kind, "__struct_fields__", ()) for kind in kinds}
+    for owner, members in {**fields, **SERVICES}.items():
+        if is_internal(owner):
+            yield f"internal {owner}"
+        else:
+            yield from (f"internal {owner}.{name}" for name in members if is_internal(owner, name))
 
 
 def list_type_names() -> Iterator[str]:
@@ -234,6 +246,7 @@ def collect_names() -> set[str]:
     constants = [value for module in list_modules() for value in vars(module).values()]
     return {
         *list_grpc_names(),
+        *list_internal_names(),
         *list_type_names(),
         *list_stack_file_names(tuple(constants)),
         *list_cli_names(command_line.build(), "skep"),
@@ -265,7 +278,7 @@ def main() -> None:
     """Update the pinned names."""
     current = collect_names()
     if "--allow-removals" not in sys.argv and (removed := find_removed(read_pinned(), current)):
-        advice = "These names are gone. If no other program reads them, pass --allow-removals."
+        advice = "These names are gone. If that is intended, pass --allow-removals."
         sys.exit("\n".join([*removed, advice]))
     PINNED.write_text("".join(f"{name}\n" for name in sorted(current)))
 

@@ -17,7 +17,7 @@ import msgspec
 from skep import __version__
 from skep.api import codec
 from skep.api.codec import unwrap_type
-from skep.api.descriptors import api_types
+from skep.api.descriptors import api_types, list_reachable
 from skep.cli.commands import cluster_backup
 from skep.discovery import contexts
 from skep.domain.base import Pairs, Struct
@@ -42,6 +42,10 @@ Samples = dict[str, list[tuple[bytes, Any]]]
 """Encoded messages of each type, with the values of all their fields, including defaults."""
 CURRENT_MESSAGES = DATA / f"messages-{__version__}.xz"
 SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
+GONE = "a removed field"
+
+CHANGED: dict[str, str] = {}
+"""Fields, as "Type.field", that are no longer read as they were written, and why that is safe."""
 
 
 async def read_database(directory: Path) -> dict[str, Any]:
@@ -113,24 +117,29 @@ def to_plain_json(value: Any) -> Any:
 
 
 def differences(old: Any, new: Any, path: str = "") -> list[str]:
-    """Return the paths at which `new` drops or changes a value in `old`. Additions are allowed."""
-    if isinstance(old, dict) and isinstance(new, dict):
-        return [
-            difference
+    """Return where the object `new` drops or changes a value of the JSON `old`.
+
+    Additions are allowed, and so are the fields in `CHANGED`.
+    """
+    if isinstance(old, dict) and isinstance(new, msgspec.Struct):
+        fields = msgspec.structs.asdict(new)
+        parts = [
+            (value, fields.get(key, GONE), f"{type(new).__name__}.{key}")
             for key, value in old.items()
-            for difference in differences(value, new.get(key), f"{path}.{key}")
         ]
-    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        pairs = enumerate(zip(old, new, strict=True))
-        return [
-            difference for n, pair in pairs for difference in differences(*pair, f"{path}[{n}]")
-        ]
-    return [] if old == new else [f"{path}: {old!r} became {new!r}"]
+    elif isinstance(old, dict) and isinstance(new, dict):
+        items = {msgspec.to_builtins(key): child for key, child in new.items()}
+        parts = [(value, items.get(key), f"{path}.{key}") for key, value in old.items()]
+    elif isinstance(old, list) and isinstance(new, list | tuple) and len(old) == len(new):
+        parts = [(value, child, path) for value, child in zip(old, new, strict=True)]
+    else:
+        return [] if old == to_plain_json(new) else [f"{path}: {old!r} became {new!r}"]
+    return [problem for part in parts if part[2] not in CHANGED for problem in differences(*part)]
 
 
 def list_kinds() -> list[type[Struct]]:
     """Return the types of all messages and rows."""
-    kinds = dict.fromkeys((*api_types(), *TABLES.values()))
+    kinds = dict.fromkeys((*api_types(), *list_reachable(TABLES.values())))
     return [kind for kind in kinds if issubclass(kind, Struct)]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from functools import partial
 from pathlib import Path
@@ -9,13 +10,31 @@ from pathlib import Path
 import pytest
 
 from deploy.release import build
+from skep.api.descriptors import REMOVED
 from tests import samples
-from tests.support import baseline
-from tests.support.external_names import find_removed
+from tests.support import baseline, public_names
 
 NAMES = "tests/data/external-names.txt"
-# The kinds of names that docs/reference/stability.md declares stable.
-STABLE_KINDS = ("cli ", "enum ", "grpc ", "message ", "stack-file ")
+RELEASED = """\
+cli skep
+cli skep ps
+cli skep ps {--all -a}
+enum Color.COLOR_BLUE 2 blue
+enum Color.COLOR_RED 1 red
+grpc skep.v1.Control/GetRow Request Row 0
+grpc skep.v1.Workers/Session Report Report 3
+internal Report
+internal Row.counter
+internal Workers
+log-key task
+message Report
+message Report.load 1 int
+message Row
+message Row.color 1 Color
+message Row.counter 2 int
+stack-file {command image}
+stack-file {command user}
+"""
 # The package records the version that was requested, and the source that it was built from.
 MAKEFILE = """\
 release:
@@ -24,25 +43,79 @@ release:
 
 
 def list_violations() -> list[str]:
-    """Return the samples and stable names of published releases that have changed since."""
+    """Return the changes since the published releases that docs/reference/stability.md forbids."""
     violations = []
-    for version, commit in baseline.list_baselines().items():
+    current = set((build.ROOT / NAMES).read_text().splitlines())
+    for age, (version, commit) in enumerate(baseline.list_baselines().items()):
         for path in (f"tests/data/release-{version}.tar.xz", f"tests/data/messages-{version}.xz"):
             if build.git("rev-parse", f"{commit}:{path}") != build.git("hash-object", path):
-                violations.append(path)
-        released = build.git("show", f"{commit}:{NAMES}").splitlines()
-        stable = {name for name in released if name.startswith(STABLE_KINDS)}
-        violations += find_removed(stable, set((build.ROOT / NAMES).read_text().splitlines()))
+                violations.append(f"restore {path}")
+        released = set(build.git("show", f"{commit}:{NAMES}").splitlines())
+        for field in public_names.list_unreserved(released, current, REMOVED):
+            violations.append(f"reserve the number of {field}")
+        if age == 0:
+            if (internal := build.ROOT / f"tests/data/internal-{version}.txt").exists():
+                released.update(internal.read_text().splitlines())
+            changes = (build.ROOT / "CHANGELOG.md").read_text().partition(f"## {version}\n")[0]
+            for name in public_names.list_unannounced(released, current, changes):
+                violations.append(f"name `{name}` in CHANGELOG.md")
     return violations
 
 
 @pytest.mark.host
-def test_samples_and_stable_names_of_published_releases_are_unchanged() -> None:
+def test_changes_since_published_releases_follow_the_policy() -> None:
     is_shallow = build.git("rev-parse", "--is-shallow-repository").strip() == "true"
     is_snapshot = not build.git("log", "-1", "--format=%P").strip()
     if is_shallow or is_snapshot:
         pytest.skip("requires the full Git history")
     assert list_violations() == []
+
+
+def edit_names(pattern: str, replacement: str) -> tuple[set[str], set[str]]:
+    """Return the released names before and after an edit."""
+    edited = re.sub(pattern, replacement, RELEASED)
+    assert edited != RELEASED
+    return set(RELEASED.splitlines()), set(edited.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("pattern", "replacement", "name"),
+    [
+        ("skep ps", "skep list", "skep ps"),
+        ("--all -a", "--every", "--all"),
+        ("--all -a", "--all", "-a"),
+        ("command user", "user", "command"),
+        ("command user", "command", "user"),
+        (".*COLOR_RED.*", "", "COLOR_RED"),
+        (".*Row.*", "", "GetRow"),
+        (".*Color.*", "", "Row.color"),
+        ("1 Color", "1 [Color]", "Row.color"),
+        ("log-key task", "internal Row.color", "Row.color"),
+    ],
+)
+def test_public_change_needs_a_changelog_entry(pattern: str, replacement: str, name: str) -> None:
+    old, new = edit_names(pattern, replacement)
+    assert public_names.list_unannounced(old, new, f"{name} and `{name}s`") == [name]
+    assert public_names.list_unannounced(old, new, f"- `{name}` was removed.") == []
+
+
+@pytest.mark.parametrize("name", ["counter", "load", "Workers", "log-key"])
+def test_internal_change_needs_no_changelog_entry(name: str) -> None:
+    assert public_names.list_unannounced(*edit_names(f".*{name}.*", ""), "") == []
+
+
+@pytest.mark.parametrize(
+    ("pattern", "replacement", "expected"),
+    [
+        (".*counter.*", "", "Row.counter = 2"),
+        ("counter", "total", "Row.counter = 2"),
+        (".*BLUE.*", "", "Color.COLOR_BLUE = 2"),
+    ],
+)
+def test_numbers_are_never_reused(pattern: str, replacement: str, expected: str) -> None:
+    assert public_names.list_unreserved(*edit_names(pattern, replacement), {}) == [expected]
+    reserved = {"Row": (2,), "Color": (2,)}
+    assert public_names.list_unreserved(*edit_names(f".*{pattern}.*", ""), reserved) == []
 
 
 class Project:
@@ -55,9 +128,9 @@ class Project:
         build.git("init", "--quiet")
         for name in ("release-0.4.0.tar.xz", "messages-0.4.0.xz"):
             (root / "tests/data" / name).write_text("sample")
-        (root / NAMES).write_text("cli skep ps\nlog-key task\n")
+        (root / NAMES).write_text(RELEASED)
         (root / "Makefile").write_text(MAKEFILE)
-        self.released = self.commit("0.4.0", f"## 0.4.0\n## 0.3.0\nCommit `{'3' * 40}`.\n")
+        self.released = self.commit("0.4.0", "## 0.4.0\n")
 
     def commit(self, version: str, changelog: str) -> str:
         """Commit the source of a version, and return the commit's ID."""
@@ -72,7 +145,9 @@ class Project:
     def publish(self, *, next_version: str = "") -> None:
         """Record the commit of 0.4.0, and optionally start the next version."""
         heading = f"## {next_version}\n" if next_version else ""
-        self.commit(next_version or "0.4.0", f"{heading}## 0.4.0\nCommit `{self.released}`.\n")
+        self.commit(
+            next_version or "0.4.0", f"{heading}## 0.4.0\nCommit `{self.released}`.\n`skep ps`"
+        )
 
 
 @pytest.fixture
@@ -126,9 +201,13 @@ def test_samples_of_a_published_version_are_not_regenerated(
 def test_changes_to_the_baseline_are_detected(project: Project) -> None:
     project.publish(next_version="0.5.0")
     assert list_violations() == []
-    (project.root / NAMES).write_text("cli skep list\n")
+    (project.root / NAMES).write_text(re.sub(".*(skep ps|counter).*", "", RELEASED))
     (project.root / "tests/data/messages-0.4.0.xz").write_text("regenerated")
-    assert list_violations() == ["tests/data/messages-0.4.0.xz", "cli skep ps"]
+    assert list_violations() == [
+        "restore tests/data/messages-0.4.0.xz",
+        "reserve the number of Row.counter = 2",
+        "name `skep ps` in CHANGELOG.md",
+    ]
     (project.root / "tests/data/messages-0.4.0.xz").unlink()
     with pytest.raises(subprocess.CalledProcessError):
         list_violations()

@@ -5,8 +5,8 @@ The names are in `tests/data/external-names.txt`. After adding a name, update th
     python -m tests.support.external_names
 
 That command does not remove or change a name without `--allow-removals`. Stored and transmitted
-names are the Python names (see tests/unit/api/test_wire_names.py), so after a release, the fields
-of a message or row can no longer be renamed.
+names are the Python names (see tests/unit/api/test_wire_names.py), so renaming a field of a message
+or row removes it. tests/unit/test_baseline.py decides which removals need a changelog entry.
 
 Entries never contain Python module or class names. A type that has no external name is identified
 by its members, as in `{address:str port:int}`.

@@ -12,7 +12,6 @@ from tests.support.release_samples import (
     DATA,
     differences,
     read_archive,
-    to_plain_json,
     unpack,
 )
 
@@ -24,7 +23,7 @@ def test_old_objects_decode_unchanged(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     written = json.loads((tmp_path / "objects.json").read_text())
     assert all(written["database"][table] for table in ("service", "task", "secret", "user"))
-    assert differences(written, to_plain_json(read_archive(tmp_path))) == []
+    assert differences(written, read_archive(tmp_path)) == []
 
 
 def test_current_release_has_an_archive() -> None:
