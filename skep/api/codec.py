@@ -1,9 +1,9 @@
 """Encoding and decoding of the domain objects that are sent over the wire.
 
 Skep's components exchange MessagePack: each object is a map keyed by field name that omits fields
-with default values. New versions only add fields that have defaults, and older versions ignore
-them. Clients in other languages can send protobuf, which `skep.rpc.protobuf_codec` converts on
-arrival.
+with default values. A reader ignores unknown fields, so a release can add and remove fields that
+have defaults. Clients in other languages can send protobuf, which `skep.rpc.protobuf_codec`
+converts on arrival.
 """
 
 from __future__ import annotations

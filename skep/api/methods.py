@@ -3,7 +3,8 @@
 To add a user-facing method such as RestartTask:
 
 1. Add a row here. Define the messages as structs in `skep.domain`, and run `make api` to
-   regenerate proto/skep/v1 for clients in other languages.
+   regenerate proto/skep/v1 for clients in other languages. (A method that only daemons call is
+   also listed in `skep.api.internal`.)
 2. Declare who can call it in `skep.manager.orchestration.identity.permissions`, and what bounds its
    response in `skep.manager.orchestration.identity.responses`. A write that deployers can call must
    also declare its target in `skep.manager.workloads.authorization.core.targets`.

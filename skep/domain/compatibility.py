@@ -1,6 +1,6 @@
 """The oldest release that this one works with, and the error for anything older.
 
-Stored and transmitted formats are stable from `OLDEST_RELEASE` on. State, peers and packages of an
+Stored data stays readable from `OLDEST_RELEASE` on. State, peers and packages of an
 earlier release are rejected before anything is changed.
 """
 
