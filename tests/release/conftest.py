@@ -24,8 +24,6 @@ def release_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Path]:
 
 
 @pytest.fixture(scope="session")
-def upgrade(
-    release_of: Callable[..., Path], tmp_path_factory: pytest.TempPathFactory
-) -> baseline.Upgrade:
+def upgrade(release_of: Callable[..., Path]) -> baseline.Upgrade:
     """The packages that the upgrade test starts from and ends with."""
-    return baseline.build_upgrade(release_of, tmp_path_factory.mktemp("next"))
+    return baseline.build_upgrade(release_of)

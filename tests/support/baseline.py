@@ -5,13 +5,13 @@ A release is published once its section in CHANGELOG.md names its commit.
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from deploy.package.check import repackage
 from deploy.release import build
 from skep import __version__
 from skep.domain.compatibility import OLDEST_RELEASE
@@ -61,13 +61,14 @@ def build_release(directory: Path, clone: str = "clone", version: str = "") -> P
         clone: The name of the clone.
         version: A published release. Defaults to the current commit.
     """
-    output_dir, source = directory / f"release-of-{clone}", directory / clone
-    if output_dir.exists():
+    commit = list_baselines()[version] if version else build.git("rev-parse", "HEAD").strip()
+    output_dir, source = directory / f"release-of-{clone}-{commit[:12]}", directory / clone
+    # A build writes the checksums last.
+    if (output_dir / "SHA256SUMS").exists():
         return output_dir
-    subprocess.run(("git", "clone", "--quiet", build.ROOT, source), check=True)
-    if version:
-        checkout = ("git", "-C", source, "checkout", "--quiet", list_baselines()[version])
-        subprocess.run(checkout, check=True)
+    shutil.rmtree(source, ignore_errors=True)
+    subprocess.run(("git", "clone", "--quiet", "--no-checkout", build.ROOT, source), check=True)
+    subprocess.run(("git", "-C", source, "checkout", "--quiet", commit), check=True)
     make = ("make", "--no-print-directory", "-C", source, "release")
     options = (
         f"VERSION={version or __version__}",
@@ -77,16 +78,12 @@ def build_release(directory: Path, clone: str = "clone", version: str = "") -> P
     return output_dir
 
 
-def build_upgrade(release_of: Callable[..., Path], directory: Path) -> Upgrade:
+def build_upgrade(release_of: Callable[..., Path]) -> Upgrade:
     """Return the upgrade from the previous release to the current commit.
 
-    `OLDEST_RELEASE` has no previous release, so it is upgraded to a copy of itself in `directory`.
     `release_of` is `build_release` without its first argument.
     """
-    previous = next((version for version in list_baselines() if version != __version__), None)
+    previous = get_previous()
     [current] = release_of().glob("*.deb")
-    if previous is None:
-        version = f"{__version__}.1"
-        return Upgrade(__version__, current, version, repackage(current, version, directory))
     [old] = release_of(previous, previous).glob("*.deb")
     return Upgrade(previous, old, __version__, current)

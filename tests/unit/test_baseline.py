@@ -38,7 +38,8 @@ stack-file {command user}
 # The package records the version that was requested, and the source that it was built from.
 MAKEFILE = """\
 release:
-\tmkdir $(lastword $(ARGS)) && (echo $(VERSION); cat source) > $(lastword $(ARGS))/skep.deb
+\tmkdir -p $(lastword $(ARGS)) && (echo $(VERSION); cat source) > $(lastword $(ARGS))/skep.deb
+\ttouch $(lastword $(ARGS))/SHA256SUMS
 """
 
 
@@ -156,7 +157,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
 
 
 def build_upgrade(directory: Path) -> baseline.Upgrade:
-    return baseline.build_upgrade(partial(baseline.build_release, directory), directory)
+    return baseline.build_upgrade(partial(baseline.build_release, directory))
 
 
 def test_upgrade_starts_from_the_commit_of_the_previous_release(
@@ -169,18 +170,19 @@ def test_upgrade_starts_from_the_commit_of_the_previous_release(
     assert upgrade.new_package.read_text() == "0.5.0\nsource of 0.5.0"
 
 
-@pytest.mark.usefixtures("project")
-def test_oldest_release_is_upgraded_to_a_copy_of_itself(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(baseline, "repackage", lambda package, version, directory: package)
-    upgrade = build_upgrade(tmp_path)
-    assert (upgrade.old_version, upgrade.new_version) == ("0.4.0", "0.4.0.1")
-
-
-def test_missing_commit_is_an_error_rather_than_a_reason_to_repackage(
+def test_only_complete_builds_of_the_same_commit_are_reused(
     project: Project, tmp_path: Path
 ) -> None:
+    package = baseline.build_release(tmp_path) / "skep.deb"
+    package.write_text("cached")
+    assert (baseline.build_release(tmp_path) / "skep.deb").read_text() == "cached"
+    package.with_name("SHA256SUMS").unlink()
+    assert (baseline.build_release(tmp_path) / "skep.deb").read_text().endswith("source of 0.4.0")
+    project.publish(next_version="0.5.0")
+    assert (baseline.build_release(tmp_path) / "skep.deb").read_text().endswith("source of 0.5.0")
+
+
+def test_missing_commit_is_an_error(project: Project, tmp_path: Path) -> None:
     project.commit("0.5.0", "## 0.5.0\n## 0.4.0\n")
     with pytest.raises(AssertionError, match=r"no commit for 0\.4\.0"):
         build_upgrade(tmp_path)
