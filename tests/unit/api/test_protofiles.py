@@ -59,7 +59,7 @@ def test_protoc_output_matches_server_descriptors(tmp_path: Path) -> None:
     ) == _index_definitions([FileDescriptorProto.FromString(server_descriptor)])
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_numbers_of_removed_fields_and_values_are_reserved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +201,7 @@ def test_type_is_internal_unless_a_public_method_or_field_leads_to_it() -> None:
     assert not is_internal("TaskStatus")
 
 
+@pytest.mark.slow
 def test_internal_parts_are_marked() -> None:
     text = "".join(protofiles.render_files().values())
     assert re.search(r" feature_level = \d+;  // Internal\.\n", text)

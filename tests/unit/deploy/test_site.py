@@ -101,6 +101,7 @@ def test_every_client_method_is_documented(references: ModuleType) -> None:
         assert [name for name in methods if f"}} {name}(" not in text] == []
 
 
+@pytest.mark.slow
 def test_references_omit_exactly_the_internal_names(references: ModuleType) -> None:
     text = references.grpc_api()
     documented = {
