@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import faulthandler
 import gc
+import itertools
 import signal
+from pathlib import Path
 from typing import NoReturn
 
 import pytest
@@ -17,6 +19,8 @@ pytest_plugins = ("tests.support.host", "tests.support.parallel")
 
 # With many more, the slowest property-based tests exceed their timeout.
 LONG_EXAMPLES = 2_000
+# For each number that pytest chooses, it lists all earlier directories.
+_DIRECTORY_NUMBERS = itertools.count()
 
 # Failed assertions in these packages' support modules show their values, as those in tests do.
 pytest.register_assert_rewrite(
@@ -50,6 +54,12 @@ def _interrupt_once(*_: object) -> NoReturn:
 signal.signal(signal.SIGTERM, _interrupt_once)
 # A shell's background job ignores SIGINT, which the processes that tests interrupt would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A temporary directory, without the test's name: socket paths are limited to 107 bytes."""
+    return tmp_path_factory.mktemp(f"test{next(_DIRECTORY_NUMBERS)}", numbered=False)
 
 
 @pytest.hookimpl(tryfirst=True)
