@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 OURS = ("skep", "manager", "worker", "netproxy")
 
 
-def sources(*directories: str) -> list[Path]:
+@functools.cache
+def sources(*directories: str) -> Sequence[Path]:
     """Return the Python files in these directories, relative to the root, without symlinks."""
     paths = []
     for directory in directories:
