@@ -162,7 +162,11 @@ def with_leader(body: Callable[[Leader], Awaitable[None]]) -> Callable[[], None]
             )
             await body(leader)
 
-    return lambda: in_simulation(run, range(1))
+    # pytest cannot mark a lambda.
+    def test() -> None:
+        in_simulation(run, range(1))
+
+    return test
 
 
 BOTH = volume(("db", 1, "n1"), ("web", 1, "n1"))
