@@ -188,12 +188,6 @@ class Dataplane(Protocol):
     async def attached(self) -> frozenset[TaskId]:
         """Return the tasks that have network resources, regardless of in-memory state."""
 
-    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
-        """Set the local tasks that have lost their traffic, and start moving their clients.
-
-        See `skep.netproxy.core.keepalive`.
-        """
-
     async def check_busy(
         self, task_id: TaskId, address: str, callers: Callers
     ) -> CheckBusyResponse:

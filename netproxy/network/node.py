@@ -51,7 +51,7 @@ from skep.netproxy.network.core.attachments import (
 from skep.netproxy.network.core.names import ZoneBuilder, lookup
 from skep.netproxy.network.core.own_names import OwnZones
 from skep.netproxy.network.core.renumbering import iter_renumbered, with_current_address
-from skep.netproxy.network.core.withdrawals import Withdrawals
+from skep.netproxy.network.core.withdrawals import RoutedPorts
 from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.departures import DepartureWatcher
 from skep.netproxy.network.explain import NameDiagnoser
@@ -137,7 +137,7 @@ class NodeNetwork:
         self._forgotten = ForgottenTasks(
             is_recovering=not is_complete, waits_until=env.now() + FORGOTTEN_S
         )
-        self._withdrawals = Withdrawals(self.attached.by_task)
+        self._routed_ports = RoutedPorts()
         self.zones: dict[NetworkId, NetworkZone] = {}
         self.checks = DriftChecker(env, plane)
         self.paths = PathMonitor(env, self._node_id)
@@ -174,7 +174,7 @@ class NodeNetwork:
             with contextlib.suppress(Retryable):  # The next process can renumber the tasks again.
                 await self._save()
             requests = (task.request for task in self.attached.by_task.values())
-            self._plane.set_withdrawn(self._withdrawals.update(requests, snapshot.services))
+            self._routed_ports.update(requests, snapshot.services)
             self._snapshot = await self.holder.divert(self._snapshot)
             snapshot = replace(snapshot, services=self._snapshot.services)
             problems += self.holder.errors
@@ -213,7 +213,7 @@ class NodeNetwork:
         """Return the peers and routers of a task, which are known only while it is attached."""
         if (attached := self.attached.by_task.get(task_id)) is None:
             return Callers()
-        return self._withdrawals.find_callers(attached.request, self._snapshot)
+        return self._routed_ports.find_callers(attached.request, self._snapshot)
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         self.dead_nodes.report(node_ids)

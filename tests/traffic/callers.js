@@ -1,5 +1,5 @@
-// Node.js programs with default settings: node callers.js api|h2c|archive|front ADDRESS PORT.
-// None of them shuts down gracefully.
+// Node.js programs with default settings: node callers.js api|h2c|echo|front ADDRESS PORT.
+// The test appends the code that handles the stop signal.
 const http = require("node:http");
 const http2 = require("node:http2");
 const net = require("node:net");
@@ -8,28 +8,21 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const [role, address, port] = process.argv.slice(-3);
 // Makes the response to a POST span several segments.
 const PADDING = "0123456789".repeat(800);
-process.on("SIGTERM", () => process.exit(0));
 
 // Responds with $VERSION. "/stream" is silent for five seconds between two parts.
 async function respond(request, response) {
   await new Promise((resolve) => request.on("end", resolve).resume());
   const isStream = request.url === "/stream";
-  // Like Go and Uvicorn, which send no Connection header.
-  if (request.url === "/implied") response.removeHeader("Connection");
-  if (request.url === "/chunked") response.writeHead(200);
   if (isStream) response.write("first ");
   await sleep(isStream ? 5000 : 50);
   response.end(process.env.VERSION + (isStream ? "" : PADDING));
 }
 
-// Responds to "/stored" with a body that is itself a response, but only after the next request.
-function archive(socket) {
-  const stored = "HTTP/1.1 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n";
-  let body = "";
-  socket.on("error", () => {}).on("data", (request) => {
-    const isStored = request.includes("/stored");
-    socket.write(body + (isStored ? stored.replace(": 0", `: ${stored.length}`) : stored));
-    body = isStored ? stored : "";
+// Responds to each request with the bytes that its path encodes in hex.
+function echo(socket) {
+  socket.on("error", () => {}).on("data", async (request) => {
+    await sleep(50);
+    socket.write(Buffer.from(String(request).split(" ")[1].slice(1), "hex"));
   });
 }
 
@@ -58,7 +51,6 @@ function front() {
   }
   for (const url of process.env.TARGETS.split(" ")) {
     for (const pauseMs of [0, 0, 20, 200]) call(url, pauseMs);
-    for (const path of ["/implied", "/chunked"]) call(url + path, 0);
     // Each of these stands for another process with the default agent, and is idle most of the time.
     for (let pauseMs = 1300; pauseMs < 3500; pauseMs += 230) {
       call(url, pauseMs, new http.Agent(http.globalAgent.options));
@@ -73,7 +65,7 @@ function front() {
 const servers = {
   api: () => http.createServer(respond),
   h2c: () => http2.createServer(respond),
-  archive: () => net.createServer(archive),
+  echo: () => net.createServer(echo),
   front,
 };
-servers[role]().listen(Number(port), address);
+const server = servers[role]().listen(Number(port), address);

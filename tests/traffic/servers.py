@@ -30,6 +30,12 @@ _JARS = (
 )
 
 
+def read_recipe() -> str:
+    """Return the page's only block of JavaScript."""
+    (block,) = re.findall(r"^```js\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    return str(block)
+
+
 def read_table(heading: str) -> dict[str, list[str]]:
     """Return the cells of the first table under a heading of the page, by the first column."""
     section = PAGE.read_text().partition(f"# {heading}\n")[2]

@@ -1,10 +1,11 @@
-"""Node.js callers and routed streams lose no requests to servers without graceful shutdown."""
+"""What Node.js callers and routed streams see while a task drains."""
 
 from __future__ import annotations
 
 import contextlib
 import http.client
 import io
+import itertools
 import json
 import os
 import signal
@@ -14,6 +15,7 @@ import tarfile
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -25,9 +27,11 @@ from tests.support.dockerd import glibc_files, libraries
 from tests.support.local_cluster import eventually
 from tests.support.traefik import install_traefik
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Browser, Site, routed_cluster
+from tests.traffic.servers import read_recipe
 
 IMAGE = "skep-test/node:1"
 WARNING = "still busy"
+EXIT_AT_ONCE = 'process.on("SIGTERM", () => process.exit(0));'
 
 
 def find_node() -> str:
@@ -59,9 +63,10 @@ def site(
         yield running
 
 
-def node(site: Site, role: str, **environment: str) -> dict[str, Any]:
-    """Return the stack file definition of a service that runs `callers.js`."""
-    script = Path(__file__).with_name("callers.js").read_text().replace("$", "$$")
+def node(site: Site, role: str, shutdown: str = EXIT_AT_ONCE, **environment: str) -> dict[str, Any]:
+    """Return the stack file definition of a service that runs `callers.js`, then `shutdown`."""
+    script = Path(__file__).with_name("callers.js").read_text()
+    script = f"{script}{{\n{shutdown}\n}}".replace("$", "$$")
     return {
         "command": [find_node(), "-e", script, role, "{{.Task.Address}}", str(TARGET)],
         "environment": environment,
@@ -88,7 +93,7 @@ def run(site: Site, *arguments: str) -> str:
 
 
 class Shop:
-    """A stack in which `front` calls `api` in every way that the data plane offers."""
+    """A stack in which `front` calls `api` in every possible way. `api` follows the recipe."""
 
     def __init__(self, site: Site, **update: Any) -> None:
         self.name = site.net.name("shop")
@@ -102,7 +107,7 @@ class Shop:
         hosts = ["api", "tasks.api"] if site.net.is_kernel else ['{{vip "api"}}']
         targets = [f"http://{host}:{TARGET}" for host in hosts]
         targets.append(f"http://{site.routers[0]}:{self._api_port}")
-        api = node(site, "api", VERSION=version)
+        api = node(site, "api", read_recipe(), VERSION=version)
         api["ports"] = [f"{self._api_port}:{TARGET}"]
         api["deploy"]["replicas"] = replicas
         api["deploy"]["update_config"] |= self._update
@@ -124,13 +129,6 @@ class Shop:
         self.totals += outcomes
         return outcomes
 
-    def read_connection_header(self) -> str | None:
-        """Return the Connection header of a response from the published port of `api`."""
-        connection = http.client.HTTPConnection(self._site.routers[0], self._api_port, WAIT_S)
-        with contextlib.closing(connection):
-            connection.request("GET", "/")
-            return connection.getresponse().getheader("Connection")
-
     def sample(self, count: int = 200) -> Counter[str]:
         """Return the outcomes of at least `count` calls that finish from now on."""
         self.take_outcomes()
@@ -144,9 +142,10 @@ class Shop:
         return outcomes
 
     def wait_for_slowest_callers(self) -> None:
-        """Wait for more calls than the fast callers can make while the slowest one pauses."""
-        # Each target gets at most 105 calls per second, and the longest pause is 3.4 s.
-        self.sample(450 * (3 if self._site.net.is_kernel else 2))
+        """Wait for more calls than the fast callers can make while a connection lasts."""
+        # Each target gets at most 65 calls per second. A connection lasts for 2 s and one more
+        # pause, which takes at most 3.4 s.
+        self.sample(360 * (3 if self._site.net.is_kernel else 2))
 
     def start_counting(self) -> None:
         self.sample(50)
@@ -177,53 +176,37 @@ def test_callers_follow_a_promotion_and_an_abort(site: Site) -> None:
     for command in ("approve", "rollback"):
         run(site, "service", command, "--detach", shop.api)
         site.net.settle()
-        # Each pooled connection carries one more request.
         shop.wait_for_slowest_callers()
         versions.append(shop.sample())
-    headers = {shop.read_connection_header() for _ in range(4)}
     print(site.net.plane, "after promote and abort:", versions, dict(shop.totals))
     run(site, "stack", "rm", shop.name)
     assert [set(outcomes) for outcomes in versions] == [{"green"}, {"blue"}]
     assert shop.totals.keys() == {"blue", "green"}
-    assert headers == {"keep-alive"}
 
 
-def test_task_without_traffic_delivers_stored_responses_unchanged(site: Site) -> None:
-    """In the kernel data plane, the connection also outlasts a restart of every netproxy."""
-    name, port = site.net.name("archive"), site.net.port()
-    stored = b"HTTP/1.1 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n"
-
-    def deploy(version: str) -> None:
-        api = node(site, "archive", VERSION=version)
-        api["ports"] = [f"{port}:{TARGET}"]
-        api["deploy"]["update_config"] |= {"x-strategy": "blue-green"}
-        api["deploy"]["update_config"] |= {"x-canary": {"keep_old": "10m"}}
-        assert site.deploy(name, api=api).returncode == 0
-        site.net.settle()
-
-    deploy("blue")
+def test_responses_pass_unchanged_while_a_task_drains(site: Site) -> None:
+    name, port = site.net.name("echo"), site.net.port()
+    api = node(site, "echo") | {"ports": [f"{port}:{TARGET}"], "x-drain-timeout": "5s"}
+    assert site.deploy(name, api=api).returncode == 0
+    site.net.settle()
+    responses = (
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\nConnection: keep-alive\r\nContent-Length: 2\r\n\r\nok",
+    )
     client = socket.create_connection((site.routers[0], port), WAIT_S)
-    with client, client.makefile("rb") as received:
-        client.sendall(b"GET /stored HTTP/1.1\r\n\r\n")
-        while received.readline() != b"\r\n":
-            pass
-        deploy("green")
-        for worker in site.net.workers if site.net.is_kernel else ():
-            site.cluster.kill(f"{worker}.netproxy")
-            site.cluster.start(f"{worker}.netproxy")
-        run(site, "service", "approve", "--detach", f"{name}_api")
-        site.net.settle()
-        # The server sends the first body when the next request arrives.
-        client.sendall(b"GET /next HTTP/1.1\r\n\r\n")
-        assert received.read(len(stored)) == stored
-
-        def is_told_to_close() -> bool:
-            response = received.read(len(stored))
-            client.sendall(b"GET /next HTTP/1.1\r\n\r\n")
-            return response == stored.replace(b"keep-alive", b"     close")
-
-        eventually(is_told_to_close, WAIT_S, "the client is told to reconnect")
+    with client, client.makefile("rb") as stream, ThreadPoolExecutor() as pool:
+        received: set[bytes] = set()
+        restart = pool.submit(run, site, "restart", f"{name}_api")
+        with contextlib.suppress(ConnectionError):
+            for response in itertools.cycle(responses):
+                client.sendall(b"GET /%b HTTP/1.1\r\n\r\n" % response.hex().encode())
+                if restart.done() or not (data := stream.read(len(response))):
+                    break
+                received.add(data)
     run(site, "stack", "rm", name)
+    assert received == set(responses)
+    # The warning also proves that the exchanges lasted for the whole drain.
+    assert f"1 connection was {WARNING}" in restart.result()
 
 
 def test_routed_streams_finish_before_their_tasks_stop(site: Site) -> None:

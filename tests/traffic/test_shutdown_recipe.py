@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import urllib.request
 from collections import Counter
@@ -17,7 +16,7 @@ from tests.support import conda
 from tests.support.local_cluster import eventually
 from tests.support.suite import Unavailable
 from tests.traffic.routed import HTTP_PORT, TARGET, WAIT_S, Site, routed_cluster
-from tests.traffic.servers import PAGE
+from tests.traffic.servers import read_recipe
 
 API = """
 const { HOST, PORT, SCHEME, PEM, VERSION } = process.env;
@@ -28,12 +27,6 @@ const server = createServer({ key: pem, cert: pem }, (request, response) => {
 });
 server.listen(PORT, HOST);
 """
-
-
-def read_recipe() -> str:
-    """Return the page's only block of JavaScript."""
-    (block,) = re.findall(r"^```js\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-    return str(block)
 
 
 @pytest.fixture(scope="module", params=["relay", "kernel"])
@@ -116,7 +109,6 @@ class Shop:
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_no_call_fails(site: Site, tmp_path: Path, scheme: str) -> None:
-    """With TLS, only the recipe can close the connections."""
     shop = Shop(site, tmp_path, scheme, read_recipe())
     shop.deploy("old")
     shop.run("service", "scale", f"{shop.api}=2")
@@ -135,9 +127,9 @@ def test_no_call_fails(site: Site, tmp_path: Path, scheme: str) -> None:
     shop.remove()
 
 
-def test_calls_over_tls_fail_without_the_recipe(site: Site, tmp_path: Path) -> None:
+def test_calls_fail_without_the_recipe(site: Site, tmp_path: Path) -> None:
     keys: dict[str, Any] = {"x-drain-timeout": "1s"}
-    shop = Shop(site, tmp_path, "https", **keys)
+    shop = Shop(site, tmp_path, "http", **keys)
     shop.deploy("old")
     shop.run("restart", shop.api)
     shop.sample()

@@ -32,6 +32,7 @@ CONFIG = f"""
 daemon off; master_process off; user root root; pid /nginx.pid; events {{}}
 http {{
   access_log off;
+  keepalive_time 2s;
   client_body_temp_path /; proxy_temp_path /; fastcgi_temp_path /; uwsgi_temp_path /;
   scgi_temp_path /;
   upstream app {{ server 127.0.0.1:{TARGET}; keepalive 8; }}

@@ -15,7 +15,7 @@ import concurrent.futures
 import functools
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
@@ -49,7 +49,6 @@ from skep.netproxy.kernel.host.adapters.host import Host
 from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress, differences
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
-from skep.netproxy.kernel.keepalive.adapters.programs import KeepAliveTasks
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import TaskLink
@@ -127,7 +126,6 @@ class KernelPlane:
         self.mode_descriptions: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
         # Kernel state must not be garbage collected before the first `apply`.
         self._is_applied = False
-        self._keep_alive = KeepAliveTasks(env, lambda: self._tasks)
         self.controlled = ControlledNamespaces(env, lambda: self._tasks, self._restore)
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
@@ -170,7 +168,6 @@ class KernelPlane:
         )
         self.mode_descriptions = (modes.describe(vips), ports_description)
         self._background.append(self._env.spawn("host", host.watch()))
-        self._background.append(self._env.spawn("keep-alive", self._keep_alive.run()))
         self._background.append(self._env.spawn("controlled", self.controlled.watch()))
         log.info("plane=kernel node=%s means=%r", node, self.mode_descriptions)
 
@@ -232,7 +229,6 @@ class KernelPlane:
             else:
                 await self._blocking(self._parts.vips.attach, task.scope, self._plan.vips)
             self._tasks[request.task_id] = task
-            self._keep_alive.on_attached(request.task_id)
             self.controlled.on_attached(task)
         if self._is_applied:
             self._env.spawn("attached", self._complete())
@@ -257,9 +253,6 @@ class KernelPlane:
             return frozenset(task_ids - ({HOLDER_ID} & self._tasks.keys()))
         except OSError as error:
             raise Retryable(f"failed to read task namespaces: {error}") from error
-
-    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
-        self._keep_alive.set_withdrawn(task_ids)
 
     async def check_busy(
         self, task_id: TaskId, address: str, callers: Callers

@@ -71,12 +71,9 @@ class Helper(enum.IntEnum):
     MAP_UPDATE = 2
     MAP_DELETE = 3
     GET_RANDOM = 7
-    STORE_BYTES = 9
     REPLACE_IP_CHECKSUM = 10
     REPLACE_CHECKSUM = 11
     REDIRECT = 23
-    LOAD_BYTES = 26
-    CHECKSUM_DIFF = 28
     CHANGE_PACKET_TYPE = 32
     PULL_DATA = 39
     GET_SOCKET_COOKIE = 46
@@ -98,10 +95,10 @@ Operand = Register | int
 _LD_MAP, _LDX, _ST, _STX, _ATOMIC = 0x18, 0x61, 0x62, 0x63, 0xC3
 _ALU64, _JUMP, _JUMP32, _FROM_REGISTER = 0x07, 0x05, 0x06, 0x08
 _SIZES = {1: 0x10, 2: 0x08, 4: 0x00, 8: 0x18}
-_OPERATIONS = {"=": 0xB0, "+=": 0, "-=": 0x10, "*=": 0x20, "%=": 0x90}
+_OPERATIONS = {"=": 0xB0, "+=": 0, "-=": 0x10, "%=": 0x90}
 _OPERATIONS |= {"&=": 0x50, "|=": 0x40, "<<=": 0x60, ">>=": 0x70}
 _COMPARES = {"==": 0x10, "!=": 0x50, ">": 0x20, ">=": 0x30, "<": 0xA0, "<=": 0xB0, "&": 0x40}
-_CALL, _EXIT, _ALWAYS, _TO_BIG_ENDIAN = 0x85, 0x95, 0x05, 0xDC
+_CALL, _EXIT, _ALWAYS = 0x85, 0x95, 0x05
 _PSEUDO_MAP_FD = 1
 _ADD_AND_FETCH = 0x01
 
@@ -131,7 +128,7 @@ class Assembler:
         self._labels[name] = len(self._code)
 
     def compute(self, destination: Register, operation: str, source: Operand) -> None:
-        """Emit an unsigned 64-bit ALU operation: =, +=, -=, *=, %=, &=, |=, <<= or >>=."""
+        """Emit an unsigned 64-bit ALU operation: =, +=, -=, %=, &=, |=, <<= or >>=."""
         opcode = _ALU64 | _OPERATIONS[operation]
         if isinstance(source, Register):
             self._code.append(_Instruction(opcode | _FROM_REGISTER, destination, source))
@@ -152,15 +149,6 @@ class Assembler:
     def fetch_add(self, base: Register, offset: int, source: Register) -> None:
         """Atomically add `source` to the 8 bytes at base + offset; `source` gets the old value."""
         self._code.append(_Instruction(_ATOMIC | _SIZES[8], base, source, offset, _ADD_AND_FETCH))
-
-    def swap_bytes(self, register: Register) -> None:
-        """Reverse the low four bytes of a register, and clear the others."""
-        self._code.append(_Instruction(_TO_BIG_ENDIAN, register, constant=32))
-
-    def point(self, register: Register, stack_at: int) -> None:
-        """Set a register to the address of a stack offset."""
-        self.compute(register, "=", Register.FP)
-        self.compute(register, "+=", stack_at)
 
     def load_map(self, destination: Register, name: str) -> None:
         """Load a reference to the named map into `destination`."""
@@ -198,21 +186,21 @@ class Assembler:
     def lookup(self, map_name: str, key_at: int) -> None:
         """Look up the key at stack offset `key_at`. Sets r0 to the value's address, or 0."""
         self.load_map(Register.R1, map_name)
-        self.point(Register.R2, key_at)
+        self._point(Register.R2, key_at)
         self.call(Helper.MAP_LOOKUP)
 
     def update(self, map_name: str, key_at: int, value_at: int, flags: int = 0) -> None:
         """Set a map entry from a key and value on the stack. Sets r0 to 0 or an error code."""
         self.load_map(Register.R1, map_name)
-        self.point(Register.R2, key_at)
-        self.point(Register.R3, value_at)
+        self._point(Register.R2, key_at)
+        self._point(Register.R3, value_at)
         self.compute(Register.R4, "=", flags)
         self.call(Helper.MAP_UPDATE)
 
     def remove(self, map_name: str, key_at: int) -> None:
         """Delete the map entry for the key at stack offset `key_at`."""
         self.load_map(Register.R1, map_name)
-        self.point(Register.R2, key_at)
+        self._point(Register.R2, key_at)
         self.call(Helper.MAP_DELETE)
 
     def assemble(self, maps: Mapping[str, int]) -> bytes:
@@ -231,6 +219,10 @@ class Assembler:
             constant = maps[step.map_name]
         registers = step.destination | step.source << 4
         return struct.pack("<BBhi", step.opcode, registers, offset, constant)
+
+    def _point(self, register: Register, stack_at: int) -> None:
+        self.compute(register, "=", Register.FP)
+        self.compute(register, "+=", stack_at)
 
 
 def fingerprint(

@@ -1,8 +1,4 @@
-"""Tracks which of a node's tasks have lost their traffic, and which ports routers used.
-
-A task loses its traffic when it is stopping, on standby, unready, or part of a release that was
-paused or aborted. The endpoint stream shows all of these in the same way.
-"""
+"""Tracks the ports on which routers may still be connected to a node's tasks."""
 
 from __future__ import annotations
 
@@ -17,42 +13,22 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 _ALL_PORTS = range(65536)
 
 
-class Withdrawals:
-    """What earlier snapshots showed about the attached tasks.
+class RoutedPorts:
+    """The ports that have had a route at any time since each task was attached."""
 
-    `inherited` are the tasks that a previous process attached, which may have served traffic.
-    """
-
-    def __init__(self, inherited: Iterable[TaskId]) -> None:
-        self._served = set(inherited)
+    def __init__(self) -> None:
         # A service that loses its routes or is removed no longer lists them.
         self._routed_ports: dict[TaskId, frozenset[int]] = {}
 
     def update(
         self, tasks: Iterable[AttachRequest], services: Mapping[ServiceId, ServiceEndpoints]
-    ) -> frozenset[TaskId]:
-        """Return the tasks that clients should leave, given all attached tasks.
-
-        Clients stay if the service has no other task for them, unless it is being removed.
-        """
-        served: set[TaskId] = set()
-        withdrawn: set[TaskId] = set()
-        reachable: dict[ServiceId, set[TaskId]] = {}
+    ) -> None:
+        """Record the routed ports of all attached tasks, and forget the other tasks."""
         earlier_ports, self._routed_ports = self._routed_ports, {}
         for task in tasks:
             service = services.get(task.service_id)
             ports = earlier_ports.get(task.task_id, frozenset())
             self._routed_ports[task.task_id] = ports.union(service.routed if service else ())
-            if service is not None and task.service_id not in reachable:
-                reachable[task.service_id] = {item.task_id for item in service.reachable}
-            if task.task_id in reachable.get(task.service_id, ()):
-                served.add(task.task_id)
-            elif task.task_id in self._served:
-                served.add(task.task_id)
-                if service is not None and (service.endpoints or service.is_removing):
-                    withdrawn.add(task.task_id)
-        self._served = served
-        return frozenset(withdrawn)
 
     def find_callers(self, task: AttachRequest, snapshot: ClusterSnapshot) -> Callers:
         """Return the callers of an attached task that need special rules."""

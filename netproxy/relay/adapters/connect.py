@@ -41,20 +41,8 @@ class PendingConnection:
     """
 
     __slots__ = (
-        "_context",
-        "_proxy_header",
-        "_timer",
-        "accepted_at",
-        "client",
-        "counts",
-        "dial",
-        "entry",
-        "is_task_watched",
-        "peer",
-        "rest",
-        "server",
-        "source",
-        "task",
+        "_context", "_proxy_header", "_rest", "_timer", "accepted_at", "client", "counts", "dial",
+        "entry", "is_task_watched", "peer", "server", "source", "task",
     )  # fmt: skip
 
     dial: Dial
@@ -65,7 +53,7 @@ class PendingConnection:
     ) -> None:
         self._context = context
         self._proxy_header: bytes | None = None
-        self.rest = b""
+        self._rest = b""
         self._timer: Timer | None = None
         self.accepted_at = context.loop.now()
         self.client = client
@@ -89,7 +77,7 @@ class PendingConnection:
 
         `first` is the client's initial data, which is sent once the task is connected.
         """
-        self.entry, self.dial, self.rest = entry, dial, first
+        self.entry, self.dial, self._rest = entry, dial, first
         self._advance(step)
 
     def wait_for(self, entry: Entry, dial: Dial, task: socket.SocketType, first: bytes) -> None:
@@ -97,7 +85,7 @@ class PendingConnection:
 
         `first` is the client's initial data, which is sent once the task is connected.
         """
-        self.entry, self.dial, self.task, self.rest = entry, dial, task, first
+        self.entry, self.dial, self.task, self._rest = entry, dial, task, first
         self._wait_for_task(task)
 
     def is_dialing(self) -> bool:
@@ -142,7 +130,7 @@ class PendingConnection:
         if header is not None:
             self._end_waiting()
             self._context.loop.unwatch(self.client.fileno())
-            self.rest, self._proxy_header = self._proxy_header[header.length :], None
+            self._rest, self._proxy_header = self._proxy_header[header.length :], None
             self.source = header.source or self.peer
             self.server = header.destination
             self._dial()
@@ -211,7 +199,7 @@ class PendingConnection:
         return self.dial.candidate.address, self.dial.candidate.port or self.entry.listener.target
 
     def _start_relaying(self) -> None:
-        first, proxy = self.rest, self.entry.listener.sends_proxy
+        first, proxy = self._rest, self.entry.listener.sends_proxy
         if proxy:
             server = self.server or self.client.getsockname()[:2]
             first = encode(proxy, self.source, server) + first

@@ -16,7 +16,6 @@ import socket
 from collections.abc import Callable
 
 from skep.domain.base import TaskId
-from skep.netproxy.core.keepalive import HttpTracker
 from skep.netproxy.ipc.adapters.loop import (
     ENDED,
     FAILED,
@@ -105,7 +104,7 @@ class End:
         loop.forget(self.fd)
         (sockets.close_orderly if graceful else sockets.close_by_reset)(self.socket)
 
-    def pump(self, events: int = READABLE) -> None:  # noqa: C901 - calls would slow the hot path
+    def pump(self, events: int = READABLE) -> None:
         """Handle the socket's events, forwarding any available data to the other side."""
         connection = self.connection
         if (
@@ -114,7 +113,7 @@ class End:
             or connection.pipe.paused & self.bit
         ):
             return
-        if self.splice_pipe is not None and self._keeps_splicing(connection):
+        if self.splice_pipe is not None:
             self._pump_bulk(connection, self.splice_pipe)
             return
         buffer = connection.buffer
@@ -131,8 +130,6 @@ class End:
                 connection.on_eof(self)
                 return
             connection.received[self.side] += count
-            if connection.http is not None:
-                connection.follow(self.side, buffer[:count])
             try:
                 flags = _MORE_FOLLOWS if self.is_hung_up else _DONT_WAIT
                 sent = self.other.socket.send(buffer[:count], flags)
@@ -178,7 +175,7 @@ class End:
     def _try_start_splice(self, connection: Connection) -> bool:
         """Count a large chunk, and return whether this direction has switched to splice."""
         self.bulk_chunks += 1
-        if self.bulk_chunks < BULK_CHUNKS or not connection.may_splice(self.side):
+        if self.bulk_chunks < BULK_CHUNKS:
             return False
         self.bulk_chunks = 0
         self.splice_pipe = connection.pipe_pool.acquire()
@@ -188,13 +185,6 @@ class End:
         self.socket.setblocking(False)
         self.other.socket.setblocking(False)
         return True
-
-    def _keeps_splicing(self, connection: Connection) -> bool:
-        """Stop splicing if the data must be inspected. The pipe is empty, as reading may resume."""
-        if self.splice_pipe is not None and not connection.may_splice(self.side):
-            connection.pipe_pool.release(self.splice_pipe)
-            self.splice_pipe = None
-        return self.splice_pipe is not None
 
     def _pump_bulk(self, connection: Connection, splice_pipe: SplicePipe) -> None:
         peer = self.other
@@ -211,8 +201,6 @@ class End:
                 connection.on_eof(self)
                 return
             connection.received[self.side] += count
-            if connection.http is not None:
-                connection.http.streams[self.side == TASK].opaque_bytes -= count
             try:
                 is_drained = splice_pipe.drain(peer.fd)
             except OSError:
@@ -249,7 +237,6 @@ class Connection:
         "buffer",
         "client",
         "counts",
-        "http",
         "loop",
         "pipe",
         "pipe_pool",
@@ -271,7 +258,6 @@ class Connection:
         self.pipe_pool = shared.pipe_pool
         self._on_end = shared.on_end
         self._has_keepalive = False
-        self.http: HttpTracker | None = None  # dropped when the data proves to be something else
         self.pipe = Pipe()
         self.counts = counts
         self.received = counts.received
@@ -306,16 +292,6 @@ class Connection:
             self.buffer_unsent(task, rest)
         if events:
             client.pump(events)
-
-    def follow(self, side: int, data: memoryview) -> None:
-        """Show the next data from a side to the HTTP tracker, which must not miss any."""
-        if self.http is not None and not self.http.follow(data, is_response=side == TASK):
-            self.http = None
-
-    def may_splice(self, side: int) -> bool:
-        """Return whether the HTTP tracker can do without a side's data for one iteration."""
-        limit = CHUNKS_PER_ITERATION * CHUNK_BYTES
-        return self.http is None or self.http.streams[side == TASK].opaque_bytes >= limit
 
     def flush(self, to: End) -> None:
         """Send the data buffered for `to`, then resume reading."""

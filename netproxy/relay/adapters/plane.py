@@ -85,9 +85,6 @@ class RelayPlane:
     async def attached(self) -> frozenset[TaskId]:
         return frozenset()
 
-    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
-        """Do nothing, because the relay on each client's node finds these tasks itself."""
-
     async def check_busy(
         self, task_id: TaskId, address: str, callers: Callers
     ) -> CheckBusyResponse:

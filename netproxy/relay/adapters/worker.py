@@ -5,8 +5,7 @@ tasks are canceled at the same time, and their clients are connected to other ta
 is sent, no new connection can reach a removed task.
 
 Updates never close established connections, even to a removed service. Its tasks are told to stop
-and can finish their responses, and the connections close when the tasks exit. HTTP/1.1 clients are
-asked to leave earlier; see `skep.netproxy.core.keepalive`.
+and can finish their responses, and the connections close when the tasks exit.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from functools import partial
 
 from skep.domain.address import Address, format_address
 from skep.domain.base import TaskId
-from skep.netproxy.core.keepalive import HttpTracker
 from skep.netproxy.ipc.adapters.loop import READABLE, Loop
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.relay.adapters.accept import AcceptedClient, AcceptQueue
 from skep.netproxy.relay.adapters.connect import PendingConnection
 from skep.netproxy.relay.adapters.connection import Connection, SharedState
 from skep.netproxy.relay.adapters.datagrams import DatagramRelay
+from skep.netproxy.relay.core.balance import Balancer
 from skep.netproxy.relay.core.counts import AllCounts, Counts
 from skep.netproxy.relay.core.dial import Dial
 from skep.netproxy.relay.core.pipe import CLIENT
@@ -86,7 +85,6 @@ class Worker:
         self._datagrams.configure(bound)  # This also closes removed listeners.
         if change.changed or change.removed:
             self._datagrams.tables_changed()
-            self._end_keep_alive()
         return Applied()
 
     def drain(self) -> None:
@@ -115,18 +113,6 @@ class Worker:
             pending.abort()
         for connection in tuple(self._connections):
             connection.reset()
-
-    def _end_keep_alive(self) -> None:
-        """Move HTTP clients off the tasks that no longer get new connections.
-
-        Clients stay if their listener has no other task for them.
-        """
-        serving = self._tables.serving_tasks()
-        for connection in self._connections:
-            if connection.http is not None:
-                task_ids = serving.get(connection.balancer)
-                stays = task_ids is not None and (not task_ids or connection.task_id in task_ids)
-                connection.http.is_closing = not stays
 
     def _withdraw(self, pending: PendingConnection) -> None:
         # Handling an earlier task removal may have already closed this connection.
@@ -228,8 +214,8 @@ class Worker:
                 if sent is not None:
                     dial.connected()
                     counts.connected(self.loop.now() - accepted.accepted_at)
-                    backend = entry, candidate.task_id
-                    connection = self._relay(client, task, counts, backend, first)
+                    backend = entry.balancer, candidate.task_id
+                    connection = self._relay(client, task, counts, backend)
                     connection.resume(accepted.events, first[sent:])
                     return
         self.loop.unwatch(client.fileno())
@@ -266,8 +252,8 @@ class Worker:
         assert candidate is not None
         assert task is not None
         counts.connected(self.loop.now() - pending.accepted_at)
-        backend = pending.entry, candidate.task_id
-        connection = self._relay(pending.client, task, counts, backend, pending.rest)
+        backend = pending.entry.balancer, candidate.task_id
+        connection = self._relay(pending.client, task, counts, backend)
         connection.start(first, is_watched=pending.is_task_watched)
 
     def _relay(
@@ -275,14 +261,9 @@ class Worker:
         client: socket.SocketType,
         task: socket.SocketType,
         counts: Counts,
-        backend: tuple[Entry, TaskId],
-        received: bytes,
+        backend: tuple[Balancer, TaskId],
     ) -> Connection:
-        entry, task_id = backend
-        connection = Connection(self._shared, client, task, counts, (entry.balancer, task_id))
-        if entry.listener.follows_http:
-            connection.http = HttpTracker()
-            connection.follow(CLIENT, memoryview(received))
+        connection = Connection(self._shared, client, task, counts, backend)
         self._connections.add(connection)
         return connection
 

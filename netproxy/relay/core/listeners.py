@@ -73,8 +73,7 @@ class ListenerTable:
         if service is None:
             return before
         problems: dict[NetproxyError, None] = {}
-        listeners = self._listeners_of(service, problems)
-        desired = tuple(replace(item, follows_http=True) for item in listeners)
+        desired = tuple(self._listeners_of(service, problems))
         if problems:
             self._problems[service_id] = tuple(problems)
         if desired:

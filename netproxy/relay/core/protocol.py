@@ -66,8 +66,6 @@ class Listener(Struct, frozen=True, kw_only=True):
     """Whether clients must send a PROXY header, which supplies the addresses to pass on."""
     is_shared: bool = False
     """Whether other nodes on this machine also listen on the address, which may not exist yet."""
-    follows_http: bool = False
-    """Whether the relay ends HTTP keep-alive itself, which the kernel data plane does in BPF."""
 
     @property
     def needs_relay(self) -> bool:

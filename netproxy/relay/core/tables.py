@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from skep.domain.base import TaskId
 from skep.netproxy.relay.core.balance import Balancer
 from skep.netproxy.relay.core.protocol import Key, Listener
 
@@ -49,11 +48,6 @@ class Tables:
     def service_names(self) -> frozenset[str]:
         """Return the names of the services that have listeners."""
         return frozenset(entry.listener.service_name for entry in self._by_key.values())
-
-    def serving_tasks(self) -> dict[Balancer, frozenset[TaskId]]:
-        """Return the tasks that get new connections from each current balancer."""
-        balancers = (entry.balancer for entry in self._by_key.values())
-        return {item: frozenset(task.task_id for task in item.candidates) for item in balancers}
 
     def at(self, key: Key) -> Entry | None:
         """Return the entry for an address, if any."""

@@ -6,14 +6,8 @@ import pytest
 
 from skep.manager.orchestration.dispatcher.core import statuses
 from skep.manager.orchestration.dispatcher.draining import DrainCoordinator
-from skep.netproxy.network.core.withdrawals import Withdrawals
 from skep.worker.core import stopping
 from tests.sim.ablations.ablation import Ablation
-
-
-def _forget_served_tasks(patch: pytest.MonkeyPatch) -> None:
-    update = Withdrawals.update
-    patch.setattr(Withdrawals, "update", lambda _, *arguments: update(Withdrawals(()), *arguments))
 
 
 def _ignore_late_routers(patch: pytest.MonkeyPatch) -> None:
@@ -29,9 +23,6 @@ def _drop_busy_stops(patch: pytest.MonkeyPatch) -> None:
 
 
 CALLERS = {
-    "keep-alive clients leave withdrawn tasks": Ablation(
-        _forget_served_tasks, "callers", range(1), ("clients are not moved",)
-    ),
     "the leader waits for late routers": Ablation(
         _ignore_late_routers, "callers", range(1), ("a router still had it",)
     ),

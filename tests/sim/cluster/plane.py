@@ -7,7 +7,7 @@ plane has latency and sometimes fails. The plans that it applies come from the p
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
 
@@ -63,8 +63,6 @@ class Kernel:
     listens: dict[str, Listen] = field(default_factory=dict)
     on_attach: Callable[[AttachRequest], None] = lambda request: None
     is_busy: Callable[[TaskId], bool] = lambda task_id: False
-    withdrawn: Set[TaskId] = frozenset()
-    """The tasks that tell their keep-alive clients to reconnect."""
 
     def power_lost(self) -> None:
         """Clear all state."""
@@ -138,9 +136,6 @@ class FakePlane:
 
     async def attached(self) -> frozenset[TaskId]:
         return frozenset(self._kernel.attached)
-
-    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
-        self._kernel.withdrawn = task_ids
 
     async def check_busy(
         self, task_id: TaskId, address: str, callers: Callers

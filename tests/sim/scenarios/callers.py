@@ -1,7 +1,7 @@
 """A routed service is promoted and scaled down while it has callers.
 
-Keep-alive clients must leave the tasks on standby. No task may stop while a router still has it,
-and a stop that interrupts a connection must be reported.
+No task may stop while a router still has it, and a stop that interrupts a connection must be
+reported.
 """
 
 from __future__ import annotations
@@ -59,10 +59,7 @@ async def callers(world: World) -> None:
     assert late is not None
     late.network.on_applied = report_late_router
     await client.services.promote("web")
-    await asyncio.sleep(1.0)
-    if {task for worker in cluster.workers for task in worker.kernel.withdrawn} != old:
-        raise Violation("keep-alive clients are not moved off exactly the old tasks")
-    await asyncio.sleep(1.0 + LATE_S)
+    await asyncio.sleep(2.0 + LATE_S)
     if not old <= _list_running(cluster):
         raise Violation("a task stopped while a router still had it")
     late.network.on_applied = None

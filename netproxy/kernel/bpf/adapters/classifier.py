@@ -35,7 +35,7 @@ _PROGRAM_FD, _PROGRAM_NAME, _FLAGS, _PROGRAM_ID = 6, 7, 8, 11
 _DIRECT_ACTION = 1
 _ETH_P_ALL, _ETH_P_IP = 0x0003, 0x0800
 # The priority and handle of Skep's filters.
-PRIORITY, _HANDLE = 0x5CE5, 1
+_PRIORITY, _HANDLE = 0x5CE5, 1
 # A guard runs before all other filters.
 _GUARD_PRIORITY = 1
 
@@ -56,17 +56,8 @@ class Filter:
     program_id: int
 
 
-@dataclass(frozen=True, slots=True)
-class Position:
-    """A place for a filter on the interface with `index`. Lower priorities run first."""
-
-    index: int
-    direction: Direction
-    priority: int = PRIORITY
-
-
-def list_filters(netlink: Netlink, index: int, priority: int = PRIORITY) -> tuple[Filter, ...]:
-    """Return Skep's filters with one priority on an interface. Raises OSError."""
+def list_filters(netlink: Netlink, index: int) -> tuple[Filter, ...]:
+    """Return Skep's filters on the interface with the given index. Raises OSError."""
     return tuple(
         Filter(
             direction,
@@ -75,7 +66,7 @@ def list_filters(netlink: Netlink, index: int, priority: int = PRIORITY) -> tupl
         )
         for direction in Direction
         for options, position in _filters(netlink, index, direction)
-        if position == (priority, _HANDLE)
+        if _is_own(position)
     )
 
 
@@ -85,15 +76,10 @@ def attach(netlink: Netlink, index: int, direction: Direction, program: int, nam
     `program` is the program's file descriptor. Raises OSError, for example if a conflicting qdisc
     exists.
     """
-    attach_at(netlink, Position(index, direction), program, name)
-
-
-def attach_at(netlink: Netlink, position: Position, program: int, name: str) -> None:
-    """Attach a program at any priority, replacing the program there. Raises OSError."""
-    _ensure_qdisc(netlink, position.index)
+    _ensure_qdisc(netlink, index)
     options = attribute(_PROGRAM_FD, struct.pack("=I", program))
     options += attribute(_PROGRAM_NAME, name.encode() + b"\0")
-    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, position, _bpf(options))])
+    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, index, direction, _bpf(options))])
 
 
 def set_guard(netlink: Netlink, index: int, code: bytes) -> None:
@@ -126,8 +112,9 @@ def detach(netlink: Netlink, index: int) -> None:
     for direction in Direction:
         for _, position in _filters(netlink, index, direction):
             if _is_own(position):
-                kind = attribute(_KIND, b"bpf\0")
-                netlink.execute([_filter(_DROP_FILTER, 0, Position(index, direction), kind)])
+                netlink.execute(
+                    [_filter(_DROP_FILTER, 0, index, direction, attribute(_KIND, b"bpf\0"))]
+                )
             else:
                 is_shared = True
     if not is_shared:
@@ -150,13 +137,12 @@ def _bpf(options: bytes) -> bytes:
 
 
 def _is_own(position: tuple[int, int]) -> bool:
-    return position == (PRIORITY, _HANDLE)
+    return position == (_PRIORITY, _HANDLE)
 
 
-def _filter(number: int, flags: int, position: Position, kind: bytes) -> Message:
-    info = position.priority << 16 | socket.htons(_ETH_P_IP)
-    fields = _FIELDS.pack(0, position.index, _HANDLE, position.direction, info)
-    return message(number, flags, fields, kind)
+def _filter(number: int, flags: int, index: int, direction: Direction, kind: bytes) -> Message:
+    info = _PRIORITY << 16 | socket.htons(_ETH_P_IP)
+    return message(number, flags, _FIELDS.pack(0, index, _HANDLE, direction, info), kind)
 
 
 def _filters(

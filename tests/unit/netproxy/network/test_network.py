@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Set
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from unittest import mock
 
@@ -110,9 +110,6 @@ class FakeDataplane:
 
     async def attached(self) -> frozenset[TaskId]:
         return frozenset(self.attached_ids)
-
-    def set_withdrawn(self, task_ids: Set[TaskId]) -> None:
-        pass
 
     async def check_busy(
         self, task_id: TaskId, address: str, callers: Callers

@@ -1,4 +1,4 @@
-"""Tests for finding the tasks that have lost their traffic, and the routers' connections."""
+"""Tests for finding the routers' connections."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Endpoint, NodeEntry, ServiceEndpoints
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.network.core.withdrawals import Withdrawals
+from skep.netproxy.network.core.withdrawals import RoutedPorts
 
 API, NODE = ServiceId("api"), NodeId("n1")
 TASK = AttachRequest(task_id=TaskId("local"), service_id=API, service_name="api")
@@ -19,35 +19,17 @@ def serving(*names: str, **fields: Any) -> dict[ServiceId, ServiceEndpoints]:
     return {API: ServiceEndpoints(service_id=API, name="api", endpoints=endpoints, **fields)}
 
 
-def test_task_is_withdrawn_while_it_has_lost_its_traffic_to_other_tasks() -> None:
-    withdrawals = Withdrawals(())
-    for services, is_withdrawn in (
-        (serving("other"), False),  # It has not served yet.
-        (serving("local", "other"), False),
-        (serving("other"), True),
-        (serving("other"), True),
-        (serving("local"), False),
-        (serving(), False),  # Its clients have nowhere to go.
-        (serving(is_removing=True), True),
-    ):
-        assert bool(withdrawals.update([TASK], services)) is is_withdrawn, services
-
-
-def test_task_of_a_previous_process_may_have_served() -> None:
-    assert Withdrawals([TASK.task_id]).update([TASK], serving("other")) == {TASK.task_id}
-
-
 def test_routed_ports_are_remembered_until_the_task_is_detached() -> None:
-    withdrawals, services = Withdrawals(()), serving(is_removing=True)
+    ports, services = RoutedPorts(), serving(is_removing=True)
     nodes = {NODE: NodeEntry(node_id=NODE, ingress_address="10.255.0.2")}
-    withdrawals.update([TASK], serving("local", routed=(80,)))
-    withdrawals.update([TASK], services)
-    callers = withdrawals.find_callers(TASK, ClusterSnapshot(1, services, nodes))
+    ports.update([TASK], serving("local", routed=(80,)))
+    ports.update([TASK], services)
+    callers = ports.find_callers(TASK, ClusterSnapshot(1, services, nodes))
     assert [port for port in (80, 81) if port in callers.routed_ports] == [80]
     assert callers.router_addresses == {"10.255.0.2"}
-    withdrawals.update([], services)
-    assert 80 not in withdrawals.find_callers(TASK, ClusterSnapshot(1, services)).routed_ports
+    ports.update([], services)
+    assert 80 not in ports.find_callers(TASK, ClusterSnapshot(1, services)).routed_ports
 
 
 def test_any_port_may_be_routed_if_the_node_does_not_know_the_service() -> None:
-    assert 80 in Withdrawals(()).find_callers(TASK, ClusterSnapshot()).routed_ports
+    assert 80 in RoutedPorts().find_callers(TASK, ClusterSnapshot()).routed_ports

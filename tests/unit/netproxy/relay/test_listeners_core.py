@@ -49,7 +49,6 @@ def web(name: str = "web", published: int | None = 80, **placement: str) -> Serv
 def listener(name: str = "web", port: int = 80, host: str = HOST, **placement: str) -> Listener:
     """Return the listener that node "here" should have for such a service."""
     return Listener(
-        follows_http=True,
         host=host,
         port=port,
         service_id=ServiceId(name),

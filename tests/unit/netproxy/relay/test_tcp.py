@@ -106,35 +106,23 @@ def test_task_that_refuses_is_skipped(loop: str) -> None:
     run(loop, scenario())
 
 
-async def respond_with_keep_alive(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> None:
-    """Respond to each request, whose path is the size of the body to send."""
-    while line := await reader.readline():
-        await reader.readline()
-        size = int(line.split()[1][1:])
-        head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\nConnection: keep-alive\r\n\r\n" % size
-        writer.write(head + bytes(size))
+@pytest.mark.parametrize("header", [b"", b"Connection: keep-alive\r\n"], ids=["implied", "stated"])
+def test_responses_of_a_replaced_task_pass_unchanged(loop: str, header: bytes) -> None:
+    response = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n%b\r\n" % header
 
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while await reader.readline() and await reader.readline():
+            writer.write(response)
 
-def test_http_client_is_asked_to_leave_a_task_that_another_replaces(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            old, new = await FakeTask("t1", "a").start(respond_with_keep_alive), FakeTask("t2", "a")
+            old, new = await FakeTask("t1", "a").start(respond), FakeTask("t2", "a")
             await publish(manager, [a], full_snapshot(5, service(old), nodes=(a,)))
             async with connected(a) as (reader, writer):
-
-                async def get(size: int = 0) -> bytes:
-                    writer.write(b"GET /%d HTTP/1.1\r\n\r\n" % size)
-                    head = await reader.readuntil(b"\r\n\r\n")
-                    assert await reader.readexactly(size) == bytes(size)
-                    return head.split()[-1]
-
-                assert await get(16 * 1024 * 1024) == b"keep-alive"  # which is spliced
-                steps = (((), b"keep-alive"), ((new,), b"close"), ((old, new), b"keep-alive"))
-                for version, (tasks, expected) in enumerate(steps, 6):
-                    await publish(manager, [a], full_snapshot(version, service(*tasks), nodes=(a,)))
-                    assert await get() == expected
+                for version, task in enumerate((old, new), 6):
+                    await publish(manager, [a], full_snapshot(version, service(task), nodes=(a,)))
+                    writer.write(b"GET / HTTP/1.1\r\n\r\n")
+                    assert await reader.readexactly(len(response)) == response
             await old.stop()
 
     run(loop, scenario())

@@ -1,1 +1,0 @@
-"""Kernel access for ending keep-alive."""
