@@ -51,7 +51,7 @@ from skep.netproxy.network.core.attachments import (
 from skep.netproxy.network.core.names import ZoneBuilder, lookup
 from skep.netproxy.network.core.own_names import OwnZones
 from skep.netproxy.network.core.renumbering import iter_renumbered, with_current_address
-from skep.netproxy.network.core.withdrawals import RoutedPorts
+from skep.netproxy.network.core.routed_ports import RoutedPorts
 from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.departures import DepartureWatcher
 from skep.netproxy.network.explain import NameDiagnoser

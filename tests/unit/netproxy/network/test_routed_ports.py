@@ -8,7 +8,7 @@ from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Endpoint, NodeEntry, ServiceEndpoints
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.network.core.withdrawals import RoutedPorts
+from skep.netproxy.network.core.routed_ports import RoutedPorts
 
 API, NODE = ServiceId("api"), NodeId("n1")
 TASK = AttachRequest(task_id=TaskId("local"), service_id=API, service_name="api")
