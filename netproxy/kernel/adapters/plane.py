@@ -42,6 +42,7 @@ from skep.netproxy.kernel.adapters.controlled import ControlledNamespaces
 from skep.netproxy.kernel.adapters.counters import Counters, Owners
 from skep.netproxy.kernel.adapters.dns_port import redirect_dns_port
 from skep.netproxy.kernel.adapters.links import UNTRIED, Links
+from skep.netproxy.kernel.adapters.upgrade import detach_http_programs
 from skep.netproxy.kernel.core.attached import AttachedTask, egress_addresses, ingress_links
 from skep.netproxy.kernel.core.plan import ANY_HOST, KernelPlan, Planner
 from skep.netproxy.kernel.core.subnets import check_no_overlap, has_new_subnets, task_links
@@ -150,6 +151,7 @@ class KernelPlane:
             mesh_port=self._config.wireguard_port if self._config.mesh_mtu else 0,
         )
         lock = self._config.lock()
+        await self._blocking(detach_http_programs, self._config)
         links = await Links.open(self._config, self._encryption)
         choose = functools.partial(modes.choose, count_traffic=count_traffic)
         vips = await self._blocking(choose, node, vip_mode)

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
-    Message,
     Netlink,
     attribute,
     attributes,
@@ -79,7 +78,15 @@ def attach(netlink: Netlink, index: int, direction: Direction, program: int, nam
     _ensure_qdisc(netlink, index)
     options = attribute(_PROGRAM_FD, struct.pack("=I", program))
     options += attribute(_PROGRAM_NAME, name.encode() + b"\0")
-    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, index, direction, _bpf(options))])
+    fields = _filter_fields(index, direction, _PRIORITY)
+    netlink.execute([message(_NEW_FILTER, _CREATE | _REPLACE, fields, _bpf(options))])
+
+
+def remove_filter(netlink: Netlink, index: int, direction: Direction, priority: int) -> None:
+    """Remove Skep's filter with a priority, if it exists. Raises OSError."""
+    fields = _filter_fields(index, direction, priority)
+    drop = message(_DROP_FILTER, 0, fields, attribute(_KIND, b"bpf\0"))
+    netlink.execute([drop], ignore=(errno.ENOENT, errno.EINVAL, errno.ENODEV))
 
 
 def set_guard(netlink: Netlink, index: int, code: bytes) -> None:
@@ -112,9 +119,7 @@ def detach(netlink: Netlink, index: int) -> None:
     for direction in Direction:
         for _, position in _filters(netlink, index, direction):
             if _is_own(position):
-                netlink.execute(
-                    [_filter(_DROP_FILTER, 0, index, direction, attribute(_KIND, b"bpf\0"))]
-                )
+                remove_filter(netlink, index, direction, _PRIORITY)
             else:
                 is_shared = True
     if not is_shared:
@@ -140,9 +145,8 @@ def _is_own(position: tuple[int, int]) -> bool:
     return position == (_PRIORITY, _HANDLE)
 
 
-def _filter(number: int, flags: int, index: int, direction: Direction, kind: bytes) -> Message:
-    info = _PRIORITY << 16 | socket.htons(_ETH_P_IP)
-    return message(number, flags, _FIELDS.pack(0, index, _HANDLE, direction, info), kind)
+def _filter_fields(index: int, direction: Direction, priority: int) -> bytes:
+    return _FIELDS.pack(0, index, _HANDLE, direction, priority << 16 | socket.htons(_ETH_P_IP))
 
 
 def _filters(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 import socket
 import subprocess
 import threading
@@ -23,11 +24,14 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.kernel.adapters import cleanup
 from skep.netproxy.kernel.adapters.plane import KernelPlane
+from skep.netproxy.kernel.bpf.adapters import bpf, classifier
+from skep.netproxy.kernel.bpf.core import Assembler, Register
 from skep.netproxy.kernel.ingress.adapters import ingress
 from skep.netproxy.kernel.nft.adapters.nft import Nft
 from skep.netproxy.kernel.vips.adapters import bpf_vips
 from skep.netproxy.kernel.vips.adapters import modes as vipmodes
 from skep.netproxy.linux import netns
+from skep.netproxy.linux.netlink import Netlink
 from tests.support.netns import lab, needs_namespaces, run_in
 from tests.unit.netproxy.kernel.lab import Task
 from tests.unit.netproxy.kernel.plane_node import (
@@ -131,6 +135,49 @@ def test_restart_does_not_disrupt_tasks_that_are_not_reattached_yet(node: Node, 
             await asyncio.to_thread(wait_for_more)
         assert await new_plane.differences() == ()
         await new_plane.close(0)
+
+    node.run(scenario)
+
+
+def _attach_http_programs() -> None:
+    """Attach a program that does nothing where 0.4.0 attached those that rewrote responses."""
+    code = Assembler()
+    code.compute(Register.R0, "=", -1)
+    code.exit()
+    program = bpf.load_program("skepk", code.assemble({}), bpf.PACKETS)
+    with Netlink() as netlink, pytest.MonkeyPatch.context() as patch:
+        for index, _ in socket.if_nameindex()[1:]:
+            for direction, priority in zip(classifier.Direction, (0x5CE6, 0x5CE4), strict=True):
+                patch.setattr(classifier, "_PRIORITY", priority)
+                classifier.attach(netlink, index, direction, program, "skepk")
+    os.close(program)
+
+
+def _show_filters() -> str:
+    return "".join(
+        subprocess.check_output(("tc", "filter", "show", "dev", name, direction), text=True)
+        for _, name in socket.if_nameindex()
+        for direction in ("ingress", "egress")
+    )
+
+
+@needs_bpf
+def test_upgrade_detaches_only_the_http_programs_from_running_tasks(node: Node) -> None:
+    paths = [node.path(11), node.path(12)]
+
+    async def scenario() -> None:
+        plane = await node.open_plane("bpf", "bpf")
+        await node.attach(plane, 11, 12)
+        await node.apply(plane)
+        await plane.close(0)
+        others = [netns.run_inside(path, _show_filters) for path in paths]
+        assert all(others)
+        for path in paths:
+            netns.run_inside(path, _attach_http_programs)
+            assert "skepk" in netns.run_inside(path, _show_filters)
+        plane = await node.open_plane("bpf", "bpf")
+        await plane.close(0)
+        assert [netns.run_inside(path, _show_filters) for path in paths] == others
 
     node.run(scenario)
 
