@@ -37,8 +37,6 @@ class Callers:
     """
     router_addresses: frozenset[str] = frozenset()
     """The addresses that routers connect from, in the kernel data plane."""
-    can_move: bool = False
-    """Whether other tasks serve in the meantime, so that waiting for idle clients is harmless."""
 
 
 def find_peers(task: AttachRequest, snapshot: ClusterSnapshot) -> Peers:

@@ -48,8 +48,6 @@ _LOCAL_ADDRESS = 7
 
 # Data sent or received within this time indicates an ongoing transfer, such as a download.
 RECENT_MS = 1000
-# Node.js, among others, keeps an idle connection in its pool for this long.
-POOLED_MS = 5000
 # The kernel retransmits a SYN after 1, 3 and 7 s, which is too rare to tell loss from failure.
 ATTEMPT_PERIOD_S = 0.5
 
@@ -126,8 +124,6 @@ class BusyRules:
     routed_ports: Container[int] = ()
     select_routed: SelectClients = list
     """Selects a router's connections from those to `routed_ports`. They are always busy."""
-    awaits_reuse: bool = False
-    """Whether to look for idle connections that are probably still in a client's pool."""
 
 
 def parse_connection(message: bytes, tcp_info: bytes) -> Connection:
@@ -234,14 +230,7 @@ def _check_busy(address: str, rules: BusyRules) -> CheckBusyResponse:
         else:
             ambiguous.setdefault(sock.family, set()).add(sock.inode)
     count += sum(_count_unanswered(family, inodes) for family, inodes in ambiguous.items())
-    if count or not rules.awaits_reuse:
-        return CheckBusyResponse(connections=count)
-    pooled = [
-        sock
-        for sock in clients
-        if sock.state == ESTABLISHED and sock.received_bytes and sock.sent_ms < POOLED_MS
-    ]
-    return CheckBusyResponse(may_be_reused=bool(pooled and rules.select(pooled)))
+    return CheckBusyResponse(connections=count)
 
 
 def list_clients(address: str) -> list[Connection]:

@@ -57,9 +57,6 @@ HOLD_RETRY_S = 5.0
 ATTACH_RETRY_S = 0.5
 # Each check costs a few milliseconds of work.
 BUSY_PERIOD_S = 0.2
-# By then, a pooled connection has been dropped, or used and told to close. One that remains cannot
-# be moved, and stopping between its requests is safer than stopping at the drain timeout.
-REUSE_WAIT_S = 5.0
 # A restarting netproxy is usually back within this time.
 UNRESPONSIVE_TIMEOUT_S = 2.0
 
@@ -233,13 +230,11 @@ class TaskNetwork:
         task_id = assignment.endpoint_task_id or task.id
         request = codec.encode(CheckBusyRequest(task_id=task_id, address=task.address))
         last_response_at, reported = self._env.now(), 0
-        reusable_until = self._env.now() + REUSE_WAIT_S
         while self._env.now() - last_response_at < UNRESPONSIVE_TIMEOUT_S:
             try:
                 data = await self._call("CheckBusy", request, UNRESPONSIVE_TIMEOUT_S)
                 state = codec.decode(CheckBusyResponse, data)
-                awaits_reuse = state.may_be_reused and self._env.now() < reusable_until
-                if not (state.connections or awaits_reuse):
+                if not state.connections:
                     return
                 if state.connections != reported:
                     reported = state.connections

@@ -262,7 +262,6 @@ class KernelPlane:
         """Return the state of the client connections in the task's namespace."""
         rules = BusyRules(
             select=partial(except_from, callers.peers.addresses),
-            awaits_reuse=callers.can_move,
             routed_ports=callers.routed_ports,
             select_routed=partial(only_from, callers.router_addresses),
         )

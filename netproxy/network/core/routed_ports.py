@@ -33,10 +33,9 @@ class RoutedPorts:
     def find_callers(self, task: AttachRequest, snapshot: ClusterSnapshot) -> Callers:
         """Return the callers of an attached task that need special rules."""
         ports: Collection[int] = self._routed_ports.get(task.task_id, frozenset())
-        if (service := snapshot.services.get(task.service_id)) is None:
+        if task.service_id not in snapshot.services:
             # A node without a router does not receive the services that have nothing but routes.
             ports = _ALL_PORTS
         nodes = snapshot.nodes.values() if ports else ()
         addresses = frozenset(node.ingress_address for node in nodes if node.ingress_address)
-        can_move = service is not None and bool(service.endpoints)
-        return Callers(find_peers(task, snapshot), ports, addresses, can_move)
+        return Callers(find_peers(task, snapshot), ports, addresses)

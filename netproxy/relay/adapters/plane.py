@@ -96,7 +96,6 @@ class RelayPlane:
         }
         rules = BusyRules(
             select=partial(except_from_tasks, callers.peers.task_ids, vips),
-            awaits_reuse=callers.can_move,
             routed_ports=callers.routed_ports,
             select_routed=only_from_routers,
         )

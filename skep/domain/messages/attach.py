@@ -129,10 +129,6 @@ class CheckBusyResponse(Struct, frozen=True, kw_only=True):
     """Reports the number of connections that are currently busy."""
 
     connections: int = 0
-    may_be_reused: bool = False
-    """Whether an idle connection was used so recently that its client may be about to send another
-    request. Set only if other tasks serve in the meantime.
-    """
 
 
 class HoldTasksRequest(Struct, frozen=True, kw_only=True):

@@ -112,23 +112,6 @@ def test_quiet_connection_from_a_router_is_busy(
     assert (count(router), count(OTHER), count(router, port=1)) == (1, 0, 0)
 
 
-def test_idle_connection_may_be_reused_for_a_while(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def may_be_reused(*, can_move: bool = True) -> bool:
-        return asyncio.run(check_busy(None, TASK, BusyRules(awaits_reuse=can_move))).may_be_reused
-
-    monkeypatch.setattr(connections, "RECENT_MS", 0)
-    monkeypatch.setattr(connections, "POOLED_MS", 3_600_000)
-    assert not may_be_reused()
-    pair.request()
-    pair.respond()
-    eventually(may_be_reused, TIMEOUT_S)
-    assert not may_be_reused(can_move=False)
-    monkeypatch.setattr(connections, "POOLED_MS", 0)
-    assert not may_be_reused()
-
-
 def test_request_right_after_a_response_is_pending(pair: Pair) -> None:
     """All of this happens within one tick of the kernel's clock (a few milliseconds)."""
     for _ in range(5):

@@ -14,7 +14,6 @@ from skep.errors import Retryable
 from skep.runtime.env import Env, Service
 from skep.worker.engine.network import (
     BUSY_PERIOD_S,
-    REUSE_WAIT_S,
     UNRESPONSIVE_TIMEOUT_S,
     TaskNetwork,
 )
@@ -44,31 +43,12 @@ def test_stop_waits_for_in_flight_requests() -> None:
 
         async def handle(data: bytes) -> bytes:
             requests.append(codec.decode(CheckBusyRequest, data))
-            return codec.encode(
-                CheckBusyResponse(
-                    connections=int(len(requests) <= 10), may_be_reused=len(requests) <= 20
-                )
-            )
+            return codec.encode(CheckBusyResponse(connections=int(len(requests) <= 20)))
 
         elapsed_s = await wait(env, handle)
         assert set(requests) == {CheckBusyRequest(task_id=TASK.id, address=TASK.address)}
         assert len(requests) == 21
         assert elapsed_s >= 20 * BUSY_PERIOD_S
-
-    in_simulation(body)
-
-
-def test_client_that_cannot_be_moved_is_left_between_its_requests() -> None:
-    async def body(env: Env) -> None:
-        started_at = env.now()
-
-        async def handle(_: bytes) -> bytes:
-            elapsed_s = env.now() - started_at
-            is_busy = elapsed_s % 2.3 < 1.0
-            state = CheckBusyResponse(connections=int(is_busy), may_be_reused=elapsed_s < 60)
-            return codec.encode(state)
-
-        assert REUSE_WAIT_S < 5.6 <= await wait(env, handle) < 6.9
 
     in_simulation(body)
 
