@@ -112,7 +112,7 @@ def select_volumes(
         elif mounts is not None and not _find_users(volume, mounts):
             reason = "which no selected service mounts, or only as an external volume"
             if volume.anonymous is not None:
-                reason = "which is anonymous, and is not attached to a task being removed"
+                reason = "which is anonymous, and is not attached to a task of a selected service"
         else:
             deleted.append(volume)
             continue

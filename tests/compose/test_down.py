@@ -83,3 +83,16 @@ def test_anonymous_volumes_are_deleted_only_with_their_tasks(cluster: Cluster) -
     delete_kept_volumes(project, output)
     assert not find_marks(cluster, project)
     project.skep("stack", "rm", "unnamed")
+
+
+def test_orphans_keep_their_volumes(cluster: Cluster) -> None:
+    project = cluster.project("orphans")
+    write(project, "/anonymous", "named:/named", named={})
+    project.skep("up")
+    mark(project, "anonymous", "named")
+    project.write({"compose.yaml": json.dumps({"services": {"other": {"image": BUSYBOX}}})})
+    output = project.skep("down", "-v", "--remove-orphans", "--yes")
+    assert find_marks(cluster, project) == {"anonymous", "named"}, output
+    delete_kept_volumes(project, output)
+    assert not find_marks(cluster, project)
+    project.skep("stack", "rm", "orphans")

@@ -46,7 +46,7 @@ async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -
     tasks = [task for row in live for task in await cluster.tasks.list(service=row.id, all=True)]
     volumes: Sequence[Volume] = ()
     if options.volumes:
-        mounts = {*_list_mounts(project, view, options), *teardown.list_anonymous_mounts(tasks)}
+        mounts = _list_mounts(project, view, tasks, options)
         selection = teardown.select_volumes(await cluster.volumes.list(), [view], names, mounts)
         deletion.note_kept(selection, options)
         volumes = selection.deleted
@@ -120,14 +120,22 @@ def _select_services(
     return None if selected == known else tuple(sorted(selected))
 
 
-def _list_mounts(project: Project, view: StackView, options: DownOptions) -> teardown.Mounts:
-    """Return the named volumes of the selected services in the files, or else as deployed."""
+def _list_mounts(
+    project: Project, view: StackView, tasks: Sequence[Task], options: DownOptions
+) -> teardown.Mounts:
+    """Return the volumes of the selected services in the files, or else as deployed."""
     if project.sources is None:
         names = teardown.list_names(view, options.services)
         specs = (*view.stack.spec.services, *(item.service.spec for item in view.services))
-        return teardown.list_named_mounts(spec for spec in specs if spec.name in names)
-    keys = options.services or list(filter(project.is_enabled, project.services))
-    return read_named_volumes(project.sources, keys)
+        named = teardown.list_named_mounts(spec for spec in specs if spec.name in names)
+    else:
+        keys = options.services or list(filter(project.is_enabled, project.services))
+        names = {f"{project.name}_{key}" for key in keys if key in project.services}
+        named = read_named_volumes(project.sources, keys)
+    return {
+        *named,
+        *teardown.list_anonymous_mounts(task for task in tasks if task.service_name in names),
+    }
 
 
 def _warn_of_dependents(view: StackView, removed: Collection[str]) -> None:
