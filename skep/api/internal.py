@@ -25,6 +25,8 @@ INTERNAL: Mapping[str, str] = {
     "Workers": "*",
     "Identity": "Join CheckJoin BecomeManager Renew GetOwnNode Leave CheckLeave",
     "Users": "ReportAudit UseLoginLink",
+    "Call": "caller",
+    "PushInput": "read",
     # GetTable returns the CLI's output for humans.
     "Control": "GetTable RequestPolls",
     # The cluster, its nodes, networks and users.
