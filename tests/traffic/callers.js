@@ -68,4 +68,5 @@ const servers = {
   echo: () => net.createServer(echo),
   front,
 };
-const server = servers[role]().listen(Number(port), address);
+// The tests append the documented recipe, which uses this name.
+globalThis.server = servers[role]().listen(Number(port), address);
