@@ -5,6 +5,7 @@ from __future__ import annotations
 import faulthandler
 import gc
 import itertools
+import os
 import signal
 from pathlib import Path
 from typing import NoReturn
@@ -42,6 +43,9 @@ if not IS_LONG:
 
 # With the default threshold, the CLI's unit tests spend 14% of their CPU time collecting garbage.
 gc.set_threshold(50_000)
+
+# Tests compare file modes, and ordinary users on Debian 13 have the umask 002.
+os.umask(0o022)
 
 
 def _interrupt_once(*_: object) -> NoReturn:

@@ -46,7 +46,7 @@ async def reject(_stream: Stream) -> None:
 SERVICE = Service(streams={"echo": echo, "refuse": reject})
 
 
-@pytest.mark.parametrize("kind", ["tcp", "unix", "ipv6"])
+@pytest.mark.parametrize("kind", ["tcp", "unix", pytest.param("ipv6", marks=pytest.mark.host)])
 @pytest.mark.parametrize("loop_factory", [None, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_frames_are_echoed_in_order(
     kind: str, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None, tmp_path: Path

@@ -243,6 +243,7 @@ def test_nodes_of_a_machine_share_an_explicit_address(protocol: str) -> None:
         theirs.close(address)
 
 
+@pytest.mark.host
 def test_ipv6_listener_accepts_only_ipv6() -> None:
     listeners = ListenerSockets(2)
     any_port = Key("::1", 0)
@@ -413,7 +414,10 @@ def test_proxy_header_of_a_client_is_forwarded() -> None:
     run("asyncio", scenario())
 
 
-@pytest.mark.parametrize(("host", "destination"), [("0.0.0.0", "127.0.0.9"), ("::", "::1")])
+@pytest.mark.parametrize(
+    ("host", "destination"),
+    [("0.0.0.0", "127.0.0.9"), pytest.param("::", "::1", marks=pytest.mark.host)],
+)
 def test_datagram_that_starts_the_workers_gets_a_response(host: str, destination: str) -> None:
     async def scenario(task: socket.socket, client: socket.socket) -> None:
         task.bind((fresh_host(), 0))
