@@ -8,7 +8,6 @@ import itertools
 import os
 import signal
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -48,14 +47,8 @@ gc.set_threshold(50_000)
 os.umask(0o022)
 
 
-def _interrupt_once(*_: object) -> NoReturn:
-    # The signal can arrive both from the runner and through the process group.
-    signal.signal(signal.SIGTERM, lambda *_: None)
-    raise KeyboardInterrupt
-
-
 # Handle SIGTERM like Ctrl-C, so that the tests' clusters are cleaned up.
-signal.signal(signal.SIGTERM, _interrupt_once)
+signal.signal(signal.SIGTERM, signal.default_int_handler)
 # A shell's background job ignores SIGINT, which the processes that tests interrupt would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

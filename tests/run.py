@@ -20,20 +20,21 @@ from tests.suites import ALL, DEFAULT, SUITES, Suite
 from tests.support.suite import UNAVAILABLE
 
 REPORTS = Path("build/tests")
+INTERRUPTS = (signal.SIGINT, signal.SIGTERM)
 
 
 def run_process(command: Sequence[str], suite: Suite) -> int:
     """Run a command in a suite's environment, and return its exit status."""
     # Write bytecode, so that each module is compiled once for all processes.
     environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", **suite.environment}
-    with subprocess.Popen(command, env=environ) as process:
+    # In a separate session, the command gets each interrupt once. A second would abort its cleanup.
+    with subprocess.Popen(command, env=environ, start_new_session=True) as process:
         try:
             return process.wait()
         except KeyboardInterrupt:
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)
-            # Let it remove its clusters. After Ctrl-C, it has already received the signal.
-            if not os.isatty(0):
-                process.terminate()
+            for number in INTERRUPTS:
+                signal.signal(number, signal.SIG_IGN)
+            os.killpg(process.pid, signal.SIGINT)
             process.wait()
             raise
 
@@ -128,7 +129,8 @@ def main() -> int:
     if not names and has_paths(arguments):
         # The default suite's markers would leave out some of the requested tests.
         os.execv(sys.executable, (sys.executable, "-m", "pytest", *arguments))
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for number in INTERRUPTS:
+        signal.signal(number, signal.default_int_handler)
     record = open_record(arguments) if "--record" in words or ALL in names else None
     return run_suites(names or [DEFAULT], arguments, record)
 
