@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import os
 import signal
+import sys
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 E2E = Path(__file__).parents[1] / "e2e"
+UNIT = E2E.with_name("unit")
 # Time for a worker to remove its clusters and container engines.
 CLEANUP_TIMEOUT_S = 180.0
 
@@ -26,6 +28,13 @@ def pytest_configure(config: pytest.Config) -> None:
             Path("/proc/self/autogroup").write_text(str(os.nice(0)))
     else:
         config.pluginmanager.register(Workers())
+
+
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    """Show the first worker's progress: compiling all unit tests can take a minute."""
+    worker = getattr(collector.config, "workerinput", {}).get("workerid")
+    if worker == "gw0" and collector.path.parent == UNIT and collector.path.is_dir():
+        print(f"collecting {collector.nodeid}", file=sys.stderr, flush=True)
 
 
 @pytest.hookimpl(wrapper=True)
