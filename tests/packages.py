@@ -31,6 +31,7 @@ OPTIONAL = (
     "dnsmasq",
     "fish",
     "gpg",
+    "micromamba",
     "musl-gcc",
     "npm",
     "systemd-analyze",
@@ -79,7 +80,8 @@ def list_missing(tools: Iterable[str]) -> list[str]:
 
 def install(tools: Iterable[str]) -> None:
     """Install the missing tools that this machine can install."""
-    packages = list_missing(tools)
+    # Debian does not package micromamba.
+    packages = list_missing(tool for tool in tools if tool != "micromamba")
     if not packages or not is_root_on_debian():
         return
     print(f"== installing {' '.join(packages)}", flush=True)
