@@ -20,6 +20,8 @@ from tests.support import forked
 CLEAN_UP_S = 120.0
 
 
+# One trial of the switchover builds images and a cluster of four machines.
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", NAMES)
 def test_every_row_can_be_measured(name: str, tmp_path: Path) -> None:
     output = tmp_path / "output"
