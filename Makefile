@@ -12,7 +12,7 @@ FOR_TEST := .venv/.installed-test
 FOR_CHECK := .venv/.installed-check
 FOR_LINT := .venv/.installed-linters
 
-.PHONY: help setup up down test bench check format api samples site site-tools search package release lock clean
+.PHONY: help setup privileges up down test bench check format api samples site site-tools search package release lock clean
 .DEFAULT_GOAL := help
 
 help:  ## show this list
@@ -43,13 +43,18 @@ $(FOR_LINT): deploy/linters.txt | $(FOR_RUN)
 	@micromamba create --quiet --yes --prefix "$(CURDIR)/.venv/linters" --override-channels --channel conda-forge --file $<
 	@touch $@
 
-up: $(FOR_RUN)  ## start a local cluster and deploy the example; ARGS="..." is passed to `skep local up`
+# As root, Skep isolates tasks in namespaces, and does not run them without.
+privileges:
+	@[ "$$(id -u)" != 0 ] || unshare --mount --propagation unchanged true || { \
+	  echo "root cannot create namespaces here; use an ordinary user, or a privileged container" >&2; exit 1; }
+
+up: privileges $(FOR_RUN)  ## start a local cluster and deploy the example; ARGS="..." is passed to `skep local up`
 	@$(BIN)/skep local up examples/timecheck.yaml $(ARGS)
 
 down: $(FOR_RUN)  ## stop the local cluster and remove its data
 	@$(BIN)/skep local down $(ARGS)
 
-test: $(FOR_TEST)  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest; RECORD=1 records the results
+test: privileges $(FOR_TEST)  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest; RECORD=1 records the results
 	@$(BIN)/python -m tests.run $(if $(filter-out 0,$(RECORD)),--record) $(SUITE) -- $(ARGS)
 
 bench: $(FOR_TEST)  ## run the benchmarks on an idle machine and update their tables in docs/; ARGS="store net" selects some
