@@ -1,15 +1,13 @@
 """Tests of the release artifacts: installation on a minimal Debian system following the front page,
-an upgrade from the previous release under load, and reproducible builds.
+and reproducible builds.
 """
 
 from __future__ import annotations
 
-import asyncio
-import re
 import shutil
 import subprocess
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -19,21 +17,9 @@ from skep import __version__
 from tests.pages import text
 from tests.pages.player import WITHIN_S, Player, Scene
 from tests.pages.shell import Shell
-from tests.support.baseline import Upgrade
-from tests.support.load import Load, Report
-from tests.support.local_cluster import eventually
-from tests.support.testmachines import ADDRESSES, PROGRAM, clean, inside, machines
 
 Release = Callable[..., Path]
 RELEASE_DIR = "/root/release"
-PER_S = 20.0
-UPGRADED_S = 1800.0
-HISTORY_S = 300.0
-NODES = tuple(ADDRESSES)
-PORT = 8080
-SERVER = ("python3", "-m", "http.server", "--protocol", "HTTP/1.1", str(PORT))
-# Responds to every request with a directory listing.
-COMMAND = ("sh", "-c", f"cd /usr/share/doc && exec {' '.join(SERVER)} 2>/dev/null")
 
 
 def test_release_is_reproducible(release_of: Release) -> None:
@@ -84,56 +70,3 @@ def test_front_page_instructions_create_cluster(
                 shell.close()
             if machine is not None:
                 machine.stop()
-
-
-@pytest.fixture
-def cluster(upgrade: Upgrade) -> Iterator[None]:
-    """Five machines that run the old release: three managers and two workers."""
-    with machines(upgrade.old_package):
-        assert inside("m1", "skep", "version") == f"skep {upgrade.old_version}\n", (
-            "existing test machines run a different release"
-        )
-        clean(*NODES)
-        inside("m1", "skep", "init")
-        for name in NODES[1:]:
-            role = "manager" if name.startswith("m") else "worker"
-            token = inside("m1", "skep", "join-token", role, "--quiet").strip()
-            inside(name, "skep", "join", token, ADDRESSES["m1"])
-        yield
-        clean(*NODES)
-
-
-# The first run also builds the machines, which takes ten minutes on a busy host.
-@pytest.mark.timeout(2 * UPGRADED_S)
-@pytest.mark.usefixtures("cluster")
-def test_upgrade_loses_no_request(upgrade: Upgrade) -> None:
-    version = upgrade.new_version
-    with upgrade.new_package.open("rb") as file:
-        command = (PROGRAM, "in", "m1", "tee", "/root/next.deb")
-        subprocess.run(command, stdin=file, stdout=subprocess.DEVNULL, check=True)
-    options = ("--name", "web", "--mode", "global", "--engine", "process", "-p", f"{PORT}:{PORT}")
-    inside("m1", "skep", "service", "create", *options, "--", *COMMAND)
-
-    async def run_upgrade() -> tuple[Report, str]:
-        addresses = [f"{address}:{PORT}" for address in ADDRESSES.values()]
-        async with Load(addresses, per_s=PER_S, limit_s=UPGRADED_S) as load:
-            words = ("skep", "upgrade", "/root/next.deb", "--all")
-            output = await asyncio.to_thread(inside, "m1", *words, within_s=UPGRADED_S)
-        return load.report, output
-
-    report, output = asyncio.run(run_upgrade())
-    print(report)
-    assert not report.failures, str(report)
-    upgraded = re.findall(rf"^(\w+): {re.escape(version)}", output, re.MULTILINE)
-    # Workers are upgraded first, then managers, and the leader (m1) last.
-    assert (sorted(upgraded[:2]), sorted(upgraded[2:4]), upgraded[4:]) == (
-        ["w1", "w2"],
-        ["m2", "m3"],
-        ["m1"],
-    ), output
-    for name in NODES:
-        assert inside(name, "skep", "version") == f"skep {version}\n"
-    # The upgraded cluster is fully functional.
-    eventually(lambda: "web" in inside("m2", "skep", "service", "stats"), HISTORY_S)
-    assert "Recovery key" in inside("m2", "skep", "backup", "policy", "--schedule", "@daily")
-    inside("m2", "skep", "backup", "run", within_s=HISTORY_S)

@@ -86,7 +86,7 @@ def machines(package: Path) -> Iterator[None]:
     if READY.exists():
         yield
         return
-    with _booted(package), registries():
+    with booted_machines(package), registries():
         READY.touch()
         yield
 
@@ -105,7 +105,7 @@ def isolated_machines(
     """
     limit = str(memory_mb or "")
     with (
-        _booted(package, MACHINES=" ".join(names), PRIVATE_DISKS="1", MEMORY_MB=limit),
+        booted_machines(package, MACHINES=" ".join(names), PRIVATE_DISKS="1", MEMORY_MB=limit),
         served(Registry(host=HOST_ADDRESS, port=PORT)) as hub,
     ):
         for name, image in hub_images.items():
@@ -139,7 +139,8 @@ def list_pids(cgroup: Path) -> set[int]:
 
 
 @contextlib.contextmanager
-def _booted(package: Path, **variables: str) -> Iterator[None]:
+def booted_machines(package: Path, **variables: str) -> Iterator[None]:
+    """Run new machines that have only the `busybox` image. `variables` configure `PROGRAM`."""
     # Otherwise teardown would remove machines that belong to another run.
     assert not RUN_DIR.exists(), f"{RUN_DIR} already exists: test machines are already running"
     environ = {**os.environ, "DOCKER": "1", **variables}
