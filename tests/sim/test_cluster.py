@@ -459,4 +459,4 @@ def test_run_is_deterministic_across_hash_seeds(job: Job) -> None:
         check=True,
         timeout=900.0,
     ).stdout
-    assert _run(job) in output
+    assert str(_run(job)) in output
