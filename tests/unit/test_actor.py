@@ -320,6 +320,7 @@ def test_hint_during_run_triggers_one_more_run() -> None:
     in_simulation(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [1, 3])
 def test_key_never_runs_concurrently_and_no_hint_is_lost(width: int) -> None:
     async def body(env: Env) -> None:

@@ -25,6 +25,7 @@ def test_large_retry_count_does_not_overflow(retries: int) -> None:
     assert backoff_delay(retries, 0.05, 1.0) == 1.0
 
 
+@pytest.mark.slow
 def test_both_functions_agree_throughout_a_day_long_outage() -> None:
     elapsed_s, retries, delay_s = 0.0, 0, 0.05
     while elapsed_s < DAY_S:

@@ -160,6 +160,7 @@ def build_upgrade(directory: Path) -> baseline.Upgrade:
     return baseline.build_upgrade(partial(baseline.build_release, directory))
 
 
+@pytest.mark.slow
 def test_upgrade_starts_from_the_commit_of_the_previous_release(
     project: Project, tmp_path: Path
 ) -> None:
@@ -200,6 +201,7 @@ def test_samples_of_a_published_version_are_not_regenerated(
     baseline.check_unreleased()
 
 
+@pytest.mark.slow
 def test_changes_to_the_baseline_are_detected(project: Project) -> None:
     project.publish(next_version="0.5.0")
     assert list_violations() == []

@@ -6,6 +6,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.docs import PAGE_PATHS
 
 ROOT = Path(__file__).parents[2]
@@ -34,6 +36,7 @@ def is_same(listed: str, defined: str) -> bool:
     return bool(re.fullmatch(rf"skep_(netproxy|task|node|node_filesystem)_{defined}", listed))
 
 
+@pytest.mark.slow
 def test_page_lists_exactly_the_defined_metrics() -> None:
     page = PAGE_PATHS["prometheus-metrics.md"].read_text()
     listed = {name.removesuffix("_total") for name in re.findall(r"`(skep_\w+)`", page)}

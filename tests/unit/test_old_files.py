@@ -16,6 +16,7 @@ from tests.support.release_samples import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "archive", sorted(DATA.glob("release-*.tar.xz")), ids=lambda path: path.name
 )

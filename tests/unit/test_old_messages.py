@@ -96,6 +96,7 @@ def test_changes_are_judged(fields: Any, is_readable: bool, is_exchangeable: boo
     assert (not compare_messages(kind, [sample])) == is_exchangeable
 
 
+@pytest.mark.slow
 def test_current_release_has_samples_of_all_messages() -> None:
     advice = "run `make samples`"
     assert CURRENT_MESSAGES.exists(), advice

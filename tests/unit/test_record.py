@@ -16,6 +16,9 @@ from tests.record import RECORD, Record, Sources, find_overrides
 from tests.results import Outcome, Result
 from tests.suites import Suite
 
+pytestmark = pytest.mark.slow
+
+
 PASSED = Result(Outcome.PASSED, duration_s=61, tests=3, skipped={"requires a GPU": 1})
 FAILED = Result(Outcome.FAILED, "exit status 1")
 NOT_RUN = Result(Outcome.NOT_RUN, "requires root on Debian")
@@ -70,7 +73,6 @@ def list_states() -> list[str]:
     return [*map(Record(Path.cwd()).get_state, ("one", "two", "pages"))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "invalidated"),
     [
@@ -140,7 +142,6 @@ def test_plain_run_neither_reads_nor_writes_the_record() -> None:
     assert run_and_list("one", recording=False) == (0, ["one"])
 
 
-@pytest.mark.slow
 def test_run_resumes_with_the_suites_that_have_not_passed() -> None:
     write("build/two", "exit 1")
     assert run_and_list("all") == (1, ["one", "two", "pages"])
@@ -170,7 +171,6 @@ def test_interrupted_suite_is_not_recorded(monkeypatch: pytest.MonkeyPatch) -> N
     assert run_and_list("all") == (0, ["two", "pages"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "states"),
     [
@@ -188,7 +188,6 @@ def test_result_is_not_recorded_if_its_sources_changed_during_the_run(
     assert list_states() == states
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("suite", "reason"),
     [

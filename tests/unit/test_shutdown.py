@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 PRELUDE = """
 import asyncio, os, signal, threading
 from skep.runtime import shutdown
@@ -17,6 +19,7 @@ def run_script(script: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_task_that_waits_after_cancellation_is_canceled_again() -> None:
     result = run_script("""
 async def linger():
@@ -36,6 +39,7 @@ raise SystemExit(shutdown.run_daemon(asyncio.Runner(), main()))
     assert "task=lingering did not stop in time" in result.stderr
 
 
+@pytest.mark.slow
 def test_blocked_shutdown_exits_with_a_stack_trace() -> None:
     result = run_script("""
 shutdown.EXIT_DEADLINE_S = 0.5

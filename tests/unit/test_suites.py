@@ -28,6 +28,7 @@ def test_every_path_of_a_suite_exists() -> None:
     assert [path for path in paths if not path.exists()] == []
 
 
+@pytest.mark.slow
 def test_every_mentioned_suite_exists() -> None:
     patterns = (
         "*.md",

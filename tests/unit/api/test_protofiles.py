@@ -42,6 +42,7 @@ def test_proto_files_are_up_to_date() -> None:
     assert files == protofiles.render_files(), "run `make api`"
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_protoc_output_matches_server_descriptors(tmp_path: Path) -> None:
     root, output_path = protofiles.PROTO_DIR.parents[1], tmp_path / "set"

@@ -50,6 +50,7 @@ def with_server(test: Callable[[Connection], Awaitable[None]]) -> None:
     asyncio.run(go())
 
 
+@pytest.mark.slow
 def test_unary_call_returns_response_or_none_on_error() -> None:
     async def test(line: Connection) -> None:
         for size in SIZES:

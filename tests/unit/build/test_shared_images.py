@@ -51,6 +51,7 @@ def build(stack: ParsedStack, directory: Path, *keys: str, **dockerfiles: str) -
     return (directory / "podman.log").read_text().splitlines()
 
 
+@pytest.mark.slow
 def test_equal_builds_run_once_and_different_builds_do_not(tmp_path: Path) -> None:
     stack = parse(
         "a: {build: app}, b: {build: {context: ./app, dockerfile: Dockerfile}, image: b},"

@@ -11,6 +11,9 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import AuditEntry
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 OTHER = """\
 x-engine: docker
 services: {proxy: {image: proxy, ports: ["8080:80", "8443:443", "9000:9000"]}}
@@ -78,7 +81,6 @@ def rejected(shell: Shell) -> str:
     return shell.file(REJECTED)
 
 
-@pytest.mark.slow
 def test_all_errors_of_the_managers_are_reported_at_once(shell: Shell, rejected: str) -> None:
     assert shell.skep(f"deploy -p shop -f {rejected}") == 5
     expect_errors(shell, CLUSTER_ERRORS)
@@ -90,7 +92,6 @@ def test_all_errors_of_the_managers_are_reported_at_once(shell: Shell, rejected:
     assert [stack.revision for stack in shell.cluster.all(Stack)] == [1, 1]
 
 
-@pytest.mark.slow
 def test_errors_of_selected_services_name_those_services(shell: Shell) -> None:
     assert shell.skep(f"up -p other -f {shell.file(OTHER, 'other.yml')}") == 0, shell.err
     text = "x-engine: docker\nservices:\n  a: {image: a}\n  b: {image: b%s}\n  c: {image: c}\n"

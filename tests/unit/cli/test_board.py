@@ -448,6 +448,7 @@ def test_q_quits_the_dashboard(cluster: InProcessCluster, terminal: Terminal) ->
     terminal.assert_restored()
 
 
+@pytest.mark.slow
 def test_ctrl_c_quits_the_dashboard(cluster: InProcessCluster, terminal: Terminal) -> None:
     run_dashboard(terminal, cluster, "leader m1", signal.SIGINT)
     terminal.assert_restored()
@@ -501,6 +502,7 @@ def test_suspend_restores_the_terminal_and_resume_redraws(
     terminal.assert_restored()
 
 
+@pytest.mark.slow
 def test_unreachable_managers_are_reported_and_retried(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -521,6 +523,7 @@ def test_unreachable_managers_are_reported_and_retried(
     terminal.assert_restored()
 
 
+@pytest.mark.slow
 def test_events_are_shown_live(cluster: InProcessCluster, terminal: Terminal) -> None:
 
     async def run() -> None:
@@ -546,6 +549,7 @@ def test_events_are_shown_live(cluster: InProcessCluster, terminal: Terminal) ->
     assert not re.search(": starting(?! -> )", output)
 
 
+@pytest.mark.slow
 def test_resize_redraws_immediately(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -565,6 +569,7 @@ def test_resize_redraws_immediately(
         asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_redraws_are_limited_to_four_per_second(
     cluster: InProcessCluster,
 ) -> None:

@@ -136,6 +136,7 @@ def test_managers_must_be_reachable(shell: Shell) -> None:
     assert "demote" not in check(shell, "managers")
 
 
+@pytest.mark.slow
 def test_command_for_one_machine_names_it(shell: Shell) -> None:
     shell.cluster.start(managers=3)
     shell.cluster.kill_node("m3")
@@ -178,6 +179,7 @@ def test_follower_responds_promptly_if_the_other_managers_hang(shell: Shell, met
     assert cluster.now() - started_at < 10 - 2 * ATTEMPT_LIMIT_S
 
 
+@pytest.mark.slow
 def test_leader_that_has_just_lost_its_quorum_passes_nothing(shell: Shell) -> None:
     cluster = shell.cluster
     cluster.start(managers=3)
@@ -243,6 +245,7 @@ def test_notifications_need_a_successful_delivery(shell: Shell) -> None:
     assert re.fullmatch(r"failed: .*\(skep notify test ops\)", check(shell, "notifications"))
 
 
+@pytest.mark.slow
 def test_networks_in_use_must_be_encrypted_unless_there_is_a_mesh(shell: Shell) -> None:
     assert shell.skep("network create unused") == 0
     assert check(shell, "encryption").startswith("passed")
@@ -259,6 +262,7 @@ def test_networks_in_use_must_be_encrypted_unless_there_is_a_mesh(shell: Shell) 
     assert check(shell, "encryption").startswith("passed: the mesh")
 
 
+@pytest.mark.slow
 def test_remedy_encrypts_the_network_of_a_stack(shell: Shell) -> None:
     shell.cluster.start()
     for name in ("w1", "w2", "w3"):
@@ -282,6 +286,7 @@ def test_remedy_encrypts_the_network_of_a_stack(shell: Shell) -> None:
     assert check(shell, "encryption").startswith("passed: tasks use no unencrypted network")
 
 
+@pytest.mark.slow
 def test_network_outside_a_stack_is_replaced_with_a_command(shell: Shell) -> None:
     assert shell.skep("network create back") == 0
     deploy(
@@ -301,6 +306,7 @@ def test_https_hosts_need_a_router_and_a_certificate(shell: Shell) -> None:
     assert check(shell, "https") == "failed: no certificate for shop.example.org (skep ingress ls)"
 
 
+@pytest.mark.slow
 def test_expiring_certificate_fails(shell: Shell) -> None:
     assert shell.skep(f"user create anna --role viewer --file {shell.directory}/anna") == 0
     assert check(shell, "credentials").startswith("passed")
@@ -399,6 +405,7 @@ def test_each_backup_problem_fails_the_check(shell: Shell) -> None:
         cluster.put(changed, **{name: getattr(row, name) for name in fields})
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("run_job")
 def test_writable_bind_mount_fails_the_backup_check(shell: Shell) -> None:
     assert shell.skep("backup verify shop_data") == 0, shell.err
@@ -488,6 +495,7 @@ def test_each_copy_needs_a_restore_test(shell: Shell) -> None:
     assert check(shell, "backups").startswith("passed")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("run_job")
 def test_unused_volume_needs_a_backup(shell: Shell) -> None:
     assert shell.skep("volume create empty") == 0, shell.err

@@ -23,6 +23,7 @@ from tests.support.inprocess.shell import STACK, Shell, columns
 # ------------------------------------------------------------------------------- nodes
 
 
+@pytest.mark.slow
 def test_node_ls(shell: Shell) -> None:
     shell.cluster.start(managers=3)
     assert shell.skep("node ls") == 0
@@ -173,6 +174,7 @@ def test_service_lifecycle(shell: Shell) -> None:
     assert shell.rows("service ls") == []
 
 
+@pytest.mark.slow
 def test_global_service_is_displayed_like_docker_and_cannot_be_scaled(shell: Shell) -> None:
     assert shell.skep("service create -q --name a --mode global -- x") == 0
     shell.skep("service create -q --name b -- x")
@@ -189,6 +191,7 @@ def test_global_service_is_displayed_like_docker_and_cannot_be_scaled(shell: She
     assert "Container:" not in shell.out
 
 
+@pytest.mark.slow
 def test_scale_accepts_several_services(shell: Shell) -> None:
     shell.skep("service create -q --name a -- x")
     shell.skep("service create -q --name b -- x")
@@ -374,6 +377,7 @@ def test_next_step_suggests_a_fix_for_a_service_that_cannot_run(
     assert "service logs" not in shell.err
 
 
+@pytest.mark.slow
 def test_stack_deploy_quiet_hides_progress(shell: Shell) -> None:
     path = shell.file("services: {a: {command: x}}")
     assert shell.watch(f"stack deploy -c {path} loud") == 0
@@ -382,6 +386,7 @@ def test_stack_deploy_quiet_hides_progress(shell: Shell) -> None:
     assert shell.err.endswith("\ncreated calm_a\n")
 
 
+@pytest.mark.slow
 def test_deploy_monitors_new_services_for_one_second(shell: Shell) -> None:
     """Many broken applications exit within their first second."""
     path, clock = shell.file("services: {a: {command: x}}"), shell.cluster.clock
@@ -467,6 +472,7 @@ def test_manual_rollback_is_shown_as_converged(shell: Shell) -> None:
     assert "rolled back to revision 1" in shell.out
 
 
+@pytest.mark.slow
 def test_update_warns_that_pre_start_steps_are_skipped(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     (service,) = shell.cluster.all(Service)
@@ -479,6 +485,7 @@ def test_update_warns_that_pre_start_steps_are_skipped(shell: Shell) -> None:
     assert "web: its pre_start steps were skipped" in shell.err
 
 
+@pytest.mark.slow
 def test_no_op_update_reports_already_up_to_date(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("service update web --replicas 1") == 0
@@ -488,6 +495,7 @@ def test_no_op_update_reports_already_up_to_date(shell: Shell) -> None:
 # ------------------------------------------------------------------------------ stacks
 
 
+@pytest.mark.slow
 def test_stack_lifecycle(shell: Shell) -> None:
     path = shell.file(STACK)
     assert shell.skep(f"stack deploy -c {path}") == 0
@@ -532,6 +540,7 @@ def test_invalid_stack_file_changes_nothing(shell: Shell) -> None:
     assert shell.err == "skep: error: /nowhere/x.yml: No such file or directory\n"
 
 
+@pytest.mark.slow
 def test_port_conflict_is_reported_with_its_stack_file_location(shell: Shell) -> None:
     assert shell.skep("service create --name api -p 8080:80 -- serve") == 0
     path = shell.file(STACK)
@@ -581,6 +590,7 @@ def test_removing_a_missing_variable_warns_and_succeeds(shell: Shell) -> None:
     assert service.spec.task.run.env == (("A", "1"), ("C", "2"))
 
 
+@pytest.mark.slow
 def test_image_with_a_command_requires_an_explicit_engine(shell: Shell) -> None:
     assert shell.skep("service create --name web --image nginx -- serve") == 2
     assert "Add --engine docker" in shell.err

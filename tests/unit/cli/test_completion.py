@@ -303,6 +303,7 @@ def test_completion_does_not_wait_for_an_unresponsive_manager(tmp_path: Path) ->
     assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
 
 
+@pytest.mark.slow
 def test_cached_names_are_offered_if_no_manager_responds(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -331,6 +332,7 @@ def test_cached_names_of_a_removed_cluster_are_not_offered(
     assert names("nodes") == []
 
 
+@pytest.mark.slow
 def test_new_names_are_offered_once_the_cache_expires(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

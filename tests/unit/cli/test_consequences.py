@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.inprocess import Exit
 from tests.support.inprocess.shell import Shell
 
 SEED = "x-engine: docker\nservices: {seed: {image: app, command: ./seed%s}}"
 
 
+@pytest.mark.slow
 def test_plan_and_every_deploy_warn_about_routes_without_ingress(shell: Shell) -> None:
     path = shell.file("services: {web: {command: serve, x-http: shop.example.org}}")
     for command, is_new in (

@@ -98,6 +98,7 @@ def test_closed_stdout_is_not_an_error(shell: Shell, monkeypatch: pytest.MonkeyP
     sys.stdout.close()
 
 
+@pytest.mark.slow
 def test_missing_revision_is_not_a_usage_error(shell: Shell) -> None:
     assert shell.skep("service create --name web -- serve") == 0
     for line in (
@@ -130,12 +131,14 @@ def test_hint_when_the_command_looks_like_an_image(
     assert "is an image" not in shell.err
 
 
+@pytest.mark.slow
 def test_duplicate_service_name_is_rejected(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("service create --name web -- serve") == 5
     assert "already" in shell.err
 
 
+@pytest.mark.slow
 def test_unreachable_managers_exit_with_code_4(shell: Shell) -> None:
     shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("node ls") == 4

@@ -371,6 +371,7 @@ def send_events(shell: Shell, events: list[WatchEvent]) -> None:
 MARK = WatchEvent(version=12)
 
 
+@pytest.mark.slow
 def test_events_stops_at_until_version(shell: Shell) -> None:
     send_events(shell, [event(11, FAILED), event(12, W1), MARK, event(13, TASK)])
     assert shell.skep("events --until 12") == 0
@@ -413,6 +414,7 @@ def test_objects_format_includes_versions_to_resume_from(shell: Shell) -> None:
     assert end == {"version": 14}
 
 
+@pytest.mark.slow
 def test_interrupting_events_exits_successfully(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,6 +116,7 @@ def is_empty(shell: Shell) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_follow_shows_the_plan_and_waits_for_the_release(shell: Shell, git: GitServer) -> None:
     commit = git.commit(WEB)
     assert run(shell, FOLLOW, Terminal("y\n")) == 0, shell.err
@@ -166,6 +167,7 @@ def test_commit_pushed_during_the_question_is_not_confirmed(shell: Shell, git: G
     assert is_empty(shell)
 
 
+@pytest.mark.slow
 def test_retried_confirmation_is_applied_once(shell: Shell, git: GitServer) -> None:
     spec = GitSpec(url=URL, reference=REFERENCE)
     request = FollowStackRequest(
@@ -206,6 +208,7 @@ def test_timeout_does_not_stop_following(shell: Shell) -> None:
     assert not get_source(shell).paused_by
 
 
+@pytest.mark.slow
 def test_resuming_changes_only_the_given_settings(shell: Shell, git: GitServer) -> None:
     follow_private(shell, git, "--prune --profile debug")
     before, secret = get_source(shell).spec, shell.cluster.all(StackKeys)[0].webhook_secret
@@ -232,6 +235,7 @@ def test_credentials_go_only_to_their_server(shell: Shell, git: GitServer) -> No
     assert shell.cluster.all(StackKeys)[0].credentials == GitCredentials()
 
 
+@pytest.mark.slow
 def test_only_the_keys_row_has_secrets(
     shell: Shell, git: GitServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -274,6 +278,7 @@ def test_deployer_inherits_nothing_from_an_admin(shell: Shell, git: GitServer) -
     assert shell.skep("stack follow shop -y --branch other") == 5
 
 
+@pytest.mark.slow
 def test_new_user_with_the_same_name_only_borrows_credentials(shell: Shell, git: GitServer) -> None:
     act_as(shell)
     follow_private(shell, git)
@@ -322,6 +327,7 @@ def test_both_rows_count_against_the_quota(shell: Shell) -> None:
     assert shell.skep("stack recipient c") == 0
 
 
+@pytest.mark.slow
 def test_slow_read_through_a_follower_runs_once(
     shell: Shell, git: GitServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -377,6 +383,7 @@ def test_host_key_is_verified_and_pinned(
     assert "host key has changed" in shell.err
 
 
+@pytest.mark.slow
 def test_key_outlives_following_but_not_the_stack(shell: Shell, git: GitServer) -> None:
     assert shell.skep("stack recipient shop") == 0
     recipient = shell.out
@@ -401,6 +408,7 @@ def test_viewer_reads_a_key_but_cannot_create_one(shell: Shell) -> None:
     assert shell.skep("stack recipient bank") == 5
 
 
+@pytest.mark.slow
 def test_previews_neither_follow_nor_have_keys(shell: Shell, git: GitServer) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(WEB)} --preview pr shop") == 0, shell.err
     for line in (f"stack follow shop-pr {URL} -y", "stack recipient shop-pr"):

@@ -14,6 +14,9 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.explain.images import warnings
 from tests.support.inprocess.shell import STACK, Shell
 
+pytestmark = pytest.mark.slow
+
+
 REGISTRY_ERROR = 'image "web:1": registry docker.io has no such image'
 WARNING = (
     f"skep: warning: {REGISTRY_ERROR}; its digest was not recorded. Each node will access it "

@@ -56,6 +56,7 @@ def test_deploy_runs_no_job_and_ignores_a_failed_run(shop: Shell) -> None:
     assert list_runs(shop) == [("shop_migrate", "failed")]
 
 
+@pytest.mark.slow
 def test_plan_runs_no_job(shop: Shell) -> None:
     text = STACK.replace("0 0 1 1 *", "@daily") + "  new: {command: x, triggers: {manual: true}}"
     (shop.directory / "compose.yaml").write_text(text)
@@ -64,6 +65,7 @@ def test_plan_runs_no_job(shop: Shell) -> None:
     assert (changes["shop_rotate"], changes["shop_new"]) == ("adjust", "create")
 
 
+@pytest.mark.slow
 def test_rollback_restores_a_removed_job(shop: Shell) -> None:
     (shop.directory / "compose.yaml").write_text(STACK.partition("  rotate:")[0])
     assert shop.skep("deploy --prune") == 0, shop.err
@@ -133,6 +135,7 @@ def test_automatic_rollback_restores_a_pruned_job(shop: Shell) -> None:
     assert list_runs(shop) == []
 
 
+@pytest.mark.slow
 def test_job_commands_apply_to_the_project(shop: Shell) -> None:
     assert shop.skep("up --preview a") == 0, shop.err
     (advice,) = re.findall(r"to enable it: skep (.*)", shop.err)

@@ -37,6 +37,7 @@ def only_service(shell: Shell) -> Service:
     return service
 
 
+@pytest.mark.slow
 def test_create_waits_for_the_job_to_complete(shell: Shell) -> None:
     line = "service create --name sums --mode replicated-job --replicas 4 --max-concurrent 2 -- sum"
     assert shell.watch(line) == 0
@@ -98,6 +99,7 @@ def test_drain_waits_for_jobs_until_their_deadline(
     assert shell.err.endswith("verify: w1 drained\n")
 
 
+@pytest.mark.slow
 def test_schedule_flags(shell: Shell) -> None:
     assert (
         shell.skep(f"{NIGHTLY.partition(' -- ')[0]} --schedule-missed-fires 10m -d -- backup") == 0
@@ -242,6 +244,7 @@ def test_why_explains_a_job(shell: Shell) -> None:
     assert "-> to abort run 1 and start a new run: skep service update --force backup" in shell.out
 
 
+@pytest.mark.slow
 def test_job_commands_reject_a_regular_service(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("job pause web") == 5

@@ -13,6 +13,8 @@ from skep.domain.rows.nodes import RELEASE_ATTRIBUTE
 from tests.support.inprocess import M1
 from tests.support.inprocess.shell import STACK, Shell
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def shop(shell: Shell) -> Shell:
@@ -20,7 +22,6 @@ def shop(shell: Shell) -> Shell:
     return shell
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "template", "first_line"),
     [
@@ -124,7 +125,6 @@ def test_json_template_prints_one_row_per_line(shop: Shell) -> None:
     assert names == ["shop_clock", "shop_web"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "problem"),
     [

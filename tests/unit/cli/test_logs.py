@@ -37,6 +37,7 @@ def event(task_id: str, *lines: tuple[int, str], **fields: Any) -> LogEvent:
     )
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 4)), max_size=12), max_size=4)
 )
@@ -143,6 +144,7 @@ def reader(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> FakeLogReader:
     return FakeLogReader(monkeypatch)
 
 
+@pytest.mark.slow
 def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: FakeLogReader) -> None:
     err = LogLine(time_ns=2, stream=LogStream.STDERR, text=b"bad \x1b")
     reader.events = [event("t", (1, "good")), LogEvent(task_id=TaskId("t"), lines=(err,))]
@@ -170,6 +172,7 @@ def test_prefixes_are_aligned_from_the_first_line(shell: Shell, reader: FakeLogR
     assert f"{web.service_id}.1.{web.id}@{web.node_id}" in shell.out
 
 
+@pytest.mark.slow
 def test_logs_accepts_a_task_and_forwards_options(shell: Shell, reader: FakeLogReader) -> None:
     task = shell.cluster.task("shop_web.1")
     line = f"service logs -f -n 3 --since 2023-11-14T22:13:20Z shop_web {task.id}"
@@ -203,6 +206,7 @@ def test_logs_accepts_a_stack_or_some_of_its_services(shell: Shell, reader: Fake
     }
 
 
+@pytest.mark.slow
 def test_stack_name_takes_precedence_over_a_service_suffix(
     shell: Shell, reader: FakeLogReader
 ) -> None:
@@ -212,6 +216,7 @@ def test_stack_name_takes_precedence_over_a_service_suffix(
     assert reader.refs == [shell.cluster.stack("shop").id]
 
 
+@pytest.mark.slow
 def test_unavailable_logs_are_reported_and_other_logs_still_shown(
     shell: Shell, reader: FakeLogReader
 ) -> None:
@@ -231,6 +236,7 @@ def node_down_event(task: Task, node: str = "w2") -> LogEvent:
     return event(task.id, name=task.name, node=node, problem=problem, reason=f"node {node} is down")
 
 
+@pytest.mark.slow
 def test_down_node_produces_one_warning_for_all_its_tasks(
     shell: Shell, reader: FakeLogReader
 ) -> None:
@@ -300,6 +306,7 @@ def test_invalid_arguments_are_reported(
     assert shell.out == ""
 
 
+@pytest.mark.slow
 def test_interrupting_follow_exits_silently(shell: Shell, reader: FakeLogReader) -> None:
     reader.events = [event("t", (1, "a")), KeyboardInterrupt()]
     assert shell.skep("service logs --raw -f shop_web") == 0
@@ -309,6 +316,7 @@ def test_interrupting_follow_exits_silently(shell: Shell, reader: FakeLogReader)
     assert shell.skep("service logs --raw shop_web") == 130
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["service logs shop_web", "logs -p shop"])
 def test_filters_are_left_to_the_nodes(shell: Shell, reader: FakeLogReader, command: str) -> None:
     reader.events = [event("t", (NOW_NS + 1, "late"))]
@@ -355,6 +363,7 @@ def test_missing_logs_of_removed_tasks_are_reported_once_and_are_not_errors(
     ]
 
 
+@pytest.mark.slow
 def test_search_that_is_cut_short_fails(shell: Shell, reader: FakeLogReader) -> None:
     reader.events = [notice(LogNoticeKind.CUT_SHORT)]
     assert shell.skep("logs -p shop --grep x") == 1

@@ -151,6 +151,7 @@ def test_shared_storage_is_a_cluster_setting_with_a_status(shell: Shell) -> None
     assert "shared volumes are stored on s1" in shell.out
 
 
+@pytest.mark.slow
 def test_transfer_leader(shell: Shell) -> None:
     assert shell.skep("cluster transfer-leader m3") == 0
     assert shell.out == "m3\n"
@@ -169,6 +170,7 @@ def test_manager_add_on_a_real_cluster_suggests_promote_or_join(shell: Shell) ->
     assert len(shell.out.split()) == 3
 
 
+@pytest.mark.slow
 def test_rejected_manager_removal_gives_the_reason(shell: Shell) -> None:
     shell.cluster.kill_node("m2")
     assert shell.skep("node demote m3") == 5
@@ -192,6 +194,7 @@ def test_removed_manager_is_excluded_even_if_it_still_lists_itself(
     assert lab["managers"] == ["127.32.0.1:4000", "127.32.0.2:4000"]
 
 
+@pytest.mark.slow
 def test_current_context_is_updated_when_a_manager_is_removed(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,6 +127,7 @@ def test_encryption_is_enabled_by_an_option(shell: Shell, flags: str, is_encrypt
     assert shell.skep("network create --opt encrypted=so y") == 2
 
 
+@pytest.mark.slow
 def test_network_ls_filters(shell: Shell) -> None:
     deploy(shell)
     shell.skep("network create other")
@@ -163,6 +164,7 @@ def test_pending_network_shows_the_reason(shell: Shell) -> None:
     assert shell.out.splitlines()[1].endswith("   Removing")
 
 
+@pytest.mark.slow
 def test_network_in_use_cannot_be_removed(shell: Shell) -> None:
     deploy(shell)
     assert shell.skep("network rm shop_back") == 5
@@ -196,6 +198,7 @@ def test_network_rm_waits_for_removal(shell: Shell) -> None:
 # ------------------------------------------------------------------------------ inspect
 
 
+@pytest.mark.slow
 def test_inspect_shows_all_fields(shell: Shell) -> None:
     network = deploy(shell)["shop_back"]
     (view,) = json.loads(output_of(shell, "network inspect shop_back"))
@@ -241,6 +244,7 @@ def test_inspect_pretty_lists_services_and_tasks(shell: Shell) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_service_inspect_shows_addresses_and_aliases(shell: Shell) -> None:
     deploy(shell)
     lines = output_of(shell, "service inspect --pretty shop_web").splitlines()
@@ -272,6 +276,7 @@ def test_service_inspect_reports_an_unallocated_address(shell: Shell) -> None:
     assert "Exposed:                 53/udp" in lines
 
 
+@pytest.mark.slow
 def test_ps_shows_network_addresses_only_on_the_kernel_plane(shell: Shell) -> None:
     deploy(shell)
     addresses = [row.address for row in shell.cluster.tasks("shop_web")]
@@ -294,6 +299,7 @@ def test_ps_shows_network_addresses_only_on_the_kernel_plane(shell: Shell) -> No
     assert "ADDRESS" not in output_of(shell, "service ps shop_web")
 
 
+@pytest.mark.slow
 def test_ports_show_protocol_and_proxy_settings(shell: Shell) -> None:
     shell.skep(
         "service create --name dns -p 53:53/udp "
@@ -320,6 +326,7 @@ def test_node_inspect_shows_the_data_plane(shell: Shell) -> None:
     assert output_of(shell, "node inspect --pretty m1").splitlines()[3].endswith("manager, leader")
 
 
+@pytest.mark.slow
 def test_ingress_network_shows_published_ports(shell: Shell) -> None:
     assert output_of(shell, "network inspect --pretty ingress").endswith(
         "Tasks:                   none\n"
@@ -364,6 +371,7 @@ def test_network_events(shell: Shell) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
     deploy(shell)
     shell.skep("network create other")
@@ -424,6 +432,7 @@ def make_diagnosis(node: str, applied: int = 41, **fields: object) -> Diagnosis:
     )
 
 
+@pytest.mark.slow
 def test_doctor_reports_nodes_in_sync(shell: Shell) -> None:
     diagnoses = (make_diagnosis("w1", details=("3 networks", "bpf")), make_diagnosis("w2"))
     inject_diagnosis(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
@@ -581,6 +590,7 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
     assert report["advice"]
 
 
+@pytest.mark.slow
 def test_why_lists_all_services_that_share_a_name(shell: Shell) -> None:
     deploy(shell)
     shared = NameResolution(
@@ -682,6 +692,7 @@ def test_why_requires_a_running_task_and_a_responsive_netproxy(shell: Shell) -> 
     assert shell.skep("network doctor web") == 2
 
 
+@pytest.mark.slow
 def test_documented_network_examples_work(shell: Shell) -> None:
     text = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text()
     for name in ("front", "back", "more"):

@@ -13,6 +13,9 @@ from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 STACK = "services: {web: {command: %s}}"
 RELEASE = "release-stack-shop.2"
 
@@ -43,7 +46,6 @@ def test_waiting_for_a_release_that_is_rolled_back_fails(shell: Shell) -> None:
     assert "rolled back" in shell.err
 
 
-@pytest.mark.slow
 def test_a_release_does_not_take_the_outcome_of_its_rollback(shell: Shell) -> None:
     start_release(shell)
     assert shell.skep("rollback -p shop") == 0, shell.err

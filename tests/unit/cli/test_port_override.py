@@ -74,6 +74,7 @@ def test_two_applications_share_port_80_by_following_the_errors(shell: Shell) ->
     assert {"blog.example.org", "shop.example.org"} <= set(shell.out.split())
 
 
+@pytest.mark.slow
 def test_conflicts_that_the_file_leaves_are_reported_with_it(shell: Shell) -> None:
     blog = shell.file(project("blog", '["80:80", "443:443", "2222:22"]'), "blog.yaml")
     shop = shell.file(project("shop", PORTS[1]), "shop.yaml")
@@ -110,6 +111,7 @@ def test_the_error_says_where_the_file_is_read_without_replacing_another(
     assert ("canary" in shell.out, "shop.example.org" in shell.out) == (True, True)
 
 
+@pytest.mark.slow
 def test_an_override_file_that_is_not_read_causes_a_warning(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

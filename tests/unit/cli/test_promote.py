@@ -85,6 +85,7 @@ def failed_images(shell: Shell) -> list[str]:
     return shell.cluster.write(lambda tx: [row.reference for row in tx.all(Image) if row.failure])
 
 
+@pytest.mark.slow
 def test_paused_service_update_marks_its_image(shell: Shell) -> None:
     old, new = push(shell, "prod/web", "a"), push(shell, "prod/web", "b")
     assert deploy(shell, "prod", web=old) == 0, shell.err

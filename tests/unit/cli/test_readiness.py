@@ -19,6 +19,9 @@ from tests.support.inprocess.agents import Hold
 from tests.support.inprocess.cluster import InProcessCluster
 from tests.support.inprocess.shell import Shell
 
+pytestmark = pytest.mark.slow
+
+
 DB = """
 services:
   db:
@@ -105,7 +108,6 @@ def test_docker_api_update_preserves_what_docker_cannot_express(shell: Shell) ->
     assert (new.has_members, new.disruption_budget) == (True, DisruptionBudget())
 
 
-@pytest.mark.slow
 def test_redeploy_does_not_succeed_while_a_task_is_not_ready(shell: Shell) -> None:
     deploy(shell)
     assert deploy(shell, db=2) == 0, shell.err
@@ -116,7 +118,6 @@ def test_redeploy_does_not_succeed_while_a_task_is_not_ready(shell: Shell) -> No
     assert [task.id for task in desired(shell.cluster)] == [task.id for task in tasks]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("condition", "waits"), [("healthy", True), ("started", False)])
 def test_only_service_healthy_waits_for_an_updated_dependency_to_be_ready(
     shell: Shell, condition: str, waits: bool
@@ -131,7 +132,6 @@ def test_only_service_healthy_waits_for_an_updated_dependency_to_be_ready(
     cluster.wait_until(lambda: len(cluster.all(Service)) == 2)
 
 
-@pytest.mark.slow
 def test_update_is_start_first_and_fails_if_the_new_task_stays_unready(shell: Shell) -> None:
     cluster = shell.cluster
     deploy(shell)
@@ -151,7 +151,6 @@ def test_update_is_start_first_and_fails_if_the_new_task_stays_unready(shell: Sh
     assert {task.id for task in desired(cluster)} == old
 
 
-@pytest.mark.slow
 def test_changing_output_does_not_postpone_the_deadline(shell: Shell) -> None:
     cluster = shell.cluster
     deploy(shell)

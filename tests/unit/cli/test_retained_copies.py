@@ -115,6 +115,7 @@ def test_records_follow_the_disk(shell: Shell) -> None:
     assert found == replace(known, id="unknown", size_bytes=7, restriction=ADMIN_ONLY)
 
 
+@pytest.mark.slow
 def test_pruned_old_copy_is_no_longer_listed(shell: Shell) -> None:
     volume = get_volume(shell)
     other = next(node for node in shell.cluster.all(Node) if not volume.is_located_on(node.id))

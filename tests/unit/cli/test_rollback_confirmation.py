@@ -64,6 +64,7 @@ def test_command_prompts_for_confirmation(
     assert upgraded.rows("history -p shop")[0]["revision"] == revision
 
 
+@pytest.mark.slow
 def test_the_web_ui_warns_before_the_user_confirms(upgraded: Shell) -> None:
     async def script() -> None:
         async with connect(ADDRESSES, env=upgraded.cluster.env) as cluster:

@@ -111,6 +111,7 @@ def test_run_is_removed_when_its_preview_expires(shell: Shell) -> None:
     assert shell.rows("runs") == shell.rows("volume ls") == []
 
 
+@pytest.mark.slow
 def test_run_without_its_task_is_removed_and_not_repeated(shell: Shell) -> None:
     """A cluster that is restored from a backup has no tasks."""
     deploy(shell)

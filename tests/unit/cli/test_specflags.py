@@ -572,6 +572,7 @@ CHANGES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "flags", "after"), CHANGES)
 def test_update_edits_container_settings(before: str, flags: str, after: str) -> None:
     old = container_service(*before.split(), "web:1")

@@ -33,6 +33,9 @@ from tests.support.inprocess import Exit
 from tests.support.inprocess.shell import Shell
 from tests.support.problems import problem
 
+pytestmark = pytest.mark.slow
+
+
 S = 10**9
 NOW = 1000 * S
 
@@ -327,7 +330,6 @@ def test_stack_why_finds_the_cause(shell: Shell) -> None:
     assert shell.skep("why -p nope") == 1
 
 
-@pytest.mark.slow
 def test_stack_wait_exits_like_a_deploy(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("service wait -p shop") == 0
@@ -359,7 +361,6 @@ def test_stack_wait_exits_like_a_deploy(shell: Shell) -> None:
     assert shell.skep("service wait -p shop wbe") == 2
 
 
-@pytest.mark.slow
 def test_a_service_that_failed_after_a_detached_deploy_fails_the_wait(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     shell.cluster.agents.script("shop_web", Exit(1), command="crash")

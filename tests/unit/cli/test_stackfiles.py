@@ -37,6 +37,7 @@ def test_later_files_are_merged_over_earlier_ones(shell: Shell, flag: str) -> No
     assert "5" in str(rows["shop_web"])
 
 
+@pytest.mark.slow
 def test_redeploying_the_same_files_changes_nothing(shell: Shell) -> None:
     line = f"-c {shell.file(STACK)} -c {shell.file(OVER, 'over.yml')}"
     assert shell.skep(f"stack deploy {line}") == 0
@@ -48,6 +49,7 @@ def test_redeploying_the_same_files_changes_nothing(shell: Shell) -> None:
     assert shell.err == "stack shop is up to date at revision 1\n"
 
 
+@pytest.mark.slow
 def test_redeploy_keeps_the_scale_unless_the_file_sets_replicas(shell: Shell) -> None:
     without_replicas = shell.file("name: s\nservices: {web: {command: serve}}")
     assert shell.skep(f"stack deploy -d -c {without_replicas}") == 0
@@ -101,6 +103,7 @@ def test_config_prints_the_merged_files(shell: Shell) -> None:
     assert shell.cluster.transport.calls == []
 
 
+@pytest.mark.slow
 def test_image_runs_in_a_container_when_the_default_engine_is_process(shell: Shell) -> None:
     cluster = shell.cluster
     with_docker = cluster.node("w1")
@@ -225,6 +228,7 @@ def test_stdin_is_read_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> No
     assert stack_config(shell, "-c -")["name"] == "stack"
 
 
+@pytest.mark.slow
 def test_deploy_does_not_guess_a_stack_name(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     path = shell.file(STACK, "docker-compose.prod.yml")
     assert stack_config(shell, f"-c {path}")["name"] == "docker-compose-prod"
@@ -289,6 +293,7 @@ def test_warnings_are_printed_before_the_deploy(shell: Shell) -> None:
     assert (second, third) == ("created network shop_default", "creating shop_a")
 
 
+@pytest.mark.slow
 def test_manager_error_names_the_file_that_defines_the_service(shell: Shell) -> None:
     assert shell.skep("service create --name api -p 8081:80 -- serve") == 0
     second = shell.file("services:\n  more: {command: x, ports: ['8081:80']}\n", "over.yml")
@@ -329,6 +334,7 @@ def test_unset_variable_is_reported_before_the_error_it_causes(shell: Shell) -> 
     assert "invalid name 'a-'" in error
 
 
+@pytest.mark.slow
 def test_default_files_are_discovered_like_compose(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -355,6 +361,7 @@ def test_default_files_are_discovered_like_compose(
     assert (merged["name"], merged["services"]["web"]["command"]) == ("named", ["serve"])
 
 
+@pytest.mark.slow
 def test_every_plan_and_deploy_prints_its_warnings_once_and_no_notes(shell: Shell) -> None:
     path = shell.file(
         "services:\n"

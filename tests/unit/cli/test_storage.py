@@ -59,6 +59,7 @@ def create_service(shell: Shell, spec: ServiceSpec) -> None:
 # ------------------------------------------------------------------------ configs and secrets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["config", "secret"])
 def test_template_config_or_secret(shell: Shell, kind: str) -> None:
     path = shell.file("slot {{.Task.Slot}}")
@@ -544,6 +545,7 @@ def test_manager_errors_about_configs_and_secrets_name_the_stack_file_line(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "message"),
     [

@@ -151,6 +151,7 @@ registries that may need credentials, which Docker does not expose:
     assert {line.split()[0] for line in swarm.requests} == {"GET"}
 
 
+@pytest.mark.slow
 def test_generated_stack_file_matches_the_swarm_services(shell: Shell, swarm: FakeSwarm) -> None:
     out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
@@ -245,6 +246,7 @@ def test_prepare_script_lists_its_failures_at_the_end(shell: Shell, swarm: FakeS
     assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
+@pytest.mark.slow
 def test_service_without_networks_uses_the_default_network(shell: Shell, swarm: FakeSwarm) -> None:
     """Such a service is created by `docker service create -p 80:80 nginx`."""
     out = shell.directory / "out"
@@ -253,6 +255,7 @@ def test_service_without_networks_uses_the_default_network(shell: Shell, swarm: 
     assert shell.skep(f"stack deploy -d -c {out}/once.yaml") == 0, shell.err
 
 
+@pytest.mark.slow
 def test_missing_configs_and_secrets_are_reported_before_deploy(
     shell: Shell, swarm: FakeSwarm
 ) -> None:
@@ -271,6 +274,7 @@ def test_missing_configs_and_secrets_are_reported_before_deploy(
     )
 
 
+@pytest.mark.slow
 def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm: FakeSwarm) -> None:
     out = shell.directory / "out"
     swarm.secrets = {"1/run/secrets/key": b"s3cr\0t", "3/run/secrets/db.key": b"elsewhere"}

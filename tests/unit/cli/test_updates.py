@@ -31,6 +31,8 @@ from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import STACK, Shell, columns
 from tests.unit.manager.build import service
 
+pytestmark = pytest.mark.slow
+
 
 class Release:
     """A running service, `web`, with three replicas of image v1 at revision 1."""
@@ -136,7 +138,6 @@ def test_quiet_prints_no_progress_and_detach_does_not_wait(release: Release) -> 
     assert release.row.update.state is UpdateState.UPDATING
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("line", ["service update --rollback web", "service rollback web"])
 def test_manual_rollback_shows_progress_and_succeeds(release: Release, line: str) -> None:
     release.shell.skep("service update web --image v2 -d")
@@ -180,7 +181,6 @@ def test_rollback_to_a_specific_revision(release: Release) -> None:
     assert shell.skep("service rollback web --to x") == 2
 
 
-@pytest.mark.slow
 def test_empty_update_resumes_a_paused_update(release: Release) -> None:
     release.agents.script("web", Exit(1), revision=2)
     assert release.shell.skep("service update web --image v2") == 7
@@ -193,7 +193,6 @@ def test_empty_update_resumes_a_paused_update(release: Release) -> None:
 # ------------------------------------------------------------------------------- failure
 
 
-@pytest.mark.slow
 def test_automatic_rollback_exits_with_6_and_shows_recent_logs(release: Release) -> None:
     shell = release.shell
     output = [*(f"line {n}" for n in range(20)), "\tno\x1b[2J"]
@@ -292,7 +291,6 @@ def slow_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stacks, "POLL_INTERVAL_S", 10.0)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow_polling")
 def test_default_timeout_covers_the_whole_update(release: Release) -> None:
     release.cluster.freeze()
@@ -307,7 +305,6 @@ def test_default_timeout_covers_the_whole_update(release: Release) -> None:
     assert "not converged after 460 s" in release.shell.err
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow_polling")
 def test_deploy_timeout_covers_the_slowest_update(shell: Shell) -> None:
     path = shell.file(STACK)

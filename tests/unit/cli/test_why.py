@@ -995,6 +995,7 @@ def test_service_being_removed() -> None:
 # ------------------------------------------------------------------------ command
 
 
+@pytest.mark.slow
 def test_service_why_command(shell: Shell) -> None:
     shell.skep("service create -q --name web --replicas 2 -- serve")
     assert shell.skep("why service/web") == 0

@@ -28,6 +28,9 @@ from skep.errors import CallError, Code, connection_error
 from tests.support.inprocess import ADDRESSES, M1, M2, M3, Hold, InProcessCluster
 from tests.unit.client.scripts import run
 
+pytestmark = pytest.mark.slow
+
+
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
 
 
@@ -197,7 +200,6 @@ def test_hung_manager_does_not_consume_entire_deadline(cluster: InProcessCluster
     assert cluster.now() - started_at == pytest.approx(4, abs=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "kind"),
     [

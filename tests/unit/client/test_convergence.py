@@ -43,6 +43,9 @@ from skep.netproxy.relay.adapters.reserved_ports import PORT_KEPT
 from tests.support.inprocess import ADDRESSES, Exit, Hold, InProcessCluster
 from tests.support.problems import problem
 
+pytestmark = pytest.mark.slow
+
+
 S = 1_000_000_000
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(image="v1", args=("serve",))), replicas=2)
 V2 = replace(SPEC, task=TaskSpec(run=RunSpec(image="v2", args=("serve",))))
@@ -258,7 +261,6 @@ def test_abandoned_slot_does_not_fail_wait_during_update(
     assert harness.views[28].given_up == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("condition", "states", "kind"),
     [
@@ -359,7 +361,6 @@ def test_flapping_service_does_not_converge(harness: Harness) -> None:
     harness.run(script, with_restart(SPEC, delay_ns=0))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "why", ["no suitable node (1 node not available for new tasks)", "exit code 7"]
 )
@@ -395,7 +396,6 @@ def test_stall_after_update_fails_before_update_timeout(
     harness.run(script)
 
 
-@pytest.mark.slow
 def test_port_conflict_fails_before_update_timeout(
     harness: Harness,
 ) -> None:

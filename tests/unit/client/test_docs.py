@@ -35,6 +35,7 @@ def code_blocks(language: str) -> list[tuple[int, str]]:
     return [(text.count("\n", 0, match.start(1)) + 1, match.group(1)) for match in matches]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "code"), code_blocks("python"))
 def test_code_block_can_be_pasted_into_repl(line: int, code: str) -> None:
     """In the REPL, only a blank line ends an indented block."""
@@ -111,6 +112,7 @@ def commands() -> list[list[str]]:
     return [shlex.split(line) for line in lines]
 
 
+@pytest.mark.slow
 def test_grpcurl_examples_are_valid_api_calls() -> None:
     calls = [words for words in commands() if words[0] == "grpcurl"]
     assert len(calls) == 4

@@ -16,6 +16,9 @@ from skep.domain.rows.objects import Service
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from tests.support.inprocess import ADDRESSES, Exit, Hold, InProcessCluster
 
+pytestmark = pytest.mark.slow
+
+
 EXAMPLES = Path(__file__).parents[3] / "examples"
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
 

@@ -43,6 +43,7 @@ def test_commit_is_unknown_without_git(file: Path, monkeypatch: pytest.MonkeyPat
     assert read_checkout(str(file)) == Checkout()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["core.fsmonitor", "filter.mark.clean"])
 def test_configured_commands_are_not_run(tmp_path: Path, file: Path, key: str) -> None:
     marker = tmp_path / "marker"

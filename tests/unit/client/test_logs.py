@@ -46,6 +46,7 @@ async def collect(sdk: Cluster, lines: list[str], *, follow: bool) -> None:
         lines += [line.text.decode() for line in log_event.lines]
 
 
+@pytest.mark.slow
 def test_broken_stream_resumes_at_last_position(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:

@@ -33,6 +33,7 @@ def test_add_transfer_leadership_and_remove(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
+@pytest.mark.slow
 def test_short_prefix_matches_no_manager(cluster: InProcessCluster) -> None:
     cluster.start(managers=3)
 
@@ -43,6 +44,7 @@ def test_short_prefix_matches_no_manager(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
+@pytest.mark.slow
 def test_long_lived_client_survives_replacement_of_all_managers(
     cluster: InProcessCluster,
 ) -> None:

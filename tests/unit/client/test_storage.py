@@ -22,6 +22,7 @@ def spec_with_files(
     return ServiceSpec(name="web", task=TaskSpec(run=run, engine=DOCKER))
 
 
+@pytest.mark.slow
 def test_config_and_secret_lifecycle(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         config = (await sdk.configs.create(CONF)).config
@@ -52,6 +53,7 @@ def test_config_and_secret_lifecycle(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
+@pytest.mark.slow
 def test_lost_response_does_not_create_duplicate(cluster: InProcessCluster) -> None:
     cluster.transport.losing = {M1}
 
@@ -62,6 +64,7 @@ def test_lost_response_does_not_create_duplicate(cluster: InProcessCluster) -> N
     run(cluster, script)
 
 
+@pytest.mark.slow
 def test_deploy_writes_configs_and_secrets_first(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         uses = (FileReference(name="conf"), FileReference(name="conf", target="/etc/again"))

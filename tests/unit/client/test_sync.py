@@ -195,6 +195,7 @@ def differences(async_class: type, blocking_class: type) -> list[str]:
     return problems
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("async_class", "blocking_class"), PAIRS)
 def test_both_clients_have_the_same_methods(async_class: type, blocking_class: type) -> None:
     assert differences(async_class, blocking_class) == []
@@ -248,6 +249,7 @@ def test_differences_between_clients_are_detected() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_blocking_calls_reach_the_manager(cluster: InProcessCluster) -> None:
     with connected(cluster) as sdk:
         assert sdk.info().version == cluster.version

@@ -31,6 +31,9 @@ from tests.support.inprocess import ADDRESSES, M1, Exit, Hold, InProcessCluster
 from tests.support.inprocess.cluster import WORKERS
 from tests.support.inprocess.transport import ClientStream
 
+pytestmark = pytest.mark.slow
+
+
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
 NO_RESTART = replace(
     SPEC, task=replace(SPEC.task, restart=RestartPolicy(condition=RestartCondition.NONE))

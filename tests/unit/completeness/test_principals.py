@@ -155,6 +155,7 @@ def test_no_request_can_name_a_principal() -> None:
     assert [name for name, kind in requests.items() if Principal in list_reachable(kind)] == []
 
 
+@pytest.mark.slow
 def test_only_cluster_work_chooses_its_principal() -> None:
     chooses = re.compile(r"\bCLUSTER_PRINCIPAL\b|\bPrincipal\(|\bis_admin=True").search
     paths = (path for path in (ROOT / "manager").rglob("*.py") if chooses(path.read_text()))

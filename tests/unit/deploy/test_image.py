@@ -56,6 +56,7 @@ def test_compose_and_tests_agree_on_addresses() -> None:
         assert environment["SKEP_NODE_ROLE"] == ("worker" if name in WORKERS else "manager")
 
 
+@pytest.mark.slow
 def test_all_nodes_agree_on_the_bootstrap_manager(monkeypatch: pytest.MonkeyPatch) -> None:
     bootstrap_addresses = {node(name, monkeypatch).bootstrap_manager for name in ADDRESSES}
     assert bootstrap_addresses == {MANAGERS["m1"]}
@@ -90,6 +91,7 @@ def test_unpinned_dependency_is_reported() -> None:
         load("wheels").select_pins("grpcio==1 \\\n    --hash=sha256:00\n", ["requests>=2"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     sorted(p for p in (ROOT / "deploy").rglob("*") if p.is_file() and p.suffix != ".pyc"),

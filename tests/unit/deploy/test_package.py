@@ -103,6 +103,7 @@ def test_paths_in_systemd_units_exist(tree: Path) -> None:
             assert os.path.lexists(tree / "".join(path).lstrip("/")), path
 
 
+@pytest.mark.slow
 def test_links_in_documentation_resolve(tree: Path) -> None:
     directory = tree / "usr/share/doc/skep"
     targets = {

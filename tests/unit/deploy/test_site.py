@@ -52,6 +52,7 @@ def test_navigation_lists_every_page_once() -> None:
     assert sorted(listed) == sorted([*pages, *generated])
 
 
+@pytest.mark.slow
 def test_every_command_and_option_is_documented(references: ModuleType) -> None:
     sections = {
         part.partition("\n")[0]: part for part in re.split(r"\n#+ ", references.commands())[1:]
@@ -88,6 +89,7 @@ def test_every_stack_file_key_is_documented(references: ModuleType) -> None:
     assert {option.key for option in SERVICE} - documented == ignored
 
 
+@pytest.mark.slow
 def test_every_client_method_is_documented(references: ModuleType) -> None:
     text = references.python_client()
     for name in client.__all__:

@@ -25,6 +25,7 @@ def test_templates_in_a_spec_share_one_budget() -> None:
         check_service(replace(spec("web", args=(LABEL,) * 11), labels=LABELS))
 
 
+@pytest.mark.slow
 def test_templates_without_output_count_toward_budget() -> None:
     with pytest.raises(Rejected, match="expand to more than"):
         check_service(spec("web", args=("{{eq " + "1 " * 9_000 + "}}",)))

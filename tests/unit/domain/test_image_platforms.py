@@ -38,6 +38,7 @@ def is_same(old: str, new: str, machines: str, placement: Placement = ANYWHERE) 
     return is_same_image(spec, B, platforms(new), nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "machines", "expected"),
     [

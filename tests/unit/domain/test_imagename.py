@@ -16,6 +16,7 @@ from skep.errors import Rejected
 DIGEST = "sha256:" + "0123456789abcdef" * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "server", "repository", "tag", "digest"),
     [
@@ -106,6 +107,7 @@ def test_without_digest_strips_digest_only_if_tagged(text: str, expected: str) -
     assert without_digest(text) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("registry", ["skep.internal", "ghcr.io", "localhost", "docker.io"])
 @pytest.mark.parametrize("prefix", ["docker.io", "index.docker.io", "library", "docker.io/library"])
 def test_registry_cannot_follow_a_docker_hub_prefix(prefix: str, registry: str) -> None:

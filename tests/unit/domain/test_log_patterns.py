@@ -17,6 +17,7 @@ SYNTAX = r"""
 PIECES = (b"a", b"b", b"A", b" ", b"\r", b"\xff", b"\xc3", "é".encode(), b"\x00")
 
 
+@pytest.mark.slow
 def test_searching_a_block_equals_matching_each_line() -> None:
     rng = Random(1)
     for _ in range(600):

@@ -149,6 +149,7 @@ def test_dst_transitions_match_reference(
 WORDS = st.text("0123456789*/,-#LWHh?@ sunmojajfri", max_size=24)
 
 
+@pytest.mark.slow
 @given(WORDS | st.builds(" ".join, st.lists(st.text("0123*/,-#L", min_size=1), min_size=5)))
 def test_arbitrary_text_is_rejected_or_has_a_next_run(text: str) -> None:
     try:

@@ -252,6 +252,7 @@ REJECTED: list[tuple[ServiceSpec, str, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ACCEPTED)
 def test_valid_spec_is_accepted(spec: ServiceSpec) -> None:
     check_service(spec)

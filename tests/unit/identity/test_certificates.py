@@ -37,6 +37,7 @@ def subject_alt_names(certificate: bytes) -> tuple[list[str], list[str]]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", list(Role))
 def test_certificate_has_identity_uri_and_only_managers_have_dns_name(role: Role) -> None:
     ca = authority.create_authority(CLUSTER, NOW_NS, IDS)
@@ -62,6 +63,7 @@ def test_certificates_never_outlive_their_root() -> None:
     assert 10 * DAY_S - 2 <= remaining_s <= 10 * DAY_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", list(Role))
 def test_clock_skew_does_not_invalidate_new_certificates(role: Role) -> None:
     """This holds whether the verifier's clock is behind or the leader's clock is ahead."""

@@ -97,6 +97,7 @@ def test_certificate_from_another_ca_is_rejected(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
+@pytest.mark.slow
 def test_listener_picks_up_renewed_certificate_and_new_roots(tmp_path: Path) -> None:
     identities, rotated = Identities(tmp_path / "a"), Identities(tmp_path / "b")
     manager, worker = manager_and_worker(identities)

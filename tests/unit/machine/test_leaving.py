@@ -52,6 +52,7 @@ def test_record_remains_while_tasks_may_be_running(
     assert ("Leave" in calls, "skep node rm n1" in leftovers) == (not is_stuck, is_stuck)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reachable", [False, True])
 def test_volumes_and_identities_outlive_a_lost_cluster(
     paths: Layout, monkeypatch: pytest.MonkeyPatch, is_reachable: bool

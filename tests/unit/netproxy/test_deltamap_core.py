@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ from skep.netproxy.core.deltamap import DeltaMap, changed
 CHANGES = st.dictionaries(st.sampled_from("abcd"), st.none() | st.text("xy", max_size=2))
 
 
+@pytest.mark.slow
 @given(st.lists(CHANGES, max_size=6))
 def test_successor_tracks_its_changes(steps: list[dict[str, str | None]]) -> None:
     current: DeltaMap[str, str] = DeltaMap()

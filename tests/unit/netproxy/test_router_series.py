@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.history import Subject
@@ -48,6 +50,7 @@ def list_labels(limiter: SeriesLimiter, *services: ServiceEndpoints) -> dict[str
     return {key: value for entry in entries for key, value in entry["Spec"]["Labels"].items()}
 
 
+@pytest.mark.slow
 def test_series_that_accumulate_are_reset_without_losing_requests() -> None:
     limiter, totals, web = SeriesLimiter(), RequestTotals(0), routed("web", "dora")
     assert not limiter.review(page({"web": SERIES_LIMIT}), [web], 0)

@@ -15,6 +15,8 @@ from skep.rpc.peers import CONNECTIONS_LIMIT, relay
 from skep.runtime.env import Stream
 from tests.support.peers import FROM_W2, PeerNetwork, run_with_peers
 
+pytestmark = pytest.mark.slow
+
 
 async def echo(stream: Stream) -> None:
     while (frame := await stream.receive()) is not None:

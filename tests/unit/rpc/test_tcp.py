@@ -67,6 +67,7 @@ def test_frames_are_echoed_in_order(
     run(test(), loop_factory)
 
 
+@pytest.mark.slow
 def test_slow_reader_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp, "RECEIVE_LIMIT_BYTES", 200_000)
     monkeypatch.setattr(tcp, "SEND_LIMIT_BYTES", 100_000)

@@ -201,6 +201,7 @@ def test_undeployable_file_is_rejected(name: str, workspace: Workspace) -> None:
     assert REJECTED[name][0] in actual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_unambiguous_file_is_accepted(name: str, workspace: Workspace) -> None:
     assert "refused" in CASES[name][COMPOSE]

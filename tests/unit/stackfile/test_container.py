@@ -180,6 +180,7 @@ def test_container_setting_is_parsed(line: str, expected: dict[str, Any]) -> Non
     assert stack.warnings == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "section", [value for value in vars(keys).values() if isinstance(value, keys.Section)]
 )

@@ -171,6 +171,7 @@ def test_service_cannot_publish_host_port_twice() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("deploy", "expected"),
     [

@@ -15,6 +15,7 @@ def variables(text: str, **environ: str) -> dict[str, str]:
     return read_dotenv(text, file=".env", environ=environ, warn=lambda line: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

@@ -109,6 +109,7 @@ def test_pre_start_steps_become_sequential_jobs() -> None:
         assert not job.task.run.pre_start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "reruns"),
     [

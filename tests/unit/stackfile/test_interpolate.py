@@ -7,6 +7,7 @@ from skep.stackfile.interpolate import DEPTH_LIMIT, InterpolationError, interpol
 ENVIRON = {"A": "a", "EMPTY": "", "MSG": "say"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expected", "unset"),
     [

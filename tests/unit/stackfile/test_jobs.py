@@ -40,6 +40,7 @@ def test_global_job() -> None:
     assert (stack.only.mode, stack.only.replicas) == (ServiceMode.GLOBAL_JOB, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("triggers", "changes"),
     [
@@ -97,6 +98,7 @@ def test_invalid_job_is_rejected(lines: list[str], problem: str) -> None:
     assert problem in error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key",
     [

@@ -158,6 +158,7 @@ def test_invalid_include_or_extends_is_rejected(files: Mapping[str, str], error:
     assert load_errors(files)[0] == error
 
 
+@pytest.mark.slow
 def test_exponential_includes_are_rejected() -> None:
     files = {f"{n}.yml": f"include: [{n + 1}.yml, ./{n + 1}.yml]" for n in range(20)}
     files["20.yml"] = "services: {a: {image: a}}"

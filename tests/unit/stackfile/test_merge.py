@@ -264,6 +264,7 @@ def test_at_most_32_files_can_be_merged() -> None:
     assert read(files[:32], ReadOptions({}, name="shop")).spec.services
 
 
+@pytest.mark.slow
 def test_merged_files_share_one_node_limit() -> None:
     count = NODE_LIMIT // 1000 // 2 + 1
     big = f"x-b: &b [{', '.join('a' * 1000)}]\nx-c: [{', '.join(['*b'] * count)}]\n"

@@ -29,6 +29,7 @@ def parse(text: str) -> StackSpec:
     return spec
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["network_mode", "pid", "ipc"])
 @pytest.mark.parametrize("value", ["service:vpn", "container:gluetun"])
 def test_namespace_names_its_owner_and_implies_a_dependency(key: str, value: str) -> None:

@@ -169,6 +169,7 @@ def test_service_becomes_job_if_others_wait_for_its_completion() -> None:
     assert job.task.stop_after_disconnect_ns == 30 * SECOND_NS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("deploy", "mode", "replicas"),
     [
@@ -184,6 +185,7 @@ def test_implicit_job_mode(deploy: str, mode: ServiceMode, replicas: int) -> Non
     assert (job.mode, job.replicas) == (mode, replicas)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "condition", "attempts"),
     [

@@ -100,6 +100,7 @@ def test_messages_about_a_field_do_not_quote_it(path: tuple[str, ...]) -> None:
     assert_nothing_is_quoted(messages)
 
 
+@pytest.mark.slow
 def test_messages_about_probes_options_and_files_do_not_quote_them() -> None:
     messages: list[str] = []
     for value in VALUES:

@@ -8,6 +8,9 @@ from skep.domain.options.ports import PORTS
 from skep.stackfile import keys
 from tests.unit.stackfile.files import container, load, load_errors
 
+pytestmark = pytest.mark.slow
+
+
 # A valid value for each key. Dots separate the levels of nesting.
 SCALARS = {
     "image": "x",
@@ -140,7 +143,6 @@ def test_every_key_is_covered() -> None:
         assert section.supported <= covered, section.name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", SCALARS)
 def test_scalar_key(path: str) -> None:
     assert load(with_value(path, SCALARS[path])[0])
@@ -153,7 +155,6 @@ def test_scalar_key(path: str) -> None:
         assert errors == [f"{location}{name} must be a string, got {kind}"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("value", AMBIGUOUS_SCALARS)
 @pytest.mark.parametrize("path", [path for path in SCALARS if path.startswith("deploy.")])
 def test_deploy_key_rejects_ambiguous_scalar(path: str, value: str) -> None:

@@ -106,6 +106,7 @@ def test_values_are_those_of_the_unencrypted_file(
     assert "shop_a.env.G" not in [secret.name for secret in stack.secrets]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [PASSWORD, encrypt_yaml({"PW": CANARY}), encrypt_binary(b"PW=c")])
 @pytest.mark.parametrize(
     "convert",

@@ -15,6 +15,8 @@ from skep.domain.spec.storage import (
 from tests.unit.stackfile.examples import FILES, TOP
 from tests.unit.stackfile.files import container, load, load_errors
 
+pytestmark = pytest.mark.slow
+
 
 def mounts(*lines: str) -> tuple[Mount, ...]:
     return load(container(*lines, top=TOP), HOME="/home/me").only.task.run.mounts

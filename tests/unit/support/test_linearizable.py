@@ -184,6 +184,7 @@ def operations(draw: st.DrawFn) -> Operation:
     return Operation("x", called, returned, expects, writes, outcome)
 
 
+@pytest.mark.slow
 @given(st.lists(operations(), max_size=5))
 @example([lost_put(0, "1"), lost_put(0, "2"), get(1, 2, "2"), get(3, 4, "1")])
 def test_checker_agrees_with_brute_force(history: list[Operation]) -> None:

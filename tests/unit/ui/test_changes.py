@@ -35,6 +35,7 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]])
     asyncio.run(go())
 
 
+@pytest.mark.slow
 def test_edit_changes_image_and_environment(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         env = "LEVEL=debug\nNEW=a=b\n"

@@ -7,6 +7,8 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import pytest
+
 from skep import client
 from skep.client import Cluster
 from skep.domain.base import replace
@@ -56,6 +58,7 @@ def test_updates_follow_initial_snapshot(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
+@pytest.mark.slow
 def test_resync_reloads_state(cluster: InProcessCluster) -> None:
     cluster.transport.stub("Watch")
 

@@ -22,6 +22,9 @@ from skep.ui.follower import Follower
 from skep.ui.users import User
 from tests.support.inprocess import ADDRESSES, InProcessCluster
 
+pytestmark = pytest.mark.slow
+
+
 TOKEN, KEY = "a-token", "a-key"
 SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RunSpec(command=("x",))))
 
@@ -178,7 +181,6 @@ def test_change_is_applied_only_after_confirmation(cluster: InProcessCluster) ->
     run(cluster, script)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("role", "may"), [(UserRole.VIEWER, False), (UserRole.DEPLOYER, True), (UserRole.ADMIN, True)]
 )

@@ -62,6 +62,7 @@ def test_hostile_worker_cannot_change_files_or_leave_its_repository(tmp_path: Pa
     run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_locks_are_bounded_and_end_with_the_job(tmp_path: Path) -> None:
     async def test(node: StoreNode) -> None:
         await node.create(SHOP)
@@ -100,6 +101,7 @@ def test_limits_protect_other_stacks_and_allow_pruning(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_backups_leave_disk_space_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(node: StoreNode) -> None:
         await node.create(SHOP)

@@ -40,6 +40,9 @@ from tests.unit.domain.options.dockerspecs import (
 from tests.unit.stackfile.files import whole_files
 from tests.unit.stackfile.strategies import services, stacks
 
+pytestmark = pytest.mark.slow
+
+
 SPECS = services() | stacks().map(lambda stack: stack.services[0])
 UNSET = ("interval_ns", "timeout_ns", "start_interval_ns")
 # An API version that predates these keys. Debian's Docker client uses it.
@@ -75,7 +78,6 @@ def test_explicit_default_security_mode_reads_back(module: str) -> None:
     assert lost_paths(posted, read_back(service_from_docker(posted))) == []
 
 
-@pytest.mark.slow
 @given(POSTED)
 def test_created_spec_reads_back_as_posted(posted: Any) -> None:
     stored = read_back(service_from_docker(posted))
@@ -83,14 +85,12 @@ def test_created_spec_reads_back_as_posted(posted: Any) -> None:
     assert read_back(service_from_docker(stored)) == stored
 
 
-@pytest.mark.slow
 @whole_files
 @given(POSTED, SPECS)
 def test_updated_spec_reads_back_as_posted(posted: Any, present: ServiceSpec) -> None:
     assert lost_paths(posted, read_back(service_from_docker(posted, present))) == []
 
 
-@pytest.mark.slow
 @whole_files
 @given(SPECS)
 def test_posting_unmodified_spec_changes_nothing(spec: ServiceSpec) -> None:

@@ -10,6 +10,7 @@ from skep.domain.options import values
 S = 1_000_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parse", "text", "expected"),
     [

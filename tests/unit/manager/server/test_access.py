@@ -53,10 +53,12 @@ from tests.support.identities import Identities
 from tests.unit.manager.build import service_spec
 from tests.unit.manager.server.stage import DEADLINE_S, GET, USERS_SERVICE, Stage, running_manager
 
+pytestmark = pytest.mark.slow
+
+
 CREATE = "skep.v1.Control/CreateService"
 
 
-@pytest.mark.slow
 def test_access_of_each_kind_of_caller(tmp_path: Path) -> None:
     async def test() -> None:
         async with running_manager(tmp_path) as stage:

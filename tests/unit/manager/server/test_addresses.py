@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.unit.manager.server.stage import DEADLINE_S, running_manager
 
 
+@pytest.mark.slow
 def test_single_manager_updates_its_address_after_restart(tmp_path: Path) -> None:
     async def start_and_get_addresses() -> tuple[str, str]:
         """Start the manager and return its control and Raft addresses from the membership."""

@@ -65,6 +65,7 @@ def deployment(request_id: str, services: int = 1, **fields: Any) -> DeployStack
     return DeployStackRequest(request_id=request_id, spec=StackSpec(name="dora", services=specs))
 
 
+@pytest.mark.slow
 def test_every_call_and_action_declares_a_permission_and_a_budget(tmp_path: Path) -> None:
     async def script(browser: Browser) -> None:
         served = browser.stage.node.web_ui_context(browser.stage.admin.identity).service
@@ -124,6 +125,7 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
     protobuf_client.run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_each_message_of_a_reflection_stream_is_checked(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         async with protobuf_client.channel(
@@ -160,6 +162,7 @@ def test_responses_count_only_until_they_are_read(
     visit(tmp_path, script)
 
 
+@pytest.mark.slow
 def test_quotas_are_checked_before_the_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,6 +216,7 @@ def test_the_time_limit_applies_to_new_specs_only(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
+@pytest.mark.slow
 def test_every_entry_point_waits_for_a_user_in_debt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ def test_root_on_a_manager_delegates_a_deployers_permissions(tmp_path: Path) -> 
     run(tmp_path, script)
 
 
+@pytest.mark.slow
 def test_limit_outlives_the_call(tmp_path: Path) -> None:
     async def script(stage: Stage) -> None:
         connect, tables = stage.node.connect_for, stage.node.store.tables
@@ -97,6 +98,7 @@ def test_limit_outlives_the_call(tmp_path: Path) -> None:
     run(tmp_path, script)
 
 
+@pytest.mark.slow
 def test_changes_are_audited_and_end_with_the_user(tmp_path: Path) -> None:
     async def script(stage: Stage) -> None:
         await stage.user("anna", UserRole.DEPLOYER, "shop")

@@ -48,6 +48,7 @@ from tests.unit.manager.server.stage import running_manager
 EXEMPT = {f"{CONTROL}StreamCalls", "skep.v1.Users/CreateLoginLink", "skep.v1.Users/RenewUser"}
 
 
+@pytest.mark.slow
 def test_deployer_cannot_copy_files_even_of_own_task(tmp_path: Path) -> None:
     async def test() -> None:
         async with running_manager(tmp_path) as stage:

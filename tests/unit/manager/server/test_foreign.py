@@ -56,6 +56,7 @@ def test_calls_respond_in_protobuf(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_authorization_precedes_decoding_and_denials_are_audited(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         vera = await stage.user("vera", UserRole.VIEWER)
@@ -81,6 +82,7 @@ def test_authorization_precedes_decoding_and_denials_are_audited(tmp_path: Path)
     run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_streams_carry_protobuf(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         async with channel(stage, stage.admin) as admin:

@@ -55,6 +55,7 @@ def list_names(response: ListConfigsResponse) -> list[str]:
     return [view.config.name for view in response.configs]
 
 
+@pytest.mark.slow
 def test_pages_show_one_version_and_belong_to_their_caller(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,6 +112,7 @@ def test_a_response_that_is_too_large_is_one_error_that_clients_do_not_retry(
     protobuf_client.run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_a_large_response_is_converted_to_protobuf_in_parts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -95,6 +95,7 @@ def test_rejected_queries_fall_back_to_the_client(
     run(tmp_path, monkeypatch, test)
 
 
+@pytest.mark.slow
 def test_cached_connection_is_invalidated_by_configuration_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +110,7 @@ def test_cached_connection_is_invalidated_by_configuration_change(
     run(tmp_path, monkeypatch, test)
 
 
+@pytest.mark.slow
 def test_unreachable_managers_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(stage: Stage) -> None:
         access = Access(("127.0.0.1:1", stage.control), str(stage.admin.directory))

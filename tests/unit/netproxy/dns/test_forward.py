@@ -206,6 +206,7 @@ class Flood:
         assert key in self.pending
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pattern", ["n{}.dead.example.org", "dead.example.org", "a.b{}.c.dead.example.org", "n{}.test"]
 )
@@ -226,6 +227,7 @@ def test_flood_without_a_common_zone_displaces_the_oldest_queries() -> None:
     assert list(flood.pending) == list(range(forward.EVICTION_BATCH, forward.SCOPE_LIMIT + 1))
 
 
+@pytest.mark.slow
 def test_busy_scopes_do_not_displace_other_scopes() -> None:
     flood = Flood()
     for number in range(20):
@@ -305,6 +307,7 @@ class Simulation:
                 self.perform(DeadlineReached(self.now, key))
 
 
+@pytest.mark.slow
 @given(st.lists(EVENTS, max_size=60), st.integers(0, 3), st.booleans())
 def test_every_query_finishes_exactly_once(
     events: list[tuple[str, int, int, int]], resolvers: int, is_udp: bool

@@ -302,6 +302,7 @@ def test_client_may_disconnect_while_its_query_displaces_others(
     assert "level=ERROR" not in (dns.directory / "state/dns.log").read_text()
 
 
+@pytest.mark.slow
 def test_unresponsive_zone_does_not_affect_other_names(
     dns: DnsProcess, upstreams: UpstreamFactory
 ) -> None:

@@ -46,6 +46,9 @@ from tests.unit.netproxy.dns.support import (
     zone,
 )
 
+pytestmark = pytest.mark.slow
+
+
 MANY = tuple(f"10.0.7.{n}" for n in range(200))
 FRONT = zone(
     "front",
@@ -291,7 +294,6 @@ def test_memory_usage_is_low(dns: DnsProcess) -> None:
     assert kb < 24_000
 
 
-@pytest.mark.slow
 def test_state_directory_is_locked_until_process_exits_or_is_killed(tmp_path: Path) -> None:
     first = DnsProcess(tmp_path)
     command = [sys.executable, "-m", "skep.netproxy.dns.main", "--control", str(tmp_path / "x")]

@@ -150,6 +150,7 @@ def test_response_has_question_and_zero_ttl() -> None:
     assert (message.is_authoritative, message.is_truncated, message.has_opt) == (True, False, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("udp", [0, 512, 1232])
 @pytest.mark.parametrize("limit", [512, 1232, 4096])
 def test_response_fills_the_limit_and_is_marked_truncated(udp: int, limit: int) -> None:
@@ -257,6 +258,7 @@ def test_arbitrary_query_is_handled(data: bytes, is_udp: bool) -> None:
     check_response(data, is_udp=is_udp)
 
 
+@pytest.mark.slow
 @given(QUERIES, st.lists(st.tuples(st.integers(0, 300), st.integers(0, 255)), max_size=6),
        st.integers(0, 300), st.binary(max_size=12), st.booleans())  # fmt: skip
 def test_corrupt_query_is_handled_or_dropped(

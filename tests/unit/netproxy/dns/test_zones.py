@@ -22,6 +22,8 @@ from skep.netproxy.dns.core.zones import (
 )
 from tests.unit.netproxy.dns.support import record, scope, zone
 
+pytestmark = pytest.mark.slow
+
 
 def make_names(*zones: NetworkZone) -> ZoneStore:
     names = ZoneStore()

@@ -32,6 +32,7 @@ from tests.unit.netproxy.support import (
 pytestmark = pytest.mark.parametrize("loop", LOOPS)
 
 
+@pytest.mark.slow
 def test_version_is_acknowledged_once_applied(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
@@ -61,6 +62,7 @@ def test_version_is_acknowledged_once_applied(loop: str) -> None:
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_gap_opens_a_new_stream_that_requests_a_full_snapshot(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
@@ -79,6 +81,7 @@ def test_gap_opens_a_new_stream_that_requests_a_full_snapshot(loop: str) -> None
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_unreadable_frame_opens_a_new_stream(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
@@ -91,6 +94,7 @@ def test_unreadable_frame_opens_a_new_stream(loop: str) -> None:
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_fails_over_to_another_manager(loop: str) -> None:
     async def scenario() -> None:
         managers = {"m:1": FakeManager(), "m:2": FakeManager()}
@@ -115,6 +119,7 @@ def test_fails_over_to_another_manager(loop: str) -> None:
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_reconnects_when_a_root_ca_is_no_longer_trusted(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
@@ -143,6 +148,7 @@ def test_disconnects_from_unresponsive_manager(loop: str) -> None:
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_stays_connected_to_manager_that_sends_keepalives(loop: str) -> None:
     async def scenario() -> None:
         manager = FakeManager()
@@ -182,6 +188,7 @@ def test_restart_without_managers_serves_from_disk(loop: str) -> None:
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_discovers_managers_added_after_initial_configuration(loop: str) -> None:
     async def scenario() -> None:
         disk, old, new = MemoryDisk(), FakeManager(), FakeManager()
@@ -217,6 +224,7 @@ def test_unusable_saved_state_is_ignored(loop: str, node_id: str) -> None:
     run(loop, scenario())
 
 
+@pytest.mark.slow
 def test_crashed_actor_restarts_from_disk_without_dropping_connections(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):

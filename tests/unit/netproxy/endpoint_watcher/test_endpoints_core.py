@@ -355,6 +355,7 @@ def test_full_snapshot_preserves_identity_of_unchanged_services() -> None:
     assert table.held.services[other] is not before[other]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_only_applied_versions_are_ever_acknowledged(data: st.DataObject) -> None:
     """Every acknowledged version has been applied, and the table's content matches its version."""

@@ -82,6 +82,7 @@ def test_ordering_and_bit_test_jumps() -> None:
     )
 
 
+@pytest.mark.slow
 def test_misuse_raises() -> None:
     a = Assembler()
     a.label("here")

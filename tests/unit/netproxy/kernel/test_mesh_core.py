@@ -95,6 +95,7 @@ def test_public_node_has_no_endpoint_for_a_node_behind_nat() -> None:
     assert [peer.endpoint for peer in peers_of(IPV6).values()] == ["2001:db8::1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("one", "other"), list(itertools.combinations(NODES, 2)))
 def test_both_ends_agree_and_exactly_one_redials(one: NodeEntry, other: NodeEntry) -> None:
     there, back = plan_for(one).mesh_paths[other.node_id], plan_for(other).mesh_paths[one.node_id]

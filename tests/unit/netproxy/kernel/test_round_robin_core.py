@@ -157,6 +157,7 @@ long_targets = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(long_targets, min_size=1, max_size=6))
 def test_slots_of_long_range_outlive_the_update_that_retires_them(
     steps: list[dict[str, Target]],

@@ -85,6 +85,7 @@ def test_attached_tasks_outside_a_given_set_are_listed() -> None:
     assert attachments.all_except({TaskId("t3")}) == ("t1", "t2")
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.booleans(), st.sampled_from("tuvw"), st.permutations("abc"), st.integers(0, 3))

@@ -92,6 +92,7 @@ def test_lossy_path_can_still_fail() -> None:
     assert node.states == [PathState.LOSSY, PathState.DEAD]
 
 
+@pytest.mark.slow
 def test_occasional_loss_changes_nothing() -> None:
     node = Node()
     node.overlay.loss = {LINKS[0]: 0.01}
@@ -99,6 +100,7 @@ def test_occasional_loss_changes_nothing() -> None:
     assert node.states == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gap_s", [1.2, 2.5, 6.0])
 def test_firewall_that_limits_pings_is_not_loss(gap_s: float) -> None:
     node = Node()

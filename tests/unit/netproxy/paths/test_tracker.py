@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from skep.domain.base import replace
 from skep.domain.rows.datapaths import PathState
 from skep.netproxy.core.addressing import KernelAddressing
@@ -51,6 +53,7 @@ class Rounds:
         self.respond = lambda p: Signal.NONE if p.target.key == key(number) else Signal.FULL
 
 
+@pytest.mark.slow
 def test_idle_node_sends_three_probes_per_round_and_covers_every_peer() -> None:
     rounds, covered = Rounds(999), set[PathKey]()
     for _ in range(997):

@@ -177,6 +177,7 @@ def test_abandoned_dial_releases_its_endpoint() -> None:
         dial.connected()
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(list(Balance)),
     st.lists(st.tuples(st.integers(0, 5), st.integers(1, 5)), max_size=80),

@@ -114,6 +114,7 @@ def normalize(
     return None if address is None else (ipaddress.ip_address(address[0]), address[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [
@@ -186,6 +187,7 @@ def check_prefixes(data: bytes) -> None:
         assert parse(data[:count]) is None
 
 
+@pytest.mark.slow
 @given(st.sampled_from(VERSIONS), address_pairs(), st.binary(max_size=40))
 def test_round_trip(version: ProxyVersion, pair: tuple[Address, Address], rest: bytes) -> None:
     source, destination = pair
@@ -208,6 +210,7 @@ def test_any_bytes_are_parsed_or_rejected(data: bytes) -> None:
         check_parse(start + data + b"\r\n")
 
 
+@pytest.mark.slow
 @given(st.sampled_from(VERSIONS), address_pairs(), st.data())
 def test_corrupt_header_is_parsed_or_rejected(
     version: ProxyVersion, pair: tuple[Address, Address], data: st.DataObject

@@ -44,6 +44,7 @@ def run_with_volumes(directory: Path, body: Callable[[VolumeOperations], Awaitab
     asyncio.run(go())
 
 
+@pytest.mark.slow
 def test_export_and_size_omit_the_workspace_of_a_mount_point(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 

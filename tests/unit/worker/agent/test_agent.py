@@ -37,6 +37,9 @@ from tests.unit.worker.fakes import (
     assignment,
 )
 
+pytestmark = pytest.mark.slow
+
+
 SEEDS = range(5)
 M1, M2 = "127.0.0.1:7000", "127.0.0.2:7000"
 

@@ -93,6 +93,7 @@ def test_failed_save_is_not_applied() -> None:
     simulate("store", scenario, 0)
 
 
+@pytest.mark.slow
 def test_file_is_compacted() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
@@ -142,6 +143,7 @@ def _last_record(data: bytes) -> int:
     return at
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", range(1, 60, 3))
 def test_a_torn_record_is_ignored(cut: int) -> None:
     async def scenario(world: World) -> None:

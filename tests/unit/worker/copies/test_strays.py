@@ -39,6 +39,7 @@ def writer(mount: Mount, order: UpdateOrder | None = None) -> Assignment:
     return replace(assignment(), spec=replace(spec, task=task, update=UpdatePolicy(order=order)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strays", "new", "waits"),
     [

@@ -87,6 +87,7 @@ async def read_manifests(cluster: Cluster, *manifests: bytes) -> None:
         assert await cluster.nodes[0].images.manifest(offer.repository, digest_of(data)) == data
 
 
+@pytest.mark.slow
 def test_a_manifest_is_read_up_to_its_limit(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         largest = IMAGE.manifest.ljust(limits.DOCUMENT_LIMIT_BYTES)
@@ -139,6 +140,7 @@ def test_a_large_stored_blob_is_not_read_as_a_manifest(tmp_path: Path) -> None:
         scope.read(blob.digest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "error"),
     [
@@ -190,6 +192,7 @@ def test_transfer_with_one_byte_per_attempt_is_aborted(
     flaky_peer.run(tmp_path, lambda: source, test)
 
 
+@pytest.mark.slow
 def test_a_stalled_registry_does_not_delay_other_images(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,6 +276,7 @@ def test_a_response_has_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
         fetch(send_chunked(b"{", is_complete=False))
 
 
+@pytest.mark.slow
 def test_stalled_responses_do_not_use_up_connections() -> None:
     async def test() -> None:
         stall = send_chunked(b"{", is_complete=False)

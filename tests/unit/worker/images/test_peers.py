@@ -95,6 +95,7 @@ def run(directory: Path, test: Callable[[Harness], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_node_reads_what_it_needs_from_any_offset(tmp_path: Path) -> None:
     async def test(harness: Harness) -> None:
         node = harness.peers("w2")
@@ -111,6 +112,7 @@ def test_a_node_reads_what_it_needs_from_any_offset(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_node_that_does_not_need_image_is_denied(tmp_path: Path) -> None:
     async def test(harness: Harness) -> None:
         with pytest.raises(CallError, match="w3 doesn't need it"):
@@ -119,6 +121,7 @@ def test_node_that_does_not_need_image_is_denied(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
+@pytest.mark.slow
 def test_users_managers_and_other_clusters_are_denied(tmp_path: Path) -> None:
     async def test(harness: Harness) -> None:
         other_cluster = Identities(tmp_path / "others")
@@ -165,6 +168,7 @@ def open_unread_stream(harness: Harness, certificate: bytes, stalled: asyncio.Se
     )
 
 
+@pytest.mark.slow
 def test_stalled_peer_holds_limited_slots_until_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -156,6 +156,7 @@ def test_only_unneeded_files_are_deleted(store: BlobStore) -> None:
     assert store.for_stack("shop").size(digest_of(LAYER)) is None
 
 
+@pytest.mark.slow
 def test_same_image_can_be_pushed_concurrently(store: BlobStore) -> None:
     with ThreadPoolExecutor(8) as threads:
         pushed = list(threads.map(lambda _: push(store, *image_requests()), range(16)))

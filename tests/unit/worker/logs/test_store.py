@@ -132,6 +132,7 @@ async def test_reads_are_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) ->
     assert 15 < len(cheap) < len(expensive) / 4
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_corrupt_byte_loses_at_most_one_block(node: Node) -> None:
     lines = LINES[:300]
@@ -280,6 +281,7 @@ async def test_an_interrupted_copy_is_kept_until_it_is_replaced(node: Node) -> N
     assert await node.list_losses() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copied", [0, 10, len(LINES) - 2, len(LINES)])
 @in_loop
 async def test_an_interrupted_copy_keeps_its_end_and_shows_its_gap(node: Node, copied: int) -> None:
@@ -320,6 +322,7 @@ async def test_rotation_is_reported_where_it_happened(node: Node) -> None:
     assert await node.list_losses() == [(LossReason.ROTATED, 1, True)]
 
 
+@pytest.mark.slow
 def test_an_unused_store_loads_nothing(tmp_path: Path) -> None:
     code = """
 import asyncio, pathlib, sys, threading

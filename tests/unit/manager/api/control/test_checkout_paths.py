@@ -168,6 +168,7 @@ def test_missing_directory_is_empty_unless_it_had_content(tmp_path: Path) -> Non
     deploy(world, parse(tmp_path, "./other:/conf:ro"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_down", [False, True])
 def test_unmounted_directory_does_not_replace_content(tmp_path: Path, is_down: bool) -> None:
     site = Site(tmp_path, is_in_git=False, db=["./keys:/keys:ro"], web=[])

@@ -163,6 +163,7 @@ def preview_rollback(count: int) -> Work:
     return roll_back(old, new)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "prepare",
     [
@@ -206,6 +207,7 @@ def test_a_rollback_that_is_too_large_to_check_counts_as_a_downgrade(
         assert roll_back(old, new)() == ("old",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call", ["ListVolumes", "ListServices", "Watch", "/volumes", "/images/json"]
 )

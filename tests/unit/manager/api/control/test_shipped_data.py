@@ -18,6 +18,8 @@ from tests.unit.manager.api.control.shipping import (
     write_files,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def test_data_that_a_developer_has_copied_remains_data(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path, is_in_git=False)
@@ -50,7 +52,6 @@ def test_checkout_that_git_cannot_read_ships_no_changes(
     assert read_files(site.data("conf")) == FIRST | {"ignored_db": "1"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("submodule", ["", "conf", "conf/sub", "conf/sub/deep"])
 def test_files_that_are_not_checked_out_are_not_deleted(tmp_path: Path, submodule: str) -> None:
     site = Site(tmp_path, is_in_git=True, web=["./conf/sub:/conf"])
@@ -92,7 +93,6 @@ def test_first_file_of_a_missing_directory_is_rolled_back(tmp_path: Path, is_in_
     assert read_files(site.data("dags")) == {"cache": "app"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("updated", ["a", "b"])
 def test_rollbacks_keep_the_files_of_a_partial_deploy(tmp_path: Path, updated: str) -> None:
     site = Site(tmp_path, is_in_git=True, a=["./d:/d"], b=["./d:/d"], c=["./e:/e"])
@@ -113,7 +113,6 @@ def test_rollbacks_keep_the_files_of_a_partial_deploy(tmp_path: Path, updated: s
     assert read_files(site.data("d")) == {"f": "2"}
 
 
-@pytest.mark.slow
 def test_failure_of_another_service_does_not_undo_a_rollback(tmp_path: Path) -> None:
     site = Site(tmp_path, is_in_git=True, a=["./d:/d"], b=["./d:/d"], c=["./e:/e"])
     for text in "12":

@@ -105,6 +105,7 @@ def test_untracked_files_are_shipped_only_at_first_or_by_choice(tmp_path: Path) 
     assert read_files(data) == FIRST | {"ignored/db": "1", "ignored.env": "1"}
 
 
+@pytest.mark.slow
 def test_developers_data_does_not_block_a_deploy_from_git(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path, ignored_seed="1")
     os.mkfifo(site.checkout / "conf/ignored.sock")
@@ -135,6 +136,7 @@ def test_directory_that_a_container_has_locked_does_not_block_a_deploy(
     assert "only the files that Git tracks" in response.mounts[0].warning
 
 
+@pytest.mark.slow
 def test_new_service_with_an_outdated_spec_ships_nothing(tmp_path: Path) -> None:
     """A one-off run copies the spec of a service, which may still be waiting for its update."""
     site = deploy_directory(tmp_path)
@@ -156,6 +158,7 @@ def test_file_that_git_no_longer_tracks_is_not_deleted_unasked(tmp_path: Path) -
     assert (site.deploy().unchanged, read_files(site.data("conf"))) == (("app_web",), FIRST)
 
 
+@pytest.mark.slow
 def test_outside_git_only_edits_to_an_unwritten_mount_need_no_choice(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path, is_in_git=False)
     data, first = site.data("conf"), site.stack().spec
@@ -208,6 +211,7 @@ def test_files_are_compared_again_when_they_are_written(tmp_path: Path) -> None:
     assert read_files(site.data("conf")) == FIRST | {"a": "2", "b": "2"}
 
 
+@pytest.mark.slow
 def test_rollbacks_follow_the_table(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path)
     data, first = site.data("conf"), site.stack().spec
@@ -295,6 +299,7 @@ def test_executable_bit_is_deployed_and_the_nodes_permissions_stay(tmp_path: Pat
     assert read_files(data) == FIRST | {"a": "app", "b": "2"}
 
 
+@pytest.mark.slow
 def test_links_that_a_task_has_planted_are_not_followed(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path)
     data, outside = site.data("conf"), tmp_path / "outside"

@@ -191,6 +191,7 @@ VALID_SERVICES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", VALID_SERVICES)
 def test_valid_service_is_accepted(spec: ServiceSpec) -> None:
     check_service(spec)
@@ -216,6 +217,7 @@ def test_stack_is_validated_across_services() -> None:
 # ------------------------------------------------------------------------------ constraints
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -276,6 +278,7 @@ HOST = node(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "is_true"),
     [
@@ -449,6 +452,7 @@ INVALID_NETWORKS: list[tuple[dict[str, Any], str, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("changes", "field", "text"), INVALID_NETWORKS)
 def test_invalid_network_is_rejected(changes: dict[str, Any], field: str, text: str) -> None:
     network = NetworkSpec(**{"name": "back", **changes})

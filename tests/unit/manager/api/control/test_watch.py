@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+import pytest
+
 from skep.domain.base import ClusterId
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.control import WatchEvent, WatchRequest
@@ -47,6 +49,7 @@ async def collect_events(env: Env, *, batched: bool) -> list[WatchEvent]:
     return [event for event in stream.messages(WatchEvent) if event.action is not None]
 
 
+@pytest.mark.slow
 def test_events_of_one_commit_are_batched_on_request() -> None:
     async def body(env: Env) -> None:
         single = await collect_events(env, batched=False)

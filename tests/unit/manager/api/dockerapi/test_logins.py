@@ -149,6 +149,7 @@ def test_one_deployer_cannot_block_logins_of_others() -> None:
     with_harness(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("auth", ["", "basic", "token"])
 def test_login_against_registry(auth: str) -> None:
     async def script() -> None:

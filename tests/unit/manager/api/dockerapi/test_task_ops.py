@@ -177,6 +177,7 @@ def test_uploaded_archive_reaches_the_node() -> None:
     assert node.operations[0].options == (("copyUIDGID", "1"),)
 
 
+@pytest.mark.slow
 def test_error_is_returned_without_reading_whole_archive() -> None:
     async def endless() -> AsyncIterator[bytes]:
         while True:

@@ -287,6 +287,7 @@ def test_long_search_is_not_an_outage_and_stops_at_its_limit(
     run_scenario(body, ONCE)
 
 
+@pytest.mark.slow
 def test_accounts_take_turns_however_many_searches_they_have(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -35,6 +35,7 @@ from tests.unit.manager.api.logs.streaming import CLUSTER, M1, M2, Harness, run_
 from tests.unit.manager.build import service_spec, task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("address", [M1, M2])
 def test_any_manager_returns_all_lines_from_all_nodes(address: str) -> None:
     async def body(harness: Harness) -> None:

@@ -35,6 +35,8 @@ from skep.errors import CallError, Code
 from skep.manager.cluster.nodeproxy import exec as programs
 from tests.unit.manager.cluster.nodeproxy.proxying import CLUSTER, M1, M2, Harness, run_scenario
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_exec_streams_output_in_order_followed_by_exit_code(address: str) -> None:

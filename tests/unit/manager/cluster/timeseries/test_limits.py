@@ -39,6 +39,7 @@ def count_samples(batches: tuple[SampleBatch, ...]) -> int:
     return sum(len(batch.samples) for batch in batches)
 
 
+@pytest.mark.slow
 def test_long_report_is_truncated_and_agents_stay_below_the_limit() -> None:
     batches = (hosts(0, 3000),) * 5
 

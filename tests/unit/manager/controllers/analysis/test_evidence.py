@@ -16,6 +16,9 @@ from skep.manager.controllers.analysis.core.judge import Action
 from tests.support.canary_model import AUTOMATIC, CANARY, STABLE, Layout, judge_release
 from tests.support.queue_model import Backlog, Servers, simulate_queues
 
+pytestmark = pytest.mark.slow
+
+
 Responses = tuple[float, int]
 """The latency of a bucket's 10 requests in an interval, and how many of them fail."""
 FAST, SLOW, FAILING, TIMED_OUT = (0.02, 0), (0.4, 0), (0.02, 10), (3.0, 10)
@@ -114,7 +117,6 @@ def test_latency_is_not_compared_with_a_revision_that_serves_nothing() -> None:
     assert judge(lambda _: SLOW, lambda _: FAILING).startswith("180 promote")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "servers",
     [

@@ -28,6 +28,9 @@ from tests.support.canary_model import (
     start_release,
 )
 
+pytestmark = pytest.mark.slow
+
+
 ON_HEALTH = replace(AUTOMATIC, on_no_evidence=NoEvidenceAction.PROMOTE)
 Traffic = Callable[[int, int], tuple[int, int]]
 """Returns the requests and errors of 10 s, given a revision and a bucket."""

@@ -63,6 +63,7 @@ def test_successes_are_compared(canary: Counts, stable: Counts, expected: str) -
     assert judge(canary, stable).startswith(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("canary", "stable"),
     [

@@ -38,6 +38,7 @@ def shop(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Following:
     return Following(shell, monkeypatch)
 
 
+@pytest.mark.slow
 def test_each_change_of_the_branch_is_an_ordinary_deploy(shop: Following) -> None:
     first = shop.start()
     second = shop.push(compose("v2"))
@@ -286,6 +287,7 @@ def test_aborting_a_canary_pauses_following(shop: Following) -> None:
     assert (shop.status.state, shop.status.outcome) == (GitState.PAUSED, RevisionOutcome.ABORTED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["service update --env-add A=1 shop_web", "stack rm shop"])
 def test_deploy_in_flight_yields_to_a_user(
     shop: Following, monkeypatch: pytest.MonkeyPatch, command: str
@@ -341,6 +343,7 @@ def test_limits_of_root_can_be_changed_as_the_error_says(shop: Following) -> Non
     assert "cannot have a certificate" in shop.shell.err
 
 
+@pytest.mark.slow
 def test_other_unattended_deploys_neither_pause_nor_hide_a_failure(shop: Following) -> None:
     shop.start()
     shop.push(compose("bad"))

@@ -44,6 +44,7 @@ def read_git(shell: Shell) -> Any:
     return next(row["git"] for row in shell.rows("stack ls") if row["name"] == "shop")
 
 
+@pytest.mark.slow
 def test_commands_show_the_commit_and_the_poll(shop: Following, shell: Shell) -> None:
     run(shell, f"stack deploy -c {shell.file(compose())} bank")
     assert columns(run(shell, "stack ls").splitlines()[0])[-1] == "EXPIRES"
@@ -141,6 +142,7 @@ def test_pause_is_announced_and_shown(shop: Following, shell: Shell) -> None:
     assert count_warnings("edit", "shop_web", image="base", env="A=1", is_confirmed=True) == 1
 
 
+@pytest.mark.slow
 def test_errors_are_printable_and_redacted(shop: Following) -> None:
     shop.start()
     cluster, error = shop.cluster, "canary\x1b[2J\x9b\nend"

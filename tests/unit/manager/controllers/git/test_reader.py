@@ -164,6 +164,7 @@ def test_host_key_is_reported_and_pinned(tmp_path: Path) -> None:
     assert (head.host_key, machine.commands) == ("", [])
 
 
+@pytest.mark.slow
 def test_limits_reject_the_commit(server: GitServer, monkeypatch: pytest.MonkeyPatch) -> None:
     server.commit({"compose.yaml": compose("web:1"), "zeros": bytes(2 << 20)})
     monkeypatch.setattr(objects, "UNPACKED_LIMIT_BYTES", 1 << 20)

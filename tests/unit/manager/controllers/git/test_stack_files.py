@@ -146,6 +146,7 @@ def test_commit_gives_the_same_stack_as_a_clone(tmp_path: Path) -> None:
     assert shown == repr(replace(expected.spec, local_paths=()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "settings", "image"),
     [

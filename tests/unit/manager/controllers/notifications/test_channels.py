@@ -55,6 +55,7 @@ def test_only_the_channel_row_has_the_url(shell: Shell, caplog: pytest.LogCaptur
     assert "canary" not in caplog.text + repr((request, cluster.all(NotificationChannel)))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("inbox")
 def test_deployers_are_denied(shell: Shell) -> None:
     shell.cluster.put(User(id="anna", role=UserRole.DEPLOYER, serials=("1",)))

@@ -43,6 +43,7 @@ def test_errors_and_redirects_fail_without_quoting_the_url(action: str, scheme: 
     assert deliver(action, f"{scheme}://127.0.0.1:1/canary", MESSAGE) == "connection refused"
 
 
+@pytest.mark.slow
 def test_email() -> None:
     with smtp_receiver() as server:
         assert deliver("notify", mail_url(server), MESSAGE) == ""

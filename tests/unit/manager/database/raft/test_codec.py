@@ -32,6 +32,7 @@ def test_every_frame_round_trips(frame: codec.AnyFrame) -> None:
     assert codec.decode(codec.encode(frame)) == frame
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: type(frame).__name__)
 def test_every_truncated_frame_is_rejected(frame: codec.AnyFrame) -> None:
     data = codec.encode(frame)

@@ -226,6 +226,7 @@ def test_leftover_key_file_does_not_prevent_fresh_start() -> None:
 # ----------------------------------------------------------------------------------- snapshots
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(1, 90_000), max_size=4), st.integers(0, 200_000), st.integers(0, 150_000)
 )

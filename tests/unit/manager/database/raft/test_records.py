@@ -121,6 +121,7 @@ def test_zeroed_tail_of_last_batch_is_truncated() -> None:
         assert summary(replay) in allowed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flip", [0x01, 0x80, 0xFF])
 def test_corruption_is_truncated_in_last_batch_and_rejected_before_it(flip: int) -> None:
     data, starts = sample_segment()

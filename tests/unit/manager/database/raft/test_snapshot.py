@@ -33,6 +33,7 @@ def test_snapshot_decodes_with_any_read_size(part_bytes: int) -> None:
     assert decoded(FILE, part_bytes) == (BASE, PIECES)
 
 
+@pytest.mark.slow
 def test_any_bit_flip_or_truncation_is_rejected() -> None:
     for offset in range(len(FILE)):
         for bit in range(8):

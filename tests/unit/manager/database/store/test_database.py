@@ -105,6 +105,7 @@ def test_commit_at_or_below_current_version_is_a_programming_error() -> None:
         database.apply(5, write(node()))
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(ROWS)
 def test_every_row_round_trips_through_a_command(row: Object) -> None:

@@ -333,6 +333,7 @@ def test_unexpected_error_fails_every_writer_but_store_keeps_working() -> None:
         in_simulation(run, seeds=range(1))
 
 
+@pytest.mark.slow
 def test_oversized_write_is_rejected_and_large_batches_are_split() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         def many(first: int, count: int) -> Callable[[Transaction], int]:
@@ -406,6 +407,7 @@ def test_time_continues_from_last_timestamp_when_clock_is_behind() -> None:
     with_store(body)
 
 
+@pytest.mark.slow
 def test_excess_writers_are_rejected() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         fns = [lambda tx: None] * (WRITERS_LIMIT + 5)
@@ -543,6 +545,7 @@ def _write_too_much(tx: Transaction) -> None:
         tx.create(node(f"n{number}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trigger", "term"),
     [(_with_node, 2), (fails(ValueError("no")), 1), (_write_too_much, 1)],

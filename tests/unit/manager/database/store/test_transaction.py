@@ -72,6 +72,7 @@ def reads(view: View) -> Any:
     )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(ops(), max_size=6),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest import mock
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -82,6 +83,7 @@ def test_large_specs_reduce_number_of_retained_changes() -> None:
     assert window.size_bytes == 0
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 12), max_size=20))
 def test_window_retains_whole_commits_and_at_least_the_limit(sizes: list[int]) -> None:

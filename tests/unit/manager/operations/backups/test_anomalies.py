@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest import mock
 
+import pytest
+
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.rows.backups import BackupKind, BackupSeries
@@ -86,6 +88,7 @@ async def test_tiny_and_gradual_changes_pin_nothing(leader: Leader) -> None:
     assert (len(leader.backups), get_status(leader)) == (2, "ok")
 
 
+@pytest.mark.slow
 @with_leader
 async def test_pins_are_limited(leader: Leader) -> None:
     with mock.patch.object(anomalies, "PINS_LIMIT", 2):
@@ -108,6 +111,7 @@ async def save_while_stopped(leader: Leader, *sizes: int) -> None:
     await leader.put(row, task)
 
 
+@pytest.mark.slow
 @with_leader
 async def test_dump_is_compared_with_the_previous_dump_across_files(leader: Leader) -> None:
     await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
@@ -122,6 +126,7 @@ async def test_dump_is_compared_with_the_previous_dump_across_files(leader: Lead
     assert good.id in leader.health.anomaly
 
 
+@pytest.mark.slow
 @with_leader
 async def test_files_are_compared_only_with_comparable_files(leader: Leader) -> None:
     await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
@@ -145,6 +150,7 @@ async def test_files_that_include_a_database_must_not_be_smaller(leader: Leader)
     assert "the files shrank" in leader.health.anomaly
 
 
+@pytest.mark.slow
 @with_leader
 async def test_files_of_a_removed_service_do_not_vanish_behind_a_dump(leader: Leader) -> None:
     row, revision, task = database(DUMP)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.rows.backups import BackupKind, BackupSeries
@@ -27,6 +29,8 @@ from tests.unit.manager.operations.backups.leader import (
     web,
     with_leader,
 )
+
+pytestmark = pytest.mark.slow
 
 
 @with_leader

@@ -54,6 +54,7 @@ async def test_cluster_policy_saves_volumes_and_then_the_cluster(leader: Leader)
     assert leader.backend.principals == [DEPLOYER_PRINCIPAL]
 
 
+@pytest.mark.slow
 @with_leader
 async def test_failed_backups_displace_nothing_and_are_deleted(leader: Leader) -> None:
     await leader.back_up(3)
@@ -80,6 +81,7 @@ async def test_failed_after_command_is_reported_but_keeps_the_backup(leader: Lea
     assert "'after' command failed" in leader.health.reason
 
 
+@pytest.mark.slow
 @with_leader
 async def test_scheduled_backup_is_retried_becomes_overdue_and_recovers(leader: Leader) -> None:
     leader.backend.failing = {"save"}
@@ -110,6 +112,7 @@ async def test_pause_stops_schedules_and_deletion(leader: Leader) -> None:
     assert len(leader.backups) == 2
 
 
+@pytest.mark.slow
 @with_leader
 async def test_series_follow_moves_and_renames_of_separate_copies(leader: Leader) -> None:
     await leader.put(volume(("db", 1, "n1"), ("db", 2, "n2")))
@@ -124,6 +127,7 @@ async def test_series_follow_moves_and_renames_of_separate_copies(leader: Leader
     assert len(leader.backups) == 4
 
 
+@pytest.mark.slow
 @with_leader
 async def test_backup_of_a_lost_or_removed_volume_is_pinned(leader: Leader) -> None:
     await leader.back_up()
@@ -185,6 +189,7 @@ async def test_backup_that_expired_before_a_recovery_is_not_damage(leader: Leade
         assert (leader.backups[-1].repository != location) is is_damage
 
 
+@pytest.mark.slow
 @with_leader
 async def test_retention_spares_what_a_disaster_recovery_needs(leader: Leader) -> None:
     await leader.configure(policy=MANUAL)
@@ -199,6 +204,7 @@ async def test_retention_spares_what_a_disaster_recovery_needs(leader: Leader) -
     assert set(leader.snapshots) == {"unknown", *(row.snapshot_id for row in leader.backups[-2:])}
 
 
+@pytest.mark.slow
 @with_leader
 async def test_retention_spares_backups_that_a_revert_has_forgotten(leader: Leader) -> None:
     await leader.back_up(2)
@@ -281,6 +287,7 @@ async def test_previews_are_not_backed_up(leader: Leader) -> None:
     assert (leader.backend.steps, leader.list_gaps()) == ([], [])
 
 
+@pytest.mark.slow
 @with_leader
 async def test_nothing_is_deleted_during_a_restore(leader: Leader) -> None:
     await leader.back_up()

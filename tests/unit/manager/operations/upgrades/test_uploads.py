@@ -97,6 +97,7 @@ def test_rejection_by_the_node_fails_the_upgrade() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "data", "error", "message"),
     [
@@ -117,6 +118,7 @@ def test_upgrade_keeps_waiting_if_the_node_is_not_contacted(
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_upload_excludes_others_and_can_be_repeated_if_it_breaks_off() -> None:
     async def body(harness: Harness) -> None:
         upgrade = await await_upload(harness)

@@ -25,6 +25,7 @@ from skep.manager.orchestration.allocator.core.tasks import blocks_for, next_num
 from tests.unit.manager.build import node, task
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32 - 1))
 def test_address_converts_to_and_from_number(number: int) -> None:
     assert address_text(number) == str(ipaddress.IPv4Address(number))
@@ -115,6 +116,7 @@ def test_relay_pool_resumes_after_held_address_or_at_cursor() -> None:
     assert resumed.take("t4") == "127.0.16.11"
 
 
+@pytest.mark.slow
 def test_released_relay_address_is_reused_last() -> None:
     pool = relay_pool(0)
     first = pool.take("t1")
@@ -136,6 +138,7 @@ def test_new_leader_resumes_after_latest_task_even_if_terminal() -> None:
     assert next_number(0, [unplaced]) == 0
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.sampled_from(("take", "release", "next pass")), max_size=40))
 def test_no_address_is_ever_shared(steps: list[str]) -> None:
@@ -203,6 +206,7 @@ def test_subnet_is_free_if_in_a_pool_and_unused() -> None:
     assert not subnets.is_free("10.255.0.0/16")
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(0, 15), st.integers(24, 28)), max_size=12),
     st.integers(22, 28),

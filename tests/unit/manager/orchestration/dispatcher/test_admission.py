@@ -136,6 +136,7 @@ def test_duplicate_stays_locked_out(original: Host, copy: Host, later: Host) -> 
     with_setup(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", [COPY, Host("10.0.0.2", "f", "ax"), Host("10.0.0.1", "g", "ax")])
 def test_a_copy_is_recognized_while_the_original_is_down(copy: Host) -> None:
     async def body(setup: Setup) -> None:
@@ -193,6 +194,7 @@ def test_original_reclaims_node_from_exact_copy(fingerprint: str) -> None:
     with_setup(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "copies",
     [
@@ -292,6 +294,7 @@ def test_records_and_claims_are_bounded() -> None:
         machines.claim_of(request)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", [COPY, EXACT_COPY])
 def test_an_accepted_duplicate_locks_out_the_original_until_that_is_accepted(copy: Host) -> None:
     restarted = Host("10.0.0.1", "f", "abc")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -133,6 +134,7 @@ def test_large_set_is_split_into_frames_with_one_sequence_number() -> None:
     assert [len(frame.removed) for frame in removal] == [101]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(
@@ -298,6 +300,7 @@ def test_pre_start_hook_images_add_registries() -> None:
 # --------------------------------------------------------------------------------- combined
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(

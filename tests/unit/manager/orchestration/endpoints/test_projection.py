@@ -77,6 +77,7 @@ def test_unreachable_service_is_omitted(service: Service) -> None:
     assert project_service(service, [task(1)], ()) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("desired", "state"), list(itertools.product(DesiredState, TaskState)))
 def test_task_serves_only_if_running_and_desired_running(
     desired: DesiredState, state: TaskState

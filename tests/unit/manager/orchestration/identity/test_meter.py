@@ -51,6 +51,7 @@ def with_meter(body: Callable[[Env, BusyClock, UserMeter], Awaitable[None]]) -> 
     in_simulation(run, (0,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("role", "least", "most"), [(Role.VIEWER, 0.2, 0.23), (Role.ADMIN, 1, 1)])
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_user_gets_a_fifth_of_the_time(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -136,6 +137,7 @@ CLUSTERS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(CLUSTERS, st.integers(1, 20), st.sampled_from((None, 1, 3)))
 def test_tree_search_matches_exhaustive_search(

@@ -69,6 +69,7 @@ HOST_PORT = Port(target=80, published=8080, mode=PortMode.HOST)
 V1 = release("v1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("new", "is_rolled_out"),
     [

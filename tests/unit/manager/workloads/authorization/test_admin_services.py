@@ -118,6 +118,7 @@ def test_deployer_can_scale_restart_and_redeploy() -> None:
     assert world.service("shop_web").spec == web
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "value"),
     [

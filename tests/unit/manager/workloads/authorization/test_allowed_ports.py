@@ -24,6 +24,8 @@ from skep.manager.orchestration.allocator.core.numbers import DYNAMIC_PORT_FIRST
 from skep.manager.workloads.authorization.core.allowed_ports import change_allowed_ports
 from tests.unit.manager.api.control.deployers import ANNA, World, deployment, spec, update_request
 
+pytestmark = pytest.mark.slow
+
 
 def publish(*numbers: int | None, name: str = "shop_web", **options: Any) -> ServiceSpec:
     ports = tuple(Port(target=80, published=number, **options) for number in numbers)

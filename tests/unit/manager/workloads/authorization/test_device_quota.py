@@ -91,6 +91,7 @@ def test_a_quota_grants_no_host_paths(monkeypatch: pytest.MonkeyPatch) -> None:
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_previews_and_overlapping_updates_use_the_same_quota(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

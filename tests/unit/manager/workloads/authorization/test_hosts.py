@@ -33,6 +33,7 @@ def routed(name: str, rule: str, **fields: str) -> ServiceSpec:
     return replace(spec(name), labels=pairs(labels))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rule",
     [
@@ -117,6 +118,7 @@ rollbacks = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @rollbacks
 def test_service_rollback(rule: str, other: str, is_deployers: bool, is_shared: bool) -> None:
     world = release_host(rule, other, is_deployers=is_deployers, is_shared=is_shared)

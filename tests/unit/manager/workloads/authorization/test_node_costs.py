@@ -245,6 +245,7 @@ def test_existing_tmpfs_volume_must_have_the_declared_size() -> None:
     ensure("", tmpfs("size=64m"))
 
 
+@pytest.mark.slow
 def test_outdated_task_is_charged_until_it_exits(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         await set_quota(api)
@@ -260,6 +261,7 @@ def test_outdated_task_is_charged_until_it_exits(monkeypatch: pytest.MonkeyPatch
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_updates_cannot_accumulate_stopping_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         await set_quota(api)
@@ -272,6 +274,7 @@ def test_updates_cannot_accumulate_stopping_tasks(monkeypatch: pytest.MonkeyPatc
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_previews_do_not_take_the_quota_of_production(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         async def deploy_preview(name: str) -> None:
@@ -287,6 +290,7 @@ def test_previews_do_not_take_the_quota_of_production(monkeypatch: pytest.Monkey
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_quota_bounds_the_scaling_of_an_admins_service(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         await set_quota(api, checks=20)
@@ -318,6 +322,7 @@ def test_autoscaler_stops_at_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_logs_are_limited_across_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         await set_quota(api)
@@ -329,6 +334,7 @@ def test_logs_are_limited_across_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     with_api(monkeypatch, body)
 
 
+@pytest.mark.slow
 def test_checks_are_limited_per_task_and_in_total(monkeypatch: pytest.MonkeyPatch) -> None:
     def checking(name: str, interval_ms: int) -> ServiceSpec:
         check = HealthCheck(test=("CMD", "true"), interval_ns=interval_ms * 10**6)

@@ -177,6 +177,7 @@ LABELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", LABELS)
 def test_labels_that_redirect_the_ingress_router_are_admin_only(label: str) -> None:
     world = World()
@@ -349,6 +350,7 @@ def test_deployer_process_must_run_as_nobody() -> None:
     world.as_user(deploy_stack, process("nobody"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["/var/lib/extrausers", "/tmp/x", "/srv/../opt", "/srvx"])
 def test_process_volume_outside_data_directories_is_admin_only(target: str) -> None:
     def process(at: str) -> ServiceSpec:

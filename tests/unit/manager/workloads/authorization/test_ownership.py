@@ -62,6 +62,7 @@ def add(world: World, volume: Volume) -> None:
     world.transact(lambda tx: tx.create(volume))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["legacy_pgdata", "hr_data", "pgdata", "shop-ops_data"])
 @pytest.mark.parametrize("fields", [{"project": PROJECT}, {"driver": SHARED}])
 def test_deploy_cannot_create_the_row_that_authorizes_its_mount(

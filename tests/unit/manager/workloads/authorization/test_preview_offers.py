@@ -104,6 +104,7 @@ def test_production_cannot_offer_what_a_third_stack_owns(shop: Shop, kind: str) 
     deploy(shop, build_preview(kind, "bank", kind.replace("STACK", "bank")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offer", ["all", "option:privileged", "bind:/", "secret:password"])
 def test_a_deployer_cannot_offer_an_admins_permissions(shop: Shop, offer: str) -> None:
     with pytest.raises(CallError, match="only admins may offer"):

@@ -89,6 +89,7 @@ def list_requests(restored: ServiceSpec) -> list[tuple[Callable[..., Any], Any]]
     ]
 
 
+@pytest.mark.slow
 @cases
 def test_deployer_can_restore_only_an_admins_revision(case: str) -> None:
     first, _, reason = CASES[case]

@@ -66,6 +66,7 @@ def with_run(old: ServiceSpec, **fields: Any) -> ServiceSpec:
     return replace(old, task=replace(old.task, run=replace(old.task.run, **fields)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mount",
     [
@@ -221,6 +222,7 @@ def test_only_valid_hostname_is_published_in_dns(template: str, hostname: str) -
     assert task_hostname(web, task(), node("n1"), "shop") == hostname
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("author", [DEPLOYER, ADMIN])
 def test_a_pruned_service_is_recreated_as_confined_as_it_was(author: str) -> None:
     world = World()

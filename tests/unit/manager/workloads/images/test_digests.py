@@ -64,6 +64,7 @@ def test_create_resolves_image_digest() -> None:
     with_setup(body)
 
 
+@pytest.mark.slow
 def test_update_resolves_only_changed_image_or_on_request() -> None:
     async def body(setup: Setup) -> None:
         first = await setup.create(web())
@@ -125,6 +126,7 @@ def test_deploy_resolves_each_image_once_and_concurrently() -> None:
     with_setup(body)
 
 
+@pytest.mark.slow
 def test_redeploy_follows_moved_tag_by_default() -> None:
     async def body(setup: Setup) -> None:
         await setup.deploy(web())
@@ -141,6 +143,7 @@ def test_redeploy_follows_moved_tag_by_default() -> None:
     with_setup(body)
 
 
+@pytest.mark.slow
 def test_daily_pull_policy_follows_tag_once_a_day() -> None:
     async def body(setup: Setup) -> None:
         await setup.deploy(web(container=DAILY))
@@ -158,6 +161,7 @@ def test_daily_pull_policy_follows_tag_once_a_day() -> None:
     with_setup(body)
 
 
+@pytest.mark.slow
 def test_refresh_interval_covers_only_the_digest_that_was_resolved() -> None:
     async def body(setup: Setup) -> None:
         async def deploy(image: str) -> str:

@@ -129,6 +129,7 @@ def policy(value: PullPolicy) -> ContainerSpec:
     return ContainerSpec(pull_policy=value)
 
 
+@pytest.mark.slow
 @with_tag
 async def test_other_platforms_change_nothing(tag: Tag) -> None:
     await tag.deploy(web(), db(), job())
@@ -184,6 +185,7 @@ async def test_storage_keeps_its_digest_until_a_flag_asks(tag: Tag) -> None:
     assert await tag.deploy(with_value(edited, "task.run.image", "web:2")) == {"db": "c"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_pull_policies(tag: Tag) -> None:
     specs = (
@@ -213,6 +215,7 @@ async def test_an_unknown_digest_is_recorded_only_before_the_data_is_written(tag
     assert "its digest was never recorded" in tag.notes[0]
 
 
+@pytest.mark.slow
 @with_tag
 async def test_gaining_or_losing_storage_keeps_the_digest(tag: Tag) -> None:
     await tag.deploy(web(name="db"))
@@ -234,6 +237,7 @@ async def test_a_volume_that_the_image_declares_is_storage(tag: Tag) -> None:
     assert await tag.deploy(web(name="pg"), prune=True) == {"pg": "a"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_the_digest_stays_with_the_volume(tag: Tag) -> None:
     await tag.setup.put(Volume(id=VolumeId("v"), name="data", stack="shop"))
@@ -251,6 +255,7 @@ async def test_the_digest_stays_with_the_volume(tag: Tag) -> None:
     assert await tag.deploy(db("third")) == {"third": "c"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_correcting_a_mistyped_tag_restores_the_digest(tag: Tag) -> None:
     await tag.deploy(db(), web())
@@ -312,6 +317,7 @@ async def test_the_stack_remembers_for_storage_without_a_row(tag: Tag) -> None:
     assert await tag.deploy(db(mount=NFS)) == {"db": "a"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_steps_and_jobs_follow_their_service(tag: Tag) -> None:
     service = db(pre_start=(Hook(command=("migrate",)),))
@@ -322,6 +328,7 @@ async def test_steps_and_jobs_follow_their_service(tag: Tag) -> None:
     assert set((await tag.deploy(service, job("dump"), resolve_image=ALWAYS)).values()) == {"b"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_a_job_with_storage_follows_a_service_without(tag: Tag) -> None:
     await tag.deploy(web(), job(mounts=(DATA,)))
@@ -342,6 +349,7 @@ async def test_a_service_does_not_overtake_its_migration(tag: Tag) -> None:
     assert "web keeps its image because it depends on migrate" in tag.notes[1]
 
 
+@pytest.mark.slow
 @with_tag
 async def test_a_migration_does_not_return_to_an_older_image(tag: Tag) -> None:
     specs, order = (db(), web(), job()), after("migrate", "db", "web")
@@ -351,6 +359,7 @@ async def test_a_migration_does_not_return_to_an_older_image(tag: Tag) -> None:
     assert await tag.deploy(*specs, order=order) == {"db": "a", "web": "b", "migrate": "b"}
 
 
+@pytest.mark.slow
 @with_tag
 async def test_the_latest_image_of_a_service_does_not_update_its_database(tag: Tag) -> None:
     specs = (db(), web(), job())
@@ -382,6 +391,7 @@ async def test_a_partial_deploy_does_not_split_a_job_from_its_service_silently(t
     assert "migrate still has the previous image of web" in tag.notes[0]
 
 
+@pytest.mark.slow
 @with_tag
 async def test_a_second_deploy_keeps_the_digest_that_a_service_is_waiting_for(tag: Tag) -> None:
     service = db(pre_start=(Hook(command=("migrate",)),))

@@ -37,6 +37,8 @@ from skep.manager.workloads.resources.core.quotas import count_of
 from tests.unit.manager.build import service_spec
 from tests.unit.manager.workloads.quotas import QuotaApi, expect_denied, with_api
 
+pytestmark = pytest.mark.slow
+
 
 def test_desired_tasks_count_before_they_are_created(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
@@ -164,7 +166,6 @@ def test_deployer_can_change_but_not_grow_service_over_quota(
     with_api(monkeypatch, body)
 
 
-@pytest.mark.slow
 def test_rate_limit_counts_bytes_written_not_request_size(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
         labels = (("note", "x" * 200_000),)
@@ -179,7 +180,6 @@ def test_rate_limit_counts_bytes_written_not_request_size(monkeypatch: pytest.Mo
     with_api(monkeypatch, body)
 
 
-@pytest.mark.slow
 def test_volumes_are_counted_before_tasks_create_them(monkeypatch: pytest.MonkeyPatch) -> None:
     """One volume per slot and mount can add up to hundreds of thousands."""
 

@@ -80,6 +80,7 @@ CANARY = "xyzzy-swordfish"
 # ------------------------------------------------------------------------------------- handlers
 
 
+@pytest.mark.slow
 def test_create_config_returns_committed_row() -> None:
     async def body(setup: Setup) -> None:
         spec = ConfigSpec(name="conf", data=b"x" * CONFIG_LIMIT_BYTES, labels=pairs({"a": "b"}))
@@ -114,6 +115,7 @@ def test_secret_of_maximum_size_is_accepted() -> None:
     with_setup(body)
 
 
+@pytest.mark.slow
 def test_secrets_and_passwords_never_leak(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
 

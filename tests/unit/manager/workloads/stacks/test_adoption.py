@@ -37,6 +37,7 @@ GLOBAL, SPREAD = "mode: global", "replicas: 3, placement: {max_replicas_per_node
 EXTERNAL = "{external: true, name: shop_data}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deploy", ["", "replicas: 0", "replicas: 3"])
 @pytest.mark.parametrize("mount", ["data", "data:ro"])
 def test_service_runs_where_its_volume_is(deploy: str, mount: str) -> None:

@@ -132,6 +132,7 @@ def test_adding_members_requires_the_name_of_the_existing_volume(
 STACKED = "deploy: {replicas: 3, placement: {max_replicas_per_node: 0}}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [(MEMBERS, STACKED), (THREE,)])
 @pytest.mark.parametrize("keeps_data", [True, False])
 def test_advice_for_a_single_member_leads_to_more_replicas(
@@ -240,6 +241,7 @@ def test_shared_volume_must_be_copied(world: World, is_removed: bool) -> None:
     assert "skep volume import shop_data-1 data.tar" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_removed", [False, True])
 @pytest.mark.parametrize("name", ["db", "renamed"])
 def test_removing_members_requires_their_volume_names_and_hostnames(

@@ -219,6 +219,7 @@ def test_only_the_literal_path_of_a_time_zone_file_is_harmless(source: str) -> N
     assert boundary.find_mount_allowance(shop.service(WEB).spec, mount) == f"bind:{source}:ro"
 
 
+@pytest.mark.slow
 def test_only_the_deployed_production_stack_can_grant_an_allowance() -> None:
     shop = Shop()
     offer = "x-previews: {allow: ['secret:password']}"

@@ -34,6 +34,7 @@ VALUES = build_template_values(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expanded"),
     [

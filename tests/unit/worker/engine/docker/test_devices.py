@@ -182,6 +182,7 @@ def test_a_specification_with_an_outdated_device_number_is_unusable(machine: Mac
     assert (problems["right"], "new device number" in problems["wrong"]) == ("", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "source", "options", "is_admin_only"),
     [

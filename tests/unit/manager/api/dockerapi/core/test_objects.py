@@ -351,6 +351,7 @@ CHANGES: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", list(CHANGES))
 def test_equal_keys_mean_equal_objects(cluster: SmallCluster, change: str) -> None:
     def snapshot() -> dict[tuple[str, str], tuple[Any, bytes]]:

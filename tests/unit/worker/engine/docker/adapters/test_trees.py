@@ -26,6 +26,7 @@ def test_bundle_cannot_write_outside_its_root(path: bytes) -> None:
         bundles.unpack(bundles.pack([DIRECTORY, link, Entry(path=path, mode=FILE.mode)]))
 
 
+@pytest.mark.slow
 def test_bundle_with_too_many_entries_is_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
     bundle = bundles.pack([DIRECTORY] * 2**16)
     monkeypatch.delattr("msgspec.msgpack.decode")

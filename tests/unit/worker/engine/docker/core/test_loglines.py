@@ -44,6 +44,7 @@ def frame(message: Message) -> bytes:
 # --------------------------------------------------------------------------------------- frames
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from([OUT, ERR]), st.binary(max_size=40)), max_size=8),
     st.lists(st.integers(1, 30), max_size=30),

@@ -79,6 +79,7 @@ NEW_START = "failed to create task for container: " + START
 INIT = "error during container init: "
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "message", "expected", "kind"),
     [

@@ -48,6 +48,7 @@ def test_invalid_times(text: str) -> None:
     assert parse_time_ns(text) is None
 
 
+@pytest.mark.slow
 @given(st.from_regex(r"\A\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)\Z"))
 def test_parsing_never_raises(text: str) -> None:
     parse_time_ns(text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -93,6 +94,7 @@ def test_rotation_is_not_treated_as_truncation() -> None:
     assert (tracker.tail, tracker.size) == (b"", 0)
 
 
+@pytest.mark.slow
 @given(ACTIONS)
 def test_timeline_round_trip_resumes_tracking(actions: list[tuple[str, int, int]]) -> None:
     notes, tracker = replay(actions)
@@ -106,6 +108,7 @@ def test_timeline_round_trip_resumes_tracking(actions: list[tuple[str, int, int]
     assert compact == line
 
 
+@pytest.mark.slow
 @given(ACTIONS, st.data())
 def test_corrupt_entries_are_skipped(
     actions: list[tuple[str, int, int]], data: st.DataObject
@@ -130,6 +133,7 @@ def test_any_file_can_be_read(data: bytes) -> None:
     timeline.decode(timeline.header() + data)
 
 
+@pytest.mark.slow
 @given(ACTIONS, st.integers(0, 100_000))
 def test_thinning_makes_times_later_never_earlier(
     actions: list[tuple[str, int, int]], offset: int
