@@ -20,7 +20,6 @@ from tests.suites import ALL, DEFAULT, SUITES, Suite
 from tests.support.suite import UNAVAILABLE
 
 REPORTS = Path("build/tests")
-INTERRUPTS = (signal.SIGINT, signal.SIGTERM)
 
 
 def run_process(command: Sequence[str], suite: Suite) -> int:
@@ -32,7 +31,8 @@ def run_process(command: Sequence[str], suite: Suite) -> int:
         try:
             return process.wait()
         except KeyboardInterrupt:
-            for number in INTERRUPTS:
+            # Only another Ctrl-C stops the wait.
+            for number in (signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, signal.SIG_IGN)
             os.killpg(process.pid, signal.SIGINT)
             process.wait()
@@ -129,8 +129,10 @@ def main() -> int:
     if not names and has_paths(arguments):
         # The default suite's markers would leave out some of the requested tests.
         os.execv(sys.executable, (sys.executable, "-m", "pytest", *arguments))
-    for number in INTERRUPTS:
+    for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Unless under nohup.
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
     record = open_record(arguments) if "--record" in words or ALL in names else None
     return run_suites(names or [DEFAULT], arguments, record)
 
