@@ -54,7 +54,7 @@ up: privileges $(FOR_RUN)  ## start a local cluster and deploy the example; ARGS
 down: $(FOR_RUN)  ## stop the local cluster and remove its data
 	@$(BIN)/skep local down $(ARGS)
 
-test: privileges $(FOR_TEST)  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest; RECORD=1 records the results
+test: $(if $(SUITE)$(ARGS),,privileges) $(FOR_TEST)  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest; RECORD=1 records the results
 	@$(BIN)/python -m tests.run $(if $(filter-out 0,$(RECORD)),--record) $(SUITE) -- $(ARGS)
 
 bench: $(FOR_TEST)  ## run the benchmarks on an idle machine and update their tables in docs/; ARGS="store net" selects some
