@@ -18,7 +18,7 @@ _NOT_FOR_UP = {
     "--scale": "set 'replicas' in the file, or run 'skep scale SERVICE=N' afterward",
     "--pull": "use --resolve-image always, changed or never, or set 'pull_policy'",
     "--no-start": "use --build-only to build, or 'skep plan' to preview",
-    "-V --renew-anon-volumes": "run 'skep down SERVICE', then 'skep volume rm' for those to renew",
+    "-V --renew-anon-volumes": "run 'skep down SERVICE', 'skep volume ls' and 'skep volume rm'",
     "-w --watch": "run 'skep up' again after a change",
     "--quiet-pull --quiet-build": "use --quiet",
     "--no-color": "set NO_COLOR=1",
