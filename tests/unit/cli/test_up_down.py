@@ -13,7 +13,7 @@ from skep.cli.errors import Exit
 from skep.discovery.contexts import Target
 from skep.discovery.resolve import Access
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import LostVolume, Network, Secret, Service, Volume
+from skep.domain.rows.objects import AnonymousMount, LostVolume, Network, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import Shell, Terminal
@@ -207,6 +207,19 @@ def test_volume_of_a_pruned_service_is_kept_even_if_its_copy_is_missing(project:
         assert names(project, Volume) == ["data", "media"]
     assert project.skep("stack rm shop -v -y") == 0, project.err
     assert names(project, Volume) == []
+
+
+@pytest.mark.parametrize(("service", "is_kept"), [("db", False), ("other", True)])
+def test_anonymous_volume_is_kept_if_its_service_is_an_orphan(
+    project: Shell, service: str, is_kept: bool
+) -> None:
+    volume = next(row for row in project.cluster.all(Volume) if row.name == "shop_data")
+    mount = AnonymousMount(target="/data", services=("shop_db",), slot=1)
+    project.cluster.put(volume, anonymous=mount)
+    project.cluster.report(project.cluster.task("shop_db.1"), volumes=(("/data", volume.name),))
+    project.file(f"name: shop\nservices: {{{service}: {{image: db}}}}", "compose.yaml")
+    assert project.skep("down -y -v --remove-orphans") == 0, project.err
+    assert ("data" in names(project, Volume)) is is_kept
 
 
 def test_volume_of_an_inactive_profile_is_kept(project: Shell) -> None:
