@@ -218,15 +218,25 @@ def test_tear_down_reports_nodes_with_slow_tasks(
     for name in ("w1", "w2"):
         (cluster_home.directory / "nodes" / name / "tasks").mkdir()
     real_popen = subprocess.Popen
+    # The purge of w2 lasts until it has been reported.
+    os.mkfifo(fifo := cluster_home.directory / "fifo")
 
     def purge(arguments: tuple[str, ...], **options: Any) -> subprocess.Popen[str]:
-        quick = "w1" in arguments[-1]
-        return real_popen(("/bin/sleep", "0" if quick else "0.8"), **options)
+        if Path(arguments[-1]).parent.name == "w2":
+            return real_popen(("cat", fifo), **options)
+        process = real_popen(("true",), **options)
+        process.wait()
+        return process
+
+    def report(message: str) -> None:
+        output.append(message)
+        if "w2" in message:
+            fifo.write_text("")
 
     monkeypatch.setattr(subprocess, "Popen", purge)
     monkeypatch.setattr(procs, "SLOW_S", 0.4)
     output: list[str] = []
-    local.tear_down(cluster_home, cluster, output.append)
+    local.tear_down(cluster_home, cluster, report)
     assert output == ["waiting for tasks on w2 to stop (up to their stop grace period)"]
     assert not cluster_home.directory.exists()
 
