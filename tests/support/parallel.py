@@ -19,9 +19,13 @@ UNIT = E2E.with_name("unit")
 CLEANUP_TIMEOUT_S = 180.0
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Give each worker a separate session, so that only the controller interrupts it."""
     if hasattr(config, "workerinput"):
+        # Tests look for node names in text with paths, and "popen-gw1" contains one.
+        directory = Path(config.option.basetemp)
+        config.option.basetemp = directory.with_name(directory.name.removeprefix("popen-gw"))
         os.setsid()
         # Linux divides CPU time between sessions (autogroups), and a new one ignores `nice`.
         with contextlib.suppress(OSError):

@@ -74,6 +74,12 @@ def test_module_may_not_skip_itself(tmp_path: Path) -> None:
     assert process.returncode == pytest.ExitCode.INTERRUPTED
 
 
+def test_temporary_paths_contain_no_node_name(tmp_path: Path) -> None:
+    tests = "def test_path(tmp_path): assert 'w0' not in tmp_path.parent.name"
+    with start_pytest(tmp_path, tests, "--numprocesses=1") as process:
+        assert "1 passed" in process.communicate()[0]
+
+
 def test_interrupted_worker_tears_down_its_fixtures(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(TIMEOUT_S)
