@@ -68,7 +68,7 @@ def _pytest_with(*debian_packages: str) -> tuple[str, ...]:
     return (PYTHON, "-m", "tests.support.suite", DEBIAN, *debian_packages, "--", *PYTEST)
 
 
-# Every worker collects all tests, so more workers cost more than they save.
+# Every worker collects all tests, so each additional worker costs CPU time.
 _PARALLEL = (*PYTEST, "--numprocesses=logical", "--maxprocesses=4")
 _UNCAPTURED = (*PYTEST, "-s")
 _WITH_DOCKER = _pytest_with("docker.io", "containerd", "runc")
