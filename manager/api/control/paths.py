@@ -34,14 +34,14 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.workloads.images.core.digests import specs_of
-from skep.manager.workloads.stacks.core import file_queries, stored_content
-from skep.manager.workloads.stacks.core.adoption import volumes_to_probe
-from skep.manager.workloads.stacks.core.path_survey import (
+from skep.manager.workloads.mounts.core import file_queries, stored_content
+from skep.manager.workloads.mounts.core.adoption import volumes_to_probe
+from skep.manager.workloads.mounts.core.path_survey import (
     PathSurvey,
     can_probe,
     paths_to_probe,
 )
-from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
+from skep.manager.workloads.mounts.core.stored_content import Digests, PartIds
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)

@@ -59,6 +59,8 @@ from skep.manager.workloads.authorization.core import audit, permissions, writes
 from skep.manager.workloads.authorization.core.targets import check_targets
 from skep.manager.workloads.images.core import digests, pinning, registry
 from skep.manager.workloads.images.core.pins import choose_pins
+from skep.manager.workloads.mounts.core import adoption
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.nodes.core import cluster, nodes
 from skep.manager.workloads.resources.core import (
     autolock,
@@ -69,8 +71,7 @@ from skep.manager.workloads.resources.core import (
     volumes,
 )
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.stacks.core import adoption, oneoffs, stack_updates
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.stacks.core import oneoffs, stack_updates
 from skep.runtime.env import CallHandler, Env
 
 # Reads that are audited like mutations, because they return a secret.

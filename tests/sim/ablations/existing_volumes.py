@@ -5,8 +5,8 @@ from __future__ import annotations
 from skep.domain.rows.objects import Volume
 from skep.manager.controllers.notifications.core import copies
 from skep.manager.orchestration.scheduler.core import volumes
-from skep.manager.workloads.stacks.core.adoption import rule
-from skep.manager.workloads.stacks.core.adoption.slots import SlotAssigner
+from skep.manager.workloads.mounts.core.adoption import rule
+from skep.manager.workloads.mounts.core.adoption.slots import SlotAssigner
 from skep.worker.copies import tracker
 from skep.worker.storage.core import copies as rules
 from tests.sim.ablations.ablation import Ablation

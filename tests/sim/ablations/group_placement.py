@@ -11,8 +11,8 @@ from skep.manager.orchestration.scheduler import actor
 from skep.manager.orchestration.scheduler.core import filters, place
 from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.workloads.mounts.core.adoption import rule
 from skep.manager.workloads.resources.core import holds
-from skep.manager.workloads.stacks.core.adoption import rule
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.cluster.databases import Kind, Role
 from tests.sim.environment.world import Scenario

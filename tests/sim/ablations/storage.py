@@ -19,11 +19,11 @@ from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.scheduler.core import filters
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.storage.core import pool
+from skep.manager.workloads.mounts.core.adoption import rule
+from skep.manager.workloads.mounts.core.project_layout import Layout
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import checks, files, volumes
 from skep.manager.workloads.stacks.core import removal
-from skep.manager.workloads.stacks.core.adoption import rule
-from skep.manager.workloads.stacks.core.project_layout import Layout
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.agent import engine_calls
 from skep.worker.agent.actor import AgentActor

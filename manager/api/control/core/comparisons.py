@@ -10,10 +10,10 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.mounts.core.file_queries import PathQuery, query_deploy, query_rollback
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.stack_revisions import resolve_number
 from skep.manager.workloads.stacks.core.deploy_scope import find_scope
-from skep.manager.workloads.stacks.core.file_queries import PathQuery, query_deploy, query_rollback
 
 
 def list_queries(tx: Transaction, request: Struct) -> list[PathQuery]:

@@ -40,10 +40,10 @@ from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.authorization.core import node_costs
 from skep.manager.workloads.authorization.core.permissions import limited_user
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core.consequences import list_warnings
 from skep.manager.workloads.resources.core.files import create_config, create_secret
 from skep.manager.workloads.stacks.core.partial_rollback import with_rollback_notes
-from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 
 NewId = Callable[[], str]
 

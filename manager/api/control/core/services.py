@@ -51,6 +51,8 @@ from skep.manager.orchestration.services.runs import (
 from skep.manager.orchestration.services.scaling import with_count_of
 from skep.manager.orchestration.services.stopped import start_owners
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.mounts.core import adoption, file_reports
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core import groups
 from skep.manager.workloads.resources.core.canary import check_not_withdrawn, check_release
 from skep.manager.workloads.resources.core.checks import (
@@ -70,9 +72,7 @@ from skep.manager.workloads.resources.core.stack_revisions import (
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
-from skep.manager.workloads.stacks.core import adoption, file_reports
 from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
-from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.stacks.core.stack_updates import restart_dependents
 
 NewId = Callable[[], str]

@@ -46,6 +46,11 @@ from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.orchestration.services.stopped import start_owners
+from skep.manager.workloads.mounts.core import adoption, file_reports, project_mounts
+from skep.manager.workloads.mounts.core.abandoned import list_abandoned_data
+from skep.manager.workloads.mounts.core.emptied import reject_emptied
+from skep.manager.workloads.mounts.core.host_paths import HostPathChecker
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core import groups
 from skep.manager.workloads.resources.core.checks import check_in_stack
 from skep.manager.workloads.resources.core.consequences import list_consequences
@@ -66,28 +71,21 @@ from skep.manager.workloads.resources.core.stack_revisions import (
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.stacks.core import (
-    adoption,
     docker_stacks,
-    file_reports,
     partial_deploy,
     partial_rollback,
     previews,
-    project_mounts,
     provenance,
     removal,
     stack_updates,
 )
-from skep.manager.workloads.stacks.core.abandoned import list_abandoned_data
 from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
-from skep.manager.workloads.stacks.core.emptied import reject_emptied
 from skep.manager.workloads.stacks.core.handover.early import reject_unprovable
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
 from skep.manager.workloads.stacks.core.handover.storage import (
     reclaim_volumes,
     reject_circular_handovers,
 )
-from skep.manager.workloads.stacks.core.host_paths import HostPathChecker
-from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
 
 
 def deploy_stack(

@@ -16,7 +16,7 @@ from skep.errors import CallError, Rejected, relabel_field
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.rejections import Rejection
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core.project_mounts import find_undecided
+from skep.manager.workloads.mounts.core.project_mounts import find_undecided
 
 _ITEM = re.compile(r"spec\.(?P<kind>service|network)s\[(?P<index>[0-9]+)\]")
 

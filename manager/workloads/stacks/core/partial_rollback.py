@@ -38,9 +38,9 @@ from skep.manager.orchestration.orchestrator.core.downgrades import (
 )
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services import revisions
+from skep.manager.workloads.mounts.core.storage_history import StorageHistory
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core.handover.steps import is_awaited
-from skep.manager.workloads.stacks.core.storage_history import StorageHistory
 
 _HAS_STORAGE = "it has writable storage, which that version may have changed"
 

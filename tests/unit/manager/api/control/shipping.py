@@ -33,9 +33,9 @@ from skep.manager.api.control.core.services import rollback_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
+from skep.manager.workloads.mounts.core import file_queries
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.resources.core.files import create_secret
-from skep.manager.workloads.stacks.core import file_queries
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
 from skep.manager.workloads.stacks.core.stack_rollback import fail_update
 from skep.worker.backups.adapters import overwritten
 from skep.worker.engine.docker.adapters import shipped

@@ -30,10 +30,10 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.server import tables
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.spec_permissions import check_spec
+from skep.manager.workloads.mounts.core import storage_history
 from skep.manager.workloads.resources.core import volume_users
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 from skep.manager.workloads.resources.core.volumes import volume_views
-from skep.manager.workloads.stacks.core import storage_history
 from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation

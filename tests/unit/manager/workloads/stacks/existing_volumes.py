@@ -25,8 +25,8 @@ from skep.manager.orchestration.scheduler.core.place import Placement, place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.workloads.stacks.core.adoption import create_volume, volumes_to_probe
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.adoption import create_volume, volumes_to_probe
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import docker_node, task
 from tests.unit.stackfile.files import load

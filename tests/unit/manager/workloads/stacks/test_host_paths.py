@@ -34,8 +34,8 @@ from skep.manager.orchestration.scheduler.core.place import place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import write_locations
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.workloads.stacks.core.in_place import describe_copies
-from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey, paths_to_probe
+from skep.manager.workloads.mounts.core.in_place import describe_copies
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey, paths_to_probe
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.api.control.deployers import spec

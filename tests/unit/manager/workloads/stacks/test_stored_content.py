@@ -14,7 +14,7 @@ from skep.domain.rows.objects import Secret, Volume, VolumeLocation
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import MountKind
 from skep.errors import CallError
-from skep.manager.workloads.stacks.core import stored_content
+from skep.manager.workloads.mounts.core import stored_content
 from tests.unit.manager.api.control.deployers import ANNA, World
 from tests.unit.manager.api.control.project_mounts import deploy, mounts, parse, unpack
 

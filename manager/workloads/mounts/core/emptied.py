@@ -20,8 +20,8 @@ from skep.domain.storage import normalize_path
 from skep.manager.database.rpc.errors import missing_content
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import KINDS, View
+from skep.manager.workloads.mounts.core import stored_content
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
-from skep.manager.workloads.stacks.core import stored_content
 
 _EMPTY = {LocalPathState.MISSING: "does not exist", LocalPathState.EMPTY: "is empty"}
 

@@ -12,8 +12,8 @@ from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.volumes.copies import find_copy
-from skep.manager.workloads.stacks.core.adoption.claims import Claim
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey, is_given_up
+from skep.manager.workloads.mounts.core.adoption.claims import Claim
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey, is_given_up
 
 Copies = Mapping[NodeId, LocalCopy]
 """The copies of a volume in one engine, by node."""

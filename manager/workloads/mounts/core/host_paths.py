@@ -24,10 +24,10 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import needs_new_tasks, spec_of
-from skep.manager.workloads.stacks.core.in_place import describe_copies, find_in_place
-from skep.manager.workloads.stacks.core.path_changes import check_creation
-from skep.manager.workloads.stacks.core.path_rules import Nodes, PathDecision, PathFacts, decide
-from skep.manager.workloads.stacks.core.path_survey import (
+from skep.manager.workloads.mounts.core.in_place import describe_copies, find_in_place
+from skep.manager.workloads.mounts.core.path_changes import check_creation
+from skep.manager.workloads.mounts.core.path_rules import Nodes, PathDecision, PathFacts, decide
+from skep.manager.workloads.mounts.core.path_survey import (
     PathSurvey,
     eligible_nodes,
     paths_to_probe,

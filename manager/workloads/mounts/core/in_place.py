@@ -15,8 +15,8 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.storage import normalize_path
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
-from skep.manager.workloads.stacks.core.project_mounts import find_undecided
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.project_mounts import find_undecided
 
 
 def find_in_place(

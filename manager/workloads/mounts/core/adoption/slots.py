@@ -19,9 +19,9 @@ from skep.domain.rows.objects import Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, is_single_replica, storage_of, writable_storage_of
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core.adoption.claims import Claim, list_slots
-from skep.manager.workloads.stacks.core.adoption.inventory import Copies, Inventory, has_data
-from skep.manager.workloads.stacks.core.path_survey import eligible_nodes
+from skep.manager.workloads.mounts.core.adoption.claims import Claim, list_slots
+from skep.manager.workloads.mounts.core.adoption.inventory import Copies, Inventory, has_data
+from skep.manager.workloads.mounts.core.path_survey import eligible_nodes
 
 
 class Conflict(Exception):

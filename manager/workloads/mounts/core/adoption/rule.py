@@ -23,17 +23,17 @@ from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.volumes.copies import find_copy, with_reported_backing
 from skep.manager.workloads.authorization.core import permissions
-from skep.manager.workloads.stacks.core.adoption.claims import (
+from skep.manager.workloads.mounts.core.adoption.claims import (
     Claim,
     is_running_with,
     list_claims,
     list_unsplit_names,
     name_in_compose,
 )
-from skep.manager.workloads.stacks.core.adoption.groups import find_split_groups
-from skep.manager.workloads.stacks.core.adoption.inventory import Inventory, has_data
-from skep.manager.workloads.stacks.core.adoption.slots import Assignment, Conflict, SlotAssigner
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.adoption.groups import find_split_groups
+from skep.manager.workloads.mounts.core.adoption.inventory import Inventory, has_data
+from skep.manager.workloads.mounts.core.adoption.slots import Assignment, Conflict, SlotAssigner
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 
 NewId = Callable[[], str]
 

@@ -16,7 +16,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.filters import incompatibility
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
-from skep.manager.workloads.stacks.core.stored_content import Digests, PartIds
+from skep.manager.workloads.mounts.core.stored_content import Digests, PartIds
 
 _UNKNOWN = PathStatus()
 _ANY_TASK = Task(id=TaskId(""), service_id=ServiceId(""), service_name="", revision=0, slot=0)

@@ -15,9 +15,9 @@ from skep.domain.project import contains, display
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import LocalPathState, MountKind
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core.file_reports import Report, read_report
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
-from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
+from skep.manager.workloads.mounts.core.file_reports import Report, read_report
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.project_layout import Layout, Root, locate
 
 
 class ReadOnlyPaths:

@@ -36,13 +36,13 @@ from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.permissions import is_admin_service
-from skep.manager.workloads.stacks.core.file_reports import Delivery, check_chosen_paths
-from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
-from skep.manager.workloads.stacks.core.project_content import Contents
-from skep.manager.workloads.stacks.core.project_files import VolumeFiles
-from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
-from skep.manager.workloads.stacks.core.project_support import check_support
-from skep.manager.workloads.stacks.core.read_only import ReadOnlyPaths
+from skep.manager.workloads.mounts.core.file_reports import Delivery, check_chosen_paths
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.mounts.core.project_content import Contents
+from skep.manager.workloads.mounts.core.project_files import VolumeFiles
+from skep.manager.workloads.mounts.core.project_layout import Layout, Root, locate
+from skep.manager.workloads.mounts.core.project_support import check_support
+from skep.manager.workloads.mounts.core.read_only import ReadOnlyPaths
 
 
 def find_undecided(view: View, spec: StackSpec) -> list[Mount]:

@@ -20,12 +20,12 @@ from skep.domain.spec.storage import LocalPath, LocalPathState, MountKind, Proje
 from skep.explain import shipping as explain
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core.file_queries import find_shipped, narrow_choices
-from skep.manager.workloads.stacks.core.file_reports import Delivery, Report, read_report
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
-from skep.manager.workloads.stacks.core.project_content import Contents
-from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
-from skep.manager.workloads.stacks.core.project_support import can_seed
+from skep.manager.workloads.mounts.core.file_queries import find_shipped, narrow_choices
+from skep.manager.workloads.mounts.core.file_reports import Delivery, Report, read_report
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.project_content import Contents
+from skep.manager.workloads.mounts.core.project_layout import Layout, Root, locate
+from skep.manager.workloads.mounts.core.project_support import can_seed
 
 _KEEP_ALL = FileChoices(use_node=("",))
 

@@ -24,10 +24,10 @@ from skep.domain.storage import normalize_path
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition, missing_content
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core import stored_content
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
-from skep.manager.workloads.stacks.core.project_layout import Layout, Root, locate
-from skep.manager.workloads.stacks.core.stored_content import Digests
+from skep.manager.workloads.mounts.core import stored_content
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.project_layout import Layout, Root, locate
+from skep.manager.workloads.mounts.core.stored_content import Digests
 
 _UNAVAILABLE = {
     LocalPathState.MISSING: "does not exist, and is named like a file, so it is not replaced "

@@ -6,9 +6,9 @@ selects the names to probe the nodes for, `inventory` compares their responses w
 `volumes` applies the rule to the requests that name a volume instead of a service.
 """
 
-from skep.manager.workloads.stacks.core.adoption.claims import volumes_to_probe
-from skep.manager.workloads.stacks.core.adoption.rule import Change, adopt_volumes, authorize
-from skep.manager.workloads.stacks.core.adoption.volumes import create_volume, renew_volume
+from skep.manager.workloads.mounts.core.adoption.claims import volumes_to_probe
+from skep.manager.workloads.mounts.core.adoption.rule import Change, adopt_volumes, authorize
+from skep.manager.workloads.mounts.core.adoption.volumes import create_volume, renew_volume
 
 __all__ = [
     "Change",

@@ -25,9 +25,9 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath, Mount, MountKind, ProjectMount, content_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services import shipments
-from skep.manager.workloads.stacks.core import stored_content
-from skep.manager.workloads.stacks.core.path_survey import is_given_up
-from skep.manager.workloads.stacks.core.project_layout import Layout, locate
+from skep.manager.workloads.mounts.core import stored_content
+from skep.manager.workloads.mounts.core.path_survey import is_given_up
+from skep.manager.workloads.mounts.core.project_layout import Layout, locate
 
 
 class PathQuery(NamedTuple):

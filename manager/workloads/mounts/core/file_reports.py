@@ -30,13 +30,13 @@ from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.services import shipments
 from skep.manager.workloads.authorization.core.data import restriction_of_volume
 from skep.manager.workloads.authorization.core.permissions import limited_user
-from skep.manager.workloads.resources.core import retained
-from skep.manager.workloads.stacks.core.file_queries import (
+from skep.manager.workloads.mounts.core.file_queries import (
     list_holders,
     list_restored,
     narrow_choices,
 )
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
+from skep.manager.workloads.resources.core import retained
 
 _READING = (OperationKind.BACKUP, OperationKind.EXPORT)
 # Keeps a time that a node reports from overflowing.

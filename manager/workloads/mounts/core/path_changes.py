@@ -16,8 +16,8 @@ from skep.domain.messages.paths import HostPathState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import normalize_path
-from skep.manager.workloads.stacks.core.path_rules import PathDecision, PathFacts
-from skep.manager.workloads.stacks.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.path_rules import PathDecision, PathFacts
+from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 
 _NO_DATA = (HostPathState.MISSING, HostPathState.EMPTY)
 

@@ -15,11 +15,8 @@ from skep.manager.orchestration.volumes.copies import without_copies
 from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
 from skep.manager.workloads.authorization.core.ownership import denied
-from skep.manager.workloads.resources.core import volumes
-from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
-from skep.manager.workloads.stacks.core.adoption.inventory import Inventory, has_data
-from skep.manager.workloads.stacks.core.adoption.rule import (
+from skep.manager.workloads.mounts.core.adoption.inventory import Inventory, has_data
+from skep.manager.workloads.mounts.core.adoption.rule import (
     NewId,
     authorize,
     check_unused,
@@ -27,8 +24,11 @@ from skep.manager.workloads.stacks.core.adoption.rule import (
     describe_unknown,
     with_adopted,
 )
-from skep.manager.workloads.stacks.core.adoption.slots import Assignment, Conflict
-from skep.manager.workloads.stacks.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.mounts.core.adoption.slots import Assignment, Conflict
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.resources.core import volumes
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
 
 
 def create_volume(

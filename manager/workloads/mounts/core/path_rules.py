@@ -16,7 +16,7 @@ from skep.domain.hostpaths import PathUse, can_be_directory
 from skep.domain.messages.paths import HostPathState
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.spec.service import ServiceSpec
-from skep.manager.workloads.stacks.core.path_survey import can_probe
+from skep.manager.workloads.mounts.core.path_survey import can_probe
 
 _SHOWN_NODES = 3
 
