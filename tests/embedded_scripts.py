@@ -10,7 +10,9 @@ import yaml
 from skep.cli.completion.scripts import SCRIPTS
 from skep.machine.remote import facts, setup
 from skep.machine.remote.cloudinit import parse_source, user_data
-from skep.worker.adapters import transfers, volumes, watchdog
+from skep.worker.adapters import watchdog
+from skep.worker.volumes.adapters import operations as volumes
+from skep.worker.volumes.adapters import transfers
 
 
 def _join_script() -> str:

@@ -72,9 +72,7 @@ from skep.worker.adapters.pool import PoolReconciler
 from skep.worker.adapters.reboot import Rebooter, owns_machine, reboot_with_systemd
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.adapters.recorder import Recorder
-from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.adapters.task_ops import Attacher, TaskOperations, Usages
-from skep.worker.adapters.volumes import VolumeOperations
 from skep.worker.adapters.watchdog import FencingWatchdogs
 from skep.worker.agent.actor import AgentConfig
 from skep.worker.agent.agent import Agent
@@ -96,6 +94,8 @@ from skep.worker.session import manager_addresses
 from skep.worker.session.actor import NodeRemoved
 from skep.worker.storage.adapters.confined import ConfinedGluster
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
+from skep.worker.volumes.adapters.operations import VolumeOperations
+from skep.worker.volumes.adapters.removals import VolumeRemovals
 
 log = logging.getLogger("skep.worker")
 

@@ -20,10 +20,10 @@ import pytest
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult, Repository
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
 from skep.restic.runner import Restic
-from skep.worker.backups.adapters.jobs import BackupJobs
-from skep.worker.backups.adapters.location import VolumeLocator
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
+from skep.worker.volumes.adapters.backups.jobs import BackupJobs
+from skep.worker.volumes.adapters.location import VolumeLocator
 from tests.support import conda
 from tests.support.local_cluster import eventually
 from tests.support.s3 import S3Server

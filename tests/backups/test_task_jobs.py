@@ -16,12 +16,12 @@ from skep.domain.messages.backups import BackupAction, BackupJob, Repository
 from skep.errors import Rejected
 from skep.restic.errors import ResticError
 from skep.restic.runner import Restic
-from skep.worker.backups.adapters.jobs import BackupJobs
-from skep.worker.backups.adapters.location import VolumeLocator
 from skep.worker.engine.protocol import Engine
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.copies import ForeignMount
 from skep.worker.storage.core.driver import DriverPlaces
+from skep.worker.volumes.adapters.backups.jobs import BackupJobs
+from skep.worker.volumes.adapters.location import VolumeLocator
 from tests.backups.node import repository as repository
 from tests.backups.node import version as version
 from tests.e2e.dockerbench import bench

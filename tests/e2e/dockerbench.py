@@ -23,7 +23,6 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import PROCESS, HealthCheck, Resources, RunSpec, ServiceSpec, TaskSpec
 from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
-from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.engine.adapters.http_prober import HttpProber
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.api import DockerApi
@@ -35,6 +34,7 @@ from skep.worker.engine.network import KERNEL, ImageNeeds, TaskNetwork
 from skep.worker.engine.protocol import ExistingTask, Exit, NodeFacts
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
+from skep.worker.volumes.adapters.filling import ConfinedFiller
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
 
 NODE = NodeFacts(node_id="n1", hostname="host-1", address="127.9.0.1", arch="x86_64")

@@ -1,4 +1,4 @@
-"""Loads `skep.worker.backups` for the first job, so that it costs other nodes no memory."""
+"""Loads the backup code for the first job, so that it costs other nodes no memory."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class LazyBackupJobs:
         """Start a job. Closing the execution stops it."""
         if isinstance(job, StoreJob):
             if self._start_store is None:
-                from skep.worker.backups.adapters.store_jobs import StoreJobs
+                from skep.worker.volumes.adapters.backups.store_jobs import StoreJobs
 
                 self._start_store = StoreJobs(self._env, self._streams, self._store_directory).start
             return await self._start_store(job)
         if self._start is None:
-            from skep.worker.backups.adapters.jobs import BackupJobs
-            from skep.worker.backups.adapters.location import VolumeLocator
+            from skep.worker.volumes.adapters.backups.jobs import BackupJobs
+            from skep.worker.volumes.adapters.location import VolumeLocator
 
             env, engines = self._env, self._engines
             locator = VolumeLocator(env, engines.storage, engines.docker)

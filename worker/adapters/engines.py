@@ -15,10 +15,7 @@ from skep.domain.volumes import volume_name_problem
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.runtime.pressure import DEFAULT_DISK_PERCENT
-from skep.worker.adapters.copies import DiskCopies
-from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import AgentRuntime
-from skep.worker.copies.shipper import ShippedFiles
 from skep.worker.engine.adapters.secret_store import PersistentSecretStore
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.hostpaths import HostPaths
@@ -36,6 +33,9 @@ from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.copies import CopyStore
 from skep.worker.storage.core.driver import DriverPlaces
+from skep.worker.volumes.adapters.disks import DiskCopies
+from skep.worker.volumes.adapters.filling import ConfinedFiller
+from skep.worker.volumes.shipper import ShippedFiles
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
@@ -178,7 +178,7 @@ def _create_shipments(
 ) -> ShippedFiles | None:
     if docker is None or not can_mount():
         return None
-    from skep.worker.adapters.shipments import DockerShipments
+    from skep.worker.volumes.adapters.shipments import DockerShipments
 
     return DockerShipments(env, docker, dependencies, storage)
 

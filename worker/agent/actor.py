@@ -24,10 +24,6 @@ from skep.worker.agent.log_capture import LogCapture
 from skep.worker.agent.outages import OutageMonitor, Ping
 from skep.worker.agent.retained_logs import RetainedLogs
 from skep.worker.agent.state_store import StateStore
-from skep.worker.copies.jobs import CheckJobVolume, CheckMounts
-from skep.worker.copies.shipper import ShippedFiles, Shipper
-from skep.worker.copies.strays import ListRunning
-from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import (
     AgentEffect,
@@ -74,6 +70,10 @@ from skep.worker.requests.leader_requests import ReadMetrics
 from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
 from skep.worker.storage.core.copies import CopyStore
+from skep.worker.volumes.runner import CheckJobVolume, CheckMounts
+from skep.worker.volumes.shipper import ShippedFiles, Shipper
+from skep.worker.volumes.strays import ListRunning
+from skep.worker.volumes.tracker import CopyTracker
 
 log = logging.getLogger(__name__)
 

@@ -29,10 +29,6 @@ from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.log_capture import LogCapture
 from skep.worker.agent.outages import PERIOD_S, OutageMonitor
 from skep.worker.agent.retained_logs import RetainedLogs
-from skep.worker.copies.jobs import CheckedJobs
-from skep.worker.copies.shipper import Shipper
-from skep.worker.copies.strays import StrayTasks
-from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import (
     ChecksExpired,
@@ -63,6 +59,10 @@ from skep.worker.session.actor import (
     SessionParts,
 )
 from skep.worker.session.leader_contact import LeaderContact
+from skep.worker.volumes.runner import CheckedJobs
+from skep.worker.volumes.shipper import Shipper
+from skep.worker.volumes.strays import StrayTasks
+from skep.worker.volumes.tracker import CopyTracker
 
 
 class Agent:

@@ -24,8 +24,6 @@ from skep.errors import Rejected, Retryable
 from skep.explain.outages import describe_outage
 from skep.runtime.env import Env
 from skep.worker.agent.outages import OutageMonitor
-from skep.worker.copies.shipper import FileConflict, Shipper
-from skep.worker.copies.tracker import CopyBlocked, CopyTracker
 from skep.worker.core.calls import CHECK_CALLS, TERMINATING_CALLS
 from skep.worker.core.checks import CHECK_NAMES
 from skep.worker.core.events import (
@@ -63,6 +61,8 @@ from skep.worker.engine.protocol import (
     Started,
 )
 from skep.worker.requests.exec import CheckVolumes
+from skep.worker.volumes.shipper import FileConflict, Shipper
+from skep.worker.volumes.tracker import CopyBlocked, CopyTracker
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.worker.adapters.filling import READY, STAGING_PREFIX, ConfinedFiller
 from skep.worker.storage.core.driver import MountSource
+from skep.worker.volumes.adapters.filling import READY, STAGING_PREFIX, ConfinedFiller
 from tests.e2e.dockerbench import NODE, Bench, assignment, on_bench
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd, unavailable_reason

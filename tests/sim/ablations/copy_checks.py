@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from skep.worker.copies import jobs
-from skep.worker.copies.tracker import CopyTracker
 from skep.worker.storage.core import copies
+from skep.worker.volumes import runner as jobs
+from skep.worker.volumes.tracker import CopyTracker
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.copy_checks import NOT_RECORDED, STARTED_WITHOUT_DATA, WRONG_COPY
 

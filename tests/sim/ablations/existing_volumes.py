@@ -7,8 +7,8 @@ from skep.manager.controllers.notifications.core import copies
 from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.workloads.mounts.core.adoption import rule
 from skep.manager.workloads.mounts.core.adoption.slots import SlotAssigner
-from skep.worker.copies import tracker
 from skep.worker.storage.core import copies as rules
+from skep.worker.volumes import tracker
 from tests.sim.ablations.ablation import Ablation
 
 ACCEPTED = ("over data that is not its own",)

@@ -7,7 +7,7 @@ import pytest
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.services import shipments
 from skep.manager.workloads.mounts.core import file_reports
-from skep.worker.copies.shipper import Shipper
+from skep.worker.volumes.shipper import Shipper
 from tests.sim.ablations.ablation import Ablation
 
 

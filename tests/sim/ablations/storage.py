@@ -24,12 +24,12 @@ from skep.manager.workloads.mounts.core.project_layout import Layout
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import checks, files, volumes
 from skep.manager.workloads.stacks.core import removal
-from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.agent import engine_calls
 from skep.worker.agent.actor import AgentActor
 from skep.worker.core.events import AgentEffect, UpdateDependencies
 from skep.worker.engine.dependencies import Dependencies as WorkerDependencies
 from skep.worker.engine.dependencies import SecretStore
+from skep.worker.volumes.adapters.removals import VolumeRemovals
 
 
 def mutate_configs(patch: pytest.MonkeyPatch) -> None:

@@ -44,7 +44,6 @@ from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
 from skep.runtime.env import Env
 from skep.runtime.supervisor import Child, Supervisor
-from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.agent.actor import AgentConfig, AgentRuntime, AgentView
 from skep.worker.agent.agent import Agent
 from skep.worker.core.task import TaskMachine
@@ -55,6 +54,7 @@ from skep.worker.logs.lazy import LazyLogStore
 from skep.worker.requests.exec import Install, ReadQueue, StartBackupJob, WorkOnVolume
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
+from skep.worker.volumes.adapters.removals import VolumeRemovals
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
 from tests.sim.cluster.copies import SimCopyStore

@@ -31,7 +31,7 @@ class SimProjectFiles:
 
 @dataclass
 class SimShippedFiles:
-    """Implements `skep.worker.copies.shipper.ShippedFiles` for files that Git tracks."""
+    """Implements `skep.worker.volumes.shipper.ShippedFiles` for files that Git tracks."""
 
     find: Callable[[str], SimProjectFiles | None]
     dependencies: Dependencies

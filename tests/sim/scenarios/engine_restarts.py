@@ -17,7 +17,7 @@ from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdateOrder, Upda
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.worker.copies.tracker import POLL_PERIOD_S
+from skep.worker.volumes.tracker import POLL_PERIOD_S
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import with_release

@@ -15,7 +15,7 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.workloads.resources.core.volumes import renew_volume
-from skep.worker.backups.adapters.incoming import suggest_remedy
+from skep.worker.volumes.adapters.backups.incoming import suggest_remedy
 from tests.support.inprocess.restores import (
     Nodes,
     get_volume,

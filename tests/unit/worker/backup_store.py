@@ -16,8 +16,8 @@ from skep.domain.identity import Role
 from skep.domain.messages.backups import Repository
 from skep.domain.messages.peers import PeerLink, StoreJob
 from skep.rpc.tunnel import open_tunnel
-from skep.worker.backups.adapters.store_jobs import StoreJobs
 from skep.worker.engine.protocol import Execution
+from skep.worker.volumes.adapters.backups.store_jobs import StoreJobs
 from tests.support.peers import PeerNetwork, run_with_peers
 
 SHOP, BLOG, WIKI = "volumes/shop/db", "volumes/blog/db", "volumes/wiki/db"

@@ -44,7 +44,6 @@ from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.runtime.env import Env, Listener, Service, Stream, StreamHandler
 from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
-from skep.worker.copies.tracker import CopyTracker
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
@@ -63,6 +62,7 @@ from skep.worker.engine.protocol import (
     ignore_report,
 )
 from skep.worker.logs.lazy import LazyLogStore
+from skep.worker.volumes.tracker import CopyTracker
 from tests.sim.environment.log_files import SimLogFiles
 
 CLUSTER = ClusterId("cluster")

@@ -26,8 +26,8 @@ from skep.runtime.confinement.grant import (
     confine,
 )
 from skep.runtime.privileges import limit_capabilities
-from skep.worker.adapters import transfers
 from skep.worker.core import archives
+from skep.worker.volumes.adapters import transfers
 from tests.support.local_cluster import eventually
 from tests.support.privileges import Privileges, read_privileges
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
-from skep.worker.backups.adapters.jobs import BackupJobs
-from skep.worker.backups.adapters.location import VolumeLocator
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
+from skep.worker.volumes.adapters.backups.jobs import BackupJobs
+from skep.worker.volumes.adapters.location import VolumeLocator
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 # Larger than any pipe or stream buffer.

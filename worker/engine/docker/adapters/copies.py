@@ -27,7 +27,7 @@ _INSPECTED_LIMIT = 4
 
 
 class DockerVolumes:
-    """Implements `skep.worker.adapters.copies.EngineVolumes`.
+    """Implements `skep.worker.volumes.adapters.disks.EngineVolumes`.
 
     `known_ids` returns the IDs of the containers that belong to known tasks.
     """

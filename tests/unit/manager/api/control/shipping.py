@@ -37,9 +37,9 @@ from skep.manager.workloads.mounts.core import file_queries
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.resources.core.files import create_secret
 from skep.manager.workloads.stacks.core.stack_rollback import fail_update
-from skep.worker.backups.adapters import overwritten
 from skep.worker.engine.docker.adapters import shipped
 from skep.worker.engine.docker.adapters.project import list_entries
+from skep.worker.volumes.adapters.backups import overwritten
 from tests.unit.manager.api.control.memorystore import MemoryStore
 
 NODE = NodeId("n1")

@@ -14,8 +14,8 @@ from skep.domain.rows.objects import Network, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.errors import CallError
 from skep.manager.orchestration.services import revisions
-from skep.worker.backups.adapters import overwritten
 from skep.worker.engine.docker.adapters import shipped_record
+from skep.worker.volumes.adapters.backups import overwritten
 from tests.unit.manager.api.control.shipping import (
     FIRST,
     Site,

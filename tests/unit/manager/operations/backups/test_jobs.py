@@ -14,9 +14,9 @@ from skep.domain.tasktext import error_text, reveal
 from skep.errors import CallError, Code
 from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.restic.errors import Failure, ResticError
-from skep.worker.backups.adapters.dumps import CommandFailed
-from skep.worker.backups.adapters.jobs import BackupJobs
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
+from skep.worker.volumes.adapters.backups.dumps import CommandFailed
+from skep.worker.volumes.adapters.backups.jobs import BackupJobs
 from tests.sim.environment.world import World, simulate
 from tests.unit.manager.build import node
 from tests.unit.manager.cluster.nodeproxy.proxying import CLUSTER, Echo, Harness

@@ -23,12 +23,12 @@ from skep.domain.messages.execution import ExecSpec, VolumeAction
 from skep.domain.spec.service import HealthCheck
 from skep.runtime.rejections import LINES_LIMIT
 from skep.worker.adapters.namespace_socket import create_socket_in
-from skep.worker.adapters.volumes import VolumeOperations
 from skep.worker.engine.process.adapters.host import find_tools
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
+from skep.worker.volumes.adapters.operations import VolumeOperations
 from tests.support import netns
 from tests.support.deploy_files import read_unit
 from tests.unit.worker.engine.process.adapters.harness import Harness, new_env, run_with_harness

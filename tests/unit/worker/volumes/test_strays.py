@@ -1,0 +1,90 @@
+"""Writers and jobs wait for the containers that nobody else waits for."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from skep.domain.base import TaskId, replace
+from skep.domain.messages.backups import BackupAction
+from skep.domain.messages.session import Assignment
+from skep.domain.rows.copies import ExpectedCopy, LocalCopy
+from skep.domain.spec.service import DOCKER, UpdateOrder, UpdatePolicy
+from skep.domain.spec.storage import Mount, MountKind
+from skep.errors import Rejected, Retryable
+from skep.worker.engine.protocol import RunningTask
+from skep.worker.storage.core.copies import ForeignMount, find_foreign_writer
+from skep.worker.volumes.runner import CheckedJobs
+from skep.worker.volumes.strays import StrayTasks
+from tests.unit.worker.fakes import assignment
+from tests.unit.worker.volumes.inventory import REMOVED, Node, node, run
+
+__all__ = ["node"]
+
+VOLUME = Mount(kind=MountKind.VOLUME, source="data", target="/data")
+BIND = Mount(kind=MountKind.BIND, source="/srv/db", target="/data")
+WRITING = "task old is still writing"
+
+
+def strays_of(storage: tuple[str, ...] | None, machine: object = None) -> StrayTasks:
+    running = mock.AsyncMock(return_value=[RunningTask(task_id=TaskId("old"), storage=storage)])
+    return StrayTasks(running, lambda: mock.Mock(task=lambda _: machine))
+
+
+def writer(mount: Mount, order: UpdateOrder | None = None) -> Assignment:
+    spec = assignment().spec
+    task = replace(spec.task, run=replace(spec.task.run, mounts=(mount,)))
+    return replace(assignment(), spec=replace(spec, task=task, update=UpdatePolicy(order=order)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strays", "new", "waits"),
+    [
+        (strays_of(("data",)), writer(VOLUME), True),
+        (strays_of(("/srv",)), writer(BIND), True),
+        (strays_of(None), writer(VOLUME), True),
+        (strays_of(("data",), mock.Mock(is_finished=True)), writer(VOLUME), True),
+        (strays_of(("data",), mock.Mock(is_finished=False, is_dropped=True)), writer(VOLUME), True),
+        (strays_of(None, mock.Mock(is_finished=False, is_dropped=False)), writer(VOLUME), False),
+        (strays_of(("other", "/srv/db2")), writer(BIND), False),
+        (strays_of(("data",)), writer(replace(VOLUME, is_read_only=True)), False),
+        (strays_of(("data",)), writer(VOLUME, UpdateOrder.START_FIRST), False),
+    ],
+)
+def test_a_writer_waits_only_for_strays_on_its_storage(
+    strays: StrayTasks, new: Assignment, waits: bool
+) -> None:
+    assert (WRITING in asyncio.run(strays.find_before_start(new))) is waits
+
+
+def test_a_stray_task_blocks_restores_and_deletions_but_not_backups(node: Node) -> None:
+    async def check() -> None:
+        copy, delete = ExpectedCopy(name="data", id=await node.claim()), mock.AsyncMock()
+        node.jobs = CheckedJobs({DOCKER: node.inventory}, strays=strays_of(("data",)))
+        with pytest.raises(Rejected, match=WRITING):
+            await node.run_job(BackupAction.SWAP, copy=copy)
+        with pytest.raises(Retryable, match=WRITING):
+            await node.jobs.remove(delete, REMOVED)
+        delete.assert_not_called()
+        await node.run_job(BackupAction.SAVE_FILES, copy=copy)
+
+    run(check)
+
+
+@pytest.mark.parametrize(
+    ("mount", "waits"),
+    [
+        (ForeignMount(directory="/v/data/sub", pid=7), True),
+        (ForeignMount(directory="/v/data", pid=7, task_name="db.1"), True),
+        (ForeignMount(directory="/v/data", pid=7, task_name="db.2"), False),
+        (ForeignMount(directory="/v/data", pid=7, is_writable=False), False),
+        (ForeignMount(directory="/v", pid=7), False),
+        (ForeignMount(directory="/v/data"), False),
+    ],
+)
+def test_a_writer_waits_for_containers_without_a_record(mount: ForeignMount, waits: bool) -> None:
+    copy = LocalCopy(name="data", engine=DOCKER, directory="/v/data")
+    assert ("'kill 7'" in find_foreign_writer([mount], copy, "db.1")) is waits

@@ -1,0 +1,42 @@
+"""The checks that a node performs before it copies a volume for a move."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from skep.domain.messages.execution import TransferStep, VolumeAction, VolumeJob, VolumeTransfer
+from skep.domain.spec.service import PROCESS
+from skep.domain.tasktext import reveal
+from skep.worker.storage.adapters.storage import Storage
+from skep.worker.storage.core.driver import DriverPlaces
+from skep.worker.volumes.adapters import transfers
+from tests.unit.worker.engine.process.adapters.harness import new_env
+
+
+@pytest.mark.parametrize("step", [TransferStep.MEASURE, TransferStep.CHECK])
+def test_volume_that_contains_a_mount_is_not_moved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: TransferStep
+) -> None:
+    volume = tmp_path.resolve() / "volumes/data"
+    (volume / "wal").mkdir(parents=True)
+    mounts = {Path("/"): "ext4", volume: "xfs", volume / "wal": "xfs"}
+    monkeypatch.setattr("skep.worker.volumes.adapters.backups.mounts.list_mounts", lambda: mounts)
+    monkeypatch.setattr(transfers, "can_mount", lambda: True)
+    monkeypatch.setattr("shutil.which", mock.Mock())
+
+    async def run() -> str:
+        storage = Storage(DriverPlaces(str(tmp_path)))
+        node = transfers.VolumeTransfers(new_env(), storage, None, "", mock.Mock())
+        monkeypatch.setattr(node, "_read_size", mock.AsyncMock(return_value=0))
+        job = VolumeJob(action=VolumeAction.MEASURE, name="data", engine=PROCESS)
+        execution = node.start(job, VolumeTransfer(step=step, overwrite=True))
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(execution.close)
+            return reveal((await execution.receive()).problem)
+
+    assert f"a file system is mounted at '{volume}/wal'" in asyncio.run(run())

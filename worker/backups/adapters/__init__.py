@@ -1,1 +1,0 @@
-"""Access to volumes, tasks and restic for backup jobs."""

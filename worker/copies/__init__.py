@@ -1,1 +1,0 @@
-"""The identity of the copies of volumes on a node; see `skep.domain.rows.copies`."""

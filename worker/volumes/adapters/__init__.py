@@ -1,0 +1,1 @@
+"""Access to the files of a node's volumes."""
