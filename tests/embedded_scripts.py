@@ -33,7 +33,8 @@ EMBEDDED_SCRIPTS = {
     "move prologue": transfers._PROLOGUE,
     "move": transfers._RECEIVE.format(checksum=""),
     "guard": watchdog._SCRIPT,
-    **{f"volume {action.value}": text for action, text in volumes._SCRIPTS.items()},
+    "volume export": volumes._EXPORT,
+    "volume measure": volumes._MEASURE,
 }
 # Intentional findings.
 ALLOWED = {

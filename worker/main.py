@@ -52,7 +52,7 @@ from skep.runtime.memlock import lock_code
 from skep.runtime.pressure import DEFAULT_DISK_PERCENT
 from skep.runtime.processlog import configure_logging
 from skep.runtime.shutdown import run_daemon, stop_on_signals
-from skep.worker.adapters.backups import LazyBackupJobs
+from skep.worker.adapters.backups import create_lazy_store
 from skep.worker.adapters.description import NodeDescriber, StorageMonitor
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.adapters.fingerprint import read_fingerprint
@@ -224,7 +224,9 @@ async def _run(
         for component in (membership, pool, removals, images, rebooter):
             component.apply_directive(directive)
 
-    volumes = VolumeOperations(env, engines.storage, engines.docker, launcher, images.streams)
+    volumes = VolumeOperations(
+        env, engines.storage, engines.runtime.engines, launcher, images.streams
+    )
     removals = VolumeRemovals(
         env,
         lambda volume: agent.jobs.remove(volumes.remove, volume, volumes.remove_retained),
@@ -246,9 +248,7 @@ async def _run(
         on_directive=on_directive,
         install=partial(start_installation, Path(config.data_dir, "upgrade")),
         volumes=volumes.start,
-        backups=LazyBackupJobs(
-            env, engines, launcher, images.streams, storage_dir.with_name("backups")
-        ).start,
+        store=create_lazy_store(env, images.streams, storage_dir.with_name("backups")),
         tasks=operations.start,
         queues=operations.read_queue,
         images=images.receive_push,

@@ -22,13 +22,16 @@ from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
 from skep.restic.runner import Restic
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
-from skep.worker.volumes.adapters.backups.jobs import BackupJobs
-from skep.worker.volumes.adapters.location import VolumeLocator
+from skep.worker.volumes.adapters.operations import VolumeOperations
+from skep.worker.volumes.core.jobs import (
+    decode,
+)
 from tests.support import conda
 from tests.support.local_cluster import eventually
 from tests.support.s3 import S3Server
 from tests.unit.worker.engine.process.adapters.harness import new_env
 from tests.unit.worker.engine.process.adapters.launching import Launcher
+from tests.unit.worker.volume_jobs import run_job
 
 PASSWORD = "repository-password"
 
@@ -122,9 +125,9 @@ class Node:
 
     async def run_async(self, action: BackupAction, **fields: Any) -> BackupResult:
         env, storage = new_env(), Storage(DriverPlaces(str(self.directory), str(self.shared)))
-        jobs = BackupJobs(env, VolumeLocator(env, storage, None), {}, self._launcher.path)
+        jobs = VolumeOperations(env, storage, {}, self._launcher.path)
         fields = {"operation_id": "op1", "volume": "files", "repository": self.repository, **fields}
-        return await jobs.run(BackupJob(action=action, **fields))
+        return await run_job(jobs, decode(BackupJob(action=action, **fields)))
 
     def run(self, action: BackupAction, **fields: Any) -> BackupResult:
         return asyncio.run(self.run_async(action, **fields))

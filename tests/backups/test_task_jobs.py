@@ -7,7 +7,6 @@ import resource
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -20,8 +19,10 @@ from skep.worker.engine.protocol import Engine
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.copies import ForeignMount
 from skep.worker.storage.core.driver import DriverPlaces
-from skep.worker.volumes.adapters.backups.jobs import BackupJobs
-from skep.worker.volumes.adapters.location import VolumeLocator
+from skep.worker.volumes.adapters.operations import VolumeOperations
+from skep.worker.volumes.core.jobs import (
+    decode,
+)
 from tests.backups.node import repository as repository
 from tests.backups.node import version as version
 from tests.e2e.dockerbench import bench
@@ -29,9 +30,9 @@ from tests.support.dockerd import Dockerd, dockerd
 from tests.support.s3 import S3Server
 from tests.support.tasktext import raises_revealed
 from tests.unit.worker.engine.process.adapters.harness import new_env, open_harness
+from tests.unit.worker.volume_jobs import run_job
 
 SAVE, LOAD = BackupAction.SAVE_DUMP, BackupAction.LOAD_DUMP
-NO_VOLUME = mock.Mock(locate=mock.AsyncMock(return_value=None))
 
 
 @pytest.fixture(scope="module")
@@ -41,14 +42,15 @@ def docker() -> Iterator[Dockerd]:
 
 
 class Jobs:
-    def __init__(self, engine: Engine, repository: Repository, locator: VolumeLocator) -> None:
+    def __init__(self, engine: Engine, repository: Repository, directory: Path) -> None:
         self.repository = repository
-        self._jobs = BackupJobs(new_env(), locator, {engine.name: engine}, "")
+        storage = Storage(DriverPlaces(str(directory)))
+        self._jobs = VolumeOperations(new_env(), storage, {engine.name: engine}, "")
 
     async def run(self, action: BackupAction, command: str = "", **fields: Any) -> str:
         fields = {"operation_id": "op", "volume": "files", "task_id": "t1", **fields}
         job = BackupJob(action=action, command=command, repository=self.repository, **fields)
-        return (await self._jobs.run(job)).snapshot_id
+        return (await run_job(self._jobs, decode(job))).snapshot_id
 
 
 async def check_dumps(jobs: Jobs, s3: S3Server, file: str) -> None:
@@ -79,7 +81,7 @@ def test_dumps_of_a_process(repository: Repository, s3: S3Server, tmp_path: Path
     async def body() -> None:
         async with open_harness(tmp_path / "tasks") as harness:
             await harness.run("t1", "sleep", "1000")
-            await check_dumps(Jobs(harness.engine, repository, NO_VOLUME), s3, f"{tmp_path}/file")
+            await check_dumps(Jobs(harness.engine, repository, tmp_path), s3, f"{tmp_path}/file")
 
     asyncio.run(body())
 
@@ -91,10 +93,10 @@ def test_dumps_of_a_container(
     async def body() -> None:
         async with bench(tmp_path, docker) as harness:
             await harness.run("t1", "sleep", "1000")
-            await check_dumps(Jobs(harness.engine, repository, NO_VOLUME), s3, "/tmp/file")
+            await check_dumps(Jobs(harness.engine, repository, tmp_path), s3, "/tmp/file")
             # The command is faster than restic, and its output must not pile up in the agent.
             before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-            jobs = Jobs(harness.engine, repository, NO_VOLUME)
+            jobs = Jobs(harness.engine, repository, tmp_path)
             snapshot_id = await jobs.run(SAVE, "dd if=/dev/zero bs=1M count=400")
             await jobs.run(LOAD, f"test $(wc -c) = {400 << 20}", snapshot_id=snapshot_id)
             assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib < 50_000
@@ -108,13 +110,13 @@ def test_docker_volume(repository: Repository, docker: Dockerd, tmp_path: Path) 
 
     async def body() -> None:
         async with bench(tmp_path, docker) as harness:
-            engine, storage = harness.engine, Storage(DriverPlaces(str(tmp_path)))
-            jobs = Jobs(engine, repository, VolumeLocator(harness.env, storage, engine))
+            engine = harness.engine
+            jobs = Jobs(engine, repository, tmp_path)
             with pytest.raises(Rejected, match="does not exist"):
                 await jobs.run(BackupAction.SAVE_FILES, engine="docker")
             await engine.create_volume("files")
             file.write_text("saved")
-            snapshot_id = await jobs.run(BackupAction.SAVE_FILES)
+            snapshot_id = await jobs.run(BackupAction.SAVE_FILES, engine="docker")
             await engine.remove_volume("files")
             for action in (BackupAction.REVERT, BackupAction.STAGE, BackupAction.SWAP):
                 await jobs.run(action, engine="docker", snapshot_id=snapshot_id)

@@ -6,12 +6,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from skep.domain.base import Struct, TaskId
-from skep.domain.messages.backups import BackupJob
-from skep.domain.messages.execution import VolumeJob
 from skep.domain.messages.session import ImageRequest, ImageResponse
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.domain.spec.storage import LOCAL
-from skep.domain.volumes import volume_name_problem
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.runtime.pressure import DEFAULT_DISK_PERCENT
@@ -35,6 +32,9 @@ from skep.worker.storage.core.copies import CopyStore
 from skep.worker.storage.core.driver import DriverPlaces
 from skep.worker.volumes.adapters.disks import DiskCopies
 from skep.worker.volumes.adapters.filling import ConfinedFiller
+from skep.worker.volumes.core.jobs import (
+    VolumeRef,
+)
 from skep.worker.volumes.shipper import ShippedFiles
 
 if TYPE_CHECKING:
@@ -126,13 +126,11 @@ class Engines:
         await self.process.check_confined_program(task_id)
         await self.docker.check_task_volumes(task_id)
 
-    async def _check_job_volume(self, job: BackupJob | VolumeJob) -> None:
-        driver = self.storage.driver(job.driver, has_options=bool(job.driver_options))
-        is_in_engine = driver is None or (job.driver in ("", LOCAL) and job.engine != PROCESS)
-        name = job.volume if isinstance(job, BackupJob) else job.name
-        # The job itself rejects an invalid name.
-        if self.docker is not None and is_in_engine and not volume_name_problem(name):
-            await self.docker.check_volume(name)
+    async def _check_job_volume(self, volume: VolumeRef) -> None:
+        driver = self.storage.driver(volume.driver, has_options=bool(volume.driver_options))
+        is_in_engine = driver is None or (volume.driver in ("", LOCAL) and volume.engine != PROCESS)
+        if self.docker is not None and is_in_engine:
+            await self.docker.check_volume(volume.name)
 
     async def _check_image(self, request: ImageRequest) -> ImageResponse:
         if self._images is None:

@@ -62,15 +62,14 @@ from skep.worker.requests.exec import (
     Install,
     ReadQueue,
     ReceiveImages,
-    StartBackupJob,
+    StartStoreJob,
     WorkOnTask,
-    WorkOnVolume,
 )
 from skep.worker.requests.leader_requests import ReadMetrics
 from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
 from skep.worker.storage.core.copies import CopyStore
-from skep.worker.volumes.runner import CheckJobVolume, CheckMounts
+from skep.worker.volumes.runner import CheckJobVolume, CheckMounts, StartJob
 from skep.worker.volumes.shipper import ShippedFiles, Shipper
 from skep.worker.volumes.strays import ListRunning
 from skep.worker.volumes.tracker import CopyTracker
@@ -131,7 +130,7 @@ class AgentRuntime:
     """Called with each directive from the leader."""
     install: Install | None = None
     """Upgrades the node."""
-    volumes: WorkOnVolume | None = None
+    volumes: StartJob | None = None
     """Runs operations on volume data."""
     tasks: WorkOnTask | None = None
     """Inspects tasks and copies their files."""
@@ -141,8 +140,8 @@ class AgentRuntime:
     """Reads the counters that the leader polls."""
     on_task_change: Callable[[], None] = lambda: None
     """Called on every task state change."""
-    backups: StartBackupJob | None = None
-    """Runs the steps of backups and restores."""
+    store: StartStoreJob | None = None
+    """Serves the backups that this node stores."""
     queues: ReadQueue | None = None
     check_volumes: CheckVolumes | None = None
     check_job_volume: CheckJobVolume | None = None

@@ -59,7 +59,7 @@ from skep.worker.session.actor import (
     SessionParts,
 )
 from skep.worker.session.leader_contact import LeaderContact
-from skep.worker.volumes.runner import CheckedJobs
+from skep.worker.volumes.runner import JobRunner
 from skep.worker.volumes.shipper import Shipper
 from skep.worker.volumes.strays import StrayTasks
 from skep.worker.volumes.tracker import CopyTracker
@@ -100,7 +100,7 @@ class Agent:
             lambda report: self._session.send(CopiesReported(report)),
         )
         strays = self.copies.strays = StrayTasks(runtime.list_running, lambda: self.view.core)
-        self.jobs = CheckedJobs(
+        self.jobs = JobRunner(
             self.copies.inventories, runtime.check_job_volume, runtime.check_mounts, strays
         )
         self.outages = OutageMonitor(env, runtime.pings, self._report_outages)
@@ -211,11 +211,11 @@ class Agent:
         runtime = self._runtime
         return OperationHandlers(
             runtime.install,
-            runtime.volumes and partial(self.jobs.start_volume_job, runtime.volumes),
+            runtime.volumes and partial(self.jobs.start, runtime.volumes),
             runtime.tasks,
             runtime.images,
             runtime.check_volumes,
-            runtime.backups and partial(self.jobs.start_backup_job, runtime.backups),
+            runtime.store,
             runtime.queues,
         )
 

@@ -59,12 +59,8 @@ Install = Callable[[ReleasePackage], Awaitable[Execution]]
 """Starts installing a package that is supplied as input. Raises Rejected on failure."""
 
 
-WorkOnVolume = Callable[[VolumeJob], Awaitable[Execution]]
-"""Starts an operation on a volume's data. Raises Rejected or Retryable on failure."""
-
-
-StartBackupJob = Callable[[BackupJob | StoreJob], Awaitable[Execution]]
-"""Starts a step of a backup or restore."""
+StartStoreJob = Callable[[StoreJob], Awaitable[Execution]]
+"""Starts a job on the backups that this node stores."""
 
 
 WorkOnTask = Callable[[TaskJob, Principal], Awaitable[Execution]]
@@ -92,11 +88,11 @@ class OperationHandlers(NamedTuple):
     """
 
     install: Install | None = None
-    volumes: Callable[[VolumeJob, Principal], Awaitable[Execution]] | None = None
+    volumes: Callable[[BackupJob | VolumeJob, Principal], Awaitable[Execution]] | None = None
     tasks: WorkOnTask | None = None
     images: ReceiveImages | None = None
     check_volumes: CheckVolumes | None = None
-    backups: Callable[[BackupJob | StoreJob, Principal], Awaitable[Execution]] | None = None
+    store: StartStoreJob | None = None
     queues: ReadQueue | None = None
 
 
@@ -198,11 +194,10 @@ class ExecRunner:
             return GeneratorExecution(lambda _: _report_length(length))
         if request.package is not None:
             return await _require(self._handlers.install, "remote upgrades")(request.package)
-        if backup := request.backup or request.store:
-            return await _require(self._handlers.backups, "backups")(backup, principal)
-        if request.volume is not None:
-            work_on_volume = _require(self._handlers.volumes, "volume operations")
-            return await work_on_volume(request.volume, principal)
+        if job := request.backup or request.volume:
+            return await _require(self._handlers.volumes, "volume operations")(job, principal)
+        if request.store is not None:
+            return await _require(self._handlers.store, "backups")(request.store)
         if request.job is not None:
             work_on_task = _require(self._handlers.tasks, "task operations")
             if request.job.action is TaskAction.ATTACH:

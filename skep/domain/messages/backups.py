@@ -72,20 +72,6 @@ class BackupAction(enum.Enum):
     CHECK_LOAD = "check-load"
     """Fail unless the path in `emptied_paths` has data, not counting that in `mounted_paths`."""
 
-    @property
-    def is_staging(self) -> bool:
-        """Whether the action prepares new files, and creates a missing volume for them."""
-        return self in (BackupAction.CHECK_SPACE, BackupAction.STAGE, BackupAction.STAGE_ARCHIVE)
-
-    @property
-    def is_for_retained_copies(self) -> bool:
-        """Whether the action leaves the volume alone, so that it can run alongside other jobs."""
-        return self in (
-            BackupAction.LIST_RETAINED,
-            BackupAction.EXPORT_RETAINED,
-            BackupAction.DELETE_RETAINED,
-        )
-
 
 class BackupJob(Struct, frozen=True, kw_only=True):
     """A `BackupAction`, as sent to a node. The volume is located as in `VolumeJob`."""

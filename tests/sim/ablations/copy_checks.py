@@ -40,7 +40,7 @@ COPY_CHECKS = {
     ),
     "a node deletes only the recorded copy": Ablation(
         lambda patch: patch.setattr(
-            jobs.CheckedJobs, "remove", lambda _, delete, volume: delete(volume)
+            jobs.JobRunner, "remove", lambda _, delete, volume: delete(volume)
         ),
         "replaced-before-jobs",
         range(3),

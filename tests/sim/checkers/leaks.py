@@ -16,9 +16,8 @@ from functools import partial
 
 from skep.api import codec
 from skep.domain.base import TaskId, encode, replace
-from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
-from skep.domain.messages.execution import ExecOutput, QueueJob, VolumeAction, VolumeJob
-from skep.domain.messages.peers import StoreJob
+from skep.domain.messages.backups import BackupResult
+from skep.domain.messages.execution import ExecOutput, QueueJob
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.notifications import Notification, NotificationChannel
@@ -28,6 +27,8 @@ from skep.errors import Rejected
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.operations.core.claims import list_active
 from skep.worker.engine.adapters.generator_execution import Outputs
+from skep.worker.volumes.core import jobs
+from skep.worker.volumes.core.jobs import Job
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.volumes import Directory
@@ -42,8 +43,8 @@ IN_NOTIFICATION = "appears in a notification"
 _PREFIX = "CANARY"
 _CANARY = re.compile(rf"{_PREFIX}[a-z]+".encode())
 _JOB_S = 0.05
-_SAVES = (BackupAction.SAVE_FILES, BackupAction.SAVE_DUMP)
-_EXPORTS = (BackupAction.EXPORT_DUMP, BackupAction.EXPORT_RETAINED)
+_SAVES = (jobs.SaveFiles, jobs.SaveDump)
+_EXPORTS = (jobs.ExportDump, jobs.ExportRetained)
 
 
 def canary(name: str) -> str:
@@ -69,8 +70,7 @@ class LeakChecker:
         self._numbers = itertools.count()
         for worker in cluster.workers:
             worker.volumes.notes = NODE_ATTRIBUTES
-            worker.work_on_volume = partial(execute, self._work_on_volume, worker)
-            worker.start_backup_job = partial(execute, self._run_backup_job, worker)
+            worker.work_on_volume = partial(execute, self._run_job, worker)
             worker.read_queue = self._read_queue
             worker.host.execute = partial(execute, self._run_command, worker)
             worker.host.on_start = partial(self._check_start, worker, worker.host.on_start)
@@ -147,45 +147,54 @@ class LeakChecker:
             "the command failed: " + quote(canary("queueoutput") if is_confidential else "")
         )
 
+    def _run_job(self, worker: Worker, job: Job, stdin: AsyncIterator[bytes]) -> Outputs:
+        is_backup = isinstance(job.action, jobs.ReportedAction | jobs.RelayedAction)
+        return (self._run_backup_job if is_backup else self._work_on_volume)(worker, job, stdin)
+
     async def _work_on_volume(
-        self, worker: Worker, job: VolumeJob, stdin: AsyncIterator[bytes]
+        self, worker: Worker, job: Job, stdin: AsyncIterator[bytes]
     ) -> Outputs:
         yield ExecOutput()
-        is_export = job.action is VolumeAction.EXPORT
+        is_export = isinstance(job.action, jobs.Export)
         self._world.trace.faults["volume export"] += is_export
-        yield ExecOutput(data=_print(self._read_volume(worker, job.name)) if is_export else b"0")
+        yield ExecOutput(
+            data=_print(self._read_volume(worker, job.volume.name)) if is_export else b"0"
+        )
         yield ExecOutput(exit_code=0)
 
     async def _run_backup_job(
-        self, worker: Worker, job: BackupJob | StoreJob, stdin: AsyncIterator[bytes]
+        self, worker: Worker, job: Job, stdin: AsyncIterator[bytes]
     ) -> Outputs:
-        assert isinstance(job, BackupJob), job
         yield ExecOutput()
         await asyncio.sleep(_JOB_S)
         result, copied = BackupResult(), set[str]()
-        if job.action in _SAVES:
+        if isinstance(job.action, _SAVES):
             result = BackupResult(snapshot_id=f"{next(self._numbers):064x}")
             copied = self._snapshots[result.snapshot_id] = set(
-                self._read_volume(worker, job.volume)
+                self._read_volume(worker, job.volume.name)
             )
-        elif job.action in (BackupAction.STAGE, BackupAction.LOAD_DUMP):
-            copied = self._snapshots[job.snapshot_id]
-            new = Directory(worker.name, job.volume, engine=job.engine)
-            self._contents[worker.volumes.local.setdefault(job.volume, new)] |= copied
+        elif isinstance(job.action, (jobs.Stage, jobs.LoadDump)):
+            copied = self._snapshots[job.action.snapshot_id]
+            new = Directory(worker.name, job.volume.name, engine=job.volume.engine)
+            self._contents[worker.volumes.local.setdefault(job.volume.name, new)] |= copied
         if self._is_users(job):
-            self._world.trace.faults[f"user's {job.action.value}"] += 1
-            self._report(copied, f"{IN_BACKUP}: {job.action.value} {job.volume}")
-        is_export = job.action in _EXPORTS
-        data = _print(self._read_volume(worker, job.volume)) if is_export else codec.encode(result)
+            self._world.trace.faults[f"user's {job.action}"] += 1
+            self._report(copied, f"{IN_BACKUP}: {job.action} {job.volume.name}")
+        is_export = isinstance(job.action, _EXPORTS)
+        data = (
+            _print(self._read_volume(worker, job.volume.name))
+            if is_export
+            else codec.encode(result)
+        )
         yield ExecOutput(data=data, exit_code=0)
 
-    def _is_users(self, job: BackupJob) -> bool:
+    def _is_users(self, job: Job) -> bool:
         """Return whether the user has started the job's operation."""
         tables = self._read_tables()
         for row in list_active(tables):
             series = row.backup and tables.get(BackupSeries, row.backup.series_id)
-            is_saving = series and series.volume == job.volume and not row.waiting_for
-            if row.id == job.operation_id or (is_saving and job.action in _SAVES):
+            is_saving = series and series.volume == job.volume.name and not row.waiting_for
+            if row.id == job.operation_id or (is_saving and isinstance(job.action, _SAVES)):
                 return row.author == f"deployer {self._user}"
         return False
 

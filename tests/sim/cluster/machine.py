@@ -51,10 +51,11 @@ from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from skep.worker.engine.protocol import CheckImage, ImageResolver
 from skep.worker.logs.lazy import LazyLogStore
-from skep.worker.requests.exec import Install, ReadQueue, StartBackupJob, WorkOnVolume
+from skep.worker.requests.exec import Install, ReadQueue
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
 from skep.worker.volumes.adapters.removals import VolumeRemovals
+from skep.worker.volumes.runner import StartJob
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
 from tests.sim.cluster.copies import SimCopyStore
@@ -153,8 +154,7 @@ class Worker:
         self.on_deletion: Callable[[RemovedVolume], None] = lambda _: None
         self.probe_paths: Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]] | None = None
         self.read_queue: ReadQueue | None = None
-        self.work_on_volume: WorkOnVolume | None = None
-        self.start_backup_job: StartBackupJob | None = None
+        self.work_on_volume: StartJob | None = None
         self.install: Install | None = None
         self.read_cpu_ns: Callable[[TaskMachine], int | None] = lambda _: None
         self.read_router: Callable[[tuple[ServiceId, ...]], RouterCounters | None] = lambda _: None
@@ -261,7 +261,6 @@ class Worker:
                 check_image=self.check_image,
                 queues=self.read_queue,
                 volumes=self.work_on_volume,
-                backups=self.start_backup_job,
                 install=self.install,
                 copies={
                     name: SimCopyStore(

@@ -17,14 +17,12 @@ from unittest import mock
 
 from skep.api import codec
 from skep.domain.base import NodeId, pairs, replace
-from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
+from skep.domain.messages.backups import BackupJob, BackupResult
 from skep.domain.messages.execution import (
     ExecOutput,
     ReleasePackage,
-    TransferStep,
-    VolumeJob,
 )
-from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE, StoreJob
+from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.messages.session import Assignment
 from skep.domain.principal import Principal
 from skep.domain.rows.backups import RepositoryLocation
@@ -46,6 +44,8 @@ from skep.worker.adapters.reboot import Rebooter
 from skep.worker.agent.agent import Agent
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.protocol import Execution
+from skep.worker.volumes.core import jobs
+from skep.worker.volumes.core.jobs import Job
 from tests.sim.checkers.data import Process
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster
@@ -65,7 +65,7 @@ SHUTDOWN_S, OUTAGE_S = 1.5, 1.0
 WRITE_INTERVAL_S = 0.25
 # The generation that marks a volume into which a dump has yet to be loaded.
 _INCOMPLETE = 0
-_READS = (BackupAction.SAVE_FILES, BackupAction.SAVE_DUMP, BackupAction.EXPORT_DUMP)
+_READS = (jobs.SaveFiles, jobs.SaveDump, jobs.ExportDump)
 
 
 def stamp(name: str) -> int:
@@ -107,7 +107,7 @@ class Machines:
         self._was_staged: set[tuple[str, str]] = set()
         self._out_of_service: set[str] = set()
         self._jobs = Counter[tuple[str, str, str]]()
-        self._latest_jobs: dict[tuple[str, str], BackupJob] = {}
+        self._latest_jobs: dict[tuple[str, str], Job] = {}
         self._numbers = itertools.count()
         for worker in cluster.workers:
             self._equip(worker)
@@ -141,8 +141,7 @@ class Machines:
             *NODE_ATTRIBUTES,
         )
         worker.equip = partial(self._start_agent, worker)
-        worker.work_on_volume = partial(execute, self._work_on_volume, worker)
-        worker.start_backup_job = partial(execute, self._run_backup_job, worker)
+        worker.work_on_volume = partial(execute, self._run_job, worker)
         worker.install = partial(execute, self._install, worker)
         worker.host.ends_one_offs = False
         worker.host.execute = partial(execute, self._run_check, worker)
@@ -243,73 +242,79 @@ class Machines:
             generations |= self.homes[volume].generations
         generations.add(generation)
 
+    def _run_job(self, worker: Worker, job: Job, stdin: AsyncIterator[bytes]) -> Outputs:
+        is_backup = isinstance(job.action, jobs.ReportedAction | jobs.RelayedAction)
+        return (self._run_backup_job if is_backup else self._work_on_volume)(worker, job, stdin)
+
     async def _work_on_volume(
-        self, worker: Worker, job: VolumeJob, stdin: AsyncIterator[bytes]
+        self, worker: Worker, job: Job, stdin: AsyncIterator[bytes]
     ) -> Outputs:
-        transfer, clock = job.transfer, worker.agent.env.clock
-        with self._working(worker, job.name):
-            yield ExecOutput(data=b"0" if transfer else b"")
-            if transfer is None:
+        transfer, clock = job.action, worker.agent.env.clock
+        with self._working(worker, job.volume.name):
+            yield ExecOutput(data=b"0" if isinstance(transfer, jobs.MoveStep) else b"")
+            if not isinstance(transfer, jobs.MoveStep):
                 await clock.sleep(JOB_S)
-                yield ExecOutput(data=self._read(worker, job.name).encode())
-            elif transfer.step is TransferStep.RECEIVE and transfer.link is not None:
-                source = self.find_copy(transfer.link.node_id, job.name)
+                yield ExecOutput(data=self._read(worker, job.volume.name).encode())
+            elif isinstance(transfer, jobs.Receive):
+                source = self.find_copy(transfer.link.node_id, job.volume.name)
                 files = set(source.generations if source else ())
                 # An interrupted pass leaves files that are neither the old nor the new ones.
-                self._replace(worker, job.name).clear()
+                self._replace(worker, job.volume.name).clear()
                 await clock.sleep(JOB_S)
-                self._replace(worker, job.name).update(files)
-            elif transfer.step is TransferStep.SEND:
+                self._replace(worker, job.volume.name).update(files)
+            elif isinstance(transfer, jobs.Send):
                 await clock.sleep(JOB_S)
         yield ExecOutput(exit_code=0)
 
     async def _run_backup_job(
-        self, worker: Worker, job: BackupJob | StoreJob, stdin: AsyncIterator[bytes]
+        self, worker: Worker, job: Job, stdin: AsyncIterator[bytes]
     ) -> Outputs:
-        assert isinstance(job, BackupJob), job
-        if job.action.is_for_retained_copies:
+        if isinstance(job.action, jobs.RetainedAction):
             yield ExecOutput(problem="retained copies are not modeled")
             return
-        self._latest_jobs[worker.name, job.volume] = job
-        with self._working(worker, job.volume, job.operation_id):
+        self._latest_jobs[worker.name, job.volume.name] = job
+        with self._working(worker, job.volume.name, job.operation_id):
             yield ExecOutput()
-            if job.action in (BackupAction.IMPORT_DUMP, BackupAction.STAGE_ARCHIVE):
+            if isinstance(job.action, (jobs.ImportDump, jobs.StageArchive)):
                 assert [chunk async for chunk in stdin]
             await worker.agent.env.clock.sleep(JOB_S)
-        if self._latest_jobs[worker.name, job.volume] is not job:
+        if self._latest_jobs[worker.name, job.volume.name] is not job:
             yield ExecOutput(problem="another job for the volume has stopped this one")
             return
-        if job.task_id is not None and job.task_id not in worker.host.running():
+        task_id = getattr(job.action, "task_id", None)
+        if task_id is not None and task_id not in worker.host.running():
             yield ExecOutput(problem="the task is not running")
             return
-        key = job.operation_id, job.volume
-        if job.action is BackupAction.SWAP and key not in self._was_staged:
+        key = job.operation_id, job.volume.name
+        if isinstance(job.action, jobs.Swap) and key not in self._was_staged:
             yield ExecOutput(problem="no files are staged for this restore")
             return
-        name = self._read(worker, job.volume) if job.action in _READS else ""
+        name = self._read(worker, job.volume.name) if isinstance(job.action, _READS) else ""
         self._restore(worker, job)
-        is_export = job.action is BackupAction.EXPORT_DUMP
+        is_export = isinstance(job.action, jobs.ExportDump)
         result = name.encode() if is_export else codec.encode(BackupResult(snapshot_id=name))
         yield ExecOutput(data=result, exit_code=0)
 
-    def _restore(self, worker: Worker, job: BackupJob) -> None:
-        key, own = (job.operation_id, job.volume), stamp(job.operation_id)
-        if job.action.is_staging:
+    def _restore(self, worker: Worker, job: Job) -> None:
+        key, own = (job.operation_id, job.volume.name), stamp(job.operation_id)
+        if isinstance(job.action, jobs.Stage):
             self._was_staged.add(key)
         match job.action:
-            case BackupAction.STAGE:
-                self._staged[key] = own if job.snapshot_id else _INCOMPLETE
-            case BackupAction.STAGE_ARCHIVE:
+            case jobs.CheckSpace():
+                pass
+            case jobs.StageArchive():
                 self._staged[key] = own
-            case BackupAction.SWAP if key in self._staged:
-                self._fill(worker, job.volume, self._staged.pop(key))
-            case BackupAction.LOAD_DUMP | BackupAction.IMPORT_DUMP:
-                self._open(worker, job.volume).generations.discard(_INCOMPLETE)
-                self._open(worker, job.volume).generations.add(own)
-            case BackupAction.REVERT:
+            case jobs.Stage():
+                self._staged[key] = own if job.action.snapshot_id else _INCOMPLETE
+            case jobs.Swap() if key in self._staged:
+                self._fill(worker, job.volume.name, self._staged.pop(key))
+            case jobs.LoadDump() | jobs.ImportDump():
+                self._open(worker, job.volume.name).generations.discard(_INCOMPLETE)
+                self._open(worker, job.volume.name).generations.add(own)
+            case jobs.Revert():
                 self._staged.pop(key, None)
-                if self._open(worker, job.volume).generations & {own, _INCOMPLETE}:
-                    self._replace(worker, job.volume).difference_update({own, _INCOMPLETE})
+                if self._open(worker, job.volume.name).generations & {own, _INCOMPLETE}:
+                    self._replace(worker, job.volume.name).difference_update({own, _INCOMPLETE})
 
     # ------------------------------------------------------------------------------ maintenance
 

@@ -13,7 +13,7 @@ from functools import partial
 
 from skep.client import Cluster
 from skep.client.errors import ClientError
-from skep.domain.messages.execution import ExecOutput, TransferStep, VolumeJob
+from skep.domain.messages.execution import ExecOutput
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.operations import Operation
@@ -21,6 +21,8 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.protocol import Execution
+from skep.worker.volumes.core import jobs
+from skep.worker.volumes.core.jobs import Job
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems, make_nemesis
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.machine import Worker
@@ -107,17 +109,18 @@ async def start_database(world: World) -> tuple[SimCluster, Cluster]:
     return cluster, client
 
 
-async def start_transfer(cluster: SimCluster, worker: Worker, job: VolumeJob) -> Execution:
+async def start_transfer(cluster: SimCluster, worker: Worker, job: Job) -> Execution:
     """Run one step of a volume's transfer on a worker."""
 
     async def run(stdin: AsyncIterator[bytes]) -> Outputs:
-        transfer, env = job.transfer, worker.agent.env
-        assert transfer is not None
+        transfer, env = job.action, worker.agent.env
         yield ExecOutput(data=b"0")
-        if transfer.step is TransferStep.RECEIVE and transfer.link is not None:
+        if isinstance(transfer, jobs.Receive):
             source = next(peer for peer in cluster.workers if peer.name == transfer.link.node_id)
-            files = set(source.volumes.local[job.name].generations)
-            copy = worker.volumes.local.setdefault(job.name, Directory(worker.name, job.name))
+            files = set(source.volumes.local[job.volume.name].generations)
+            copy = worker.volumes.local.setdefault(
+                job.volume.name, Directory(worker.name, job.volume.name)
+            )
             # An interrupted pass leaves files that are neither the old nor the new ones.
             copy.generations = set()
             await env.clock.sleep(env.rng.uniform(0.2, 1.0))

@@ -15,7 +15,6 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.workloads.resources.core.volumes import renew_volume
-from skep.worker.volumes.adapters.backups.incoming import suggest_remedy
 from tests.support.inprocess.restores import (
     Nodes,
     get_volume,
@@ -48,14 +47,12 @@ def test_only_an_admins_node_overrides_constraints_for_a_task(shell: Shell) -> N
 
 
 @pytest.mark.slow
-def test_new_volumes_must_be_empty_and_suggest_another_node(shell: Shell, nodes: Nodes) -> None:
+def test_new_volumes_must_be_empty(shell: Shell, nodes: Nodes) -> None:
     succeed(shell, "backup restore shop_data --to shop_copy")
     succeed(shell, "backup verify shop_data --backup dump")
     assert {(job.requires_empty, job.replaces_unknown) for job in nodes.jobs} == {(True, False)}
-    assert all(suggest_remedy(job).endswith("--node") for job in nodes.jobs)
     succeed(shell, "backup restore shop_data -y")
     assert (nodes.jobs[-1].requires_empty, nodes.jobs[-1].replaces_unknown) == (False, False)
-    assert "--no-retain" in suggest_remedy(nodes.jobs[-1])
 
 
 def test_failed_restore_removes_its_empty_volume(shell: Shell, nodes: Nodes) -> None:

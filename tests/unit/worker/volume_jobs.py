@@ -5,22 +5,28 @@ from __future__ import annotations
 import os
 import subprocess
 from pathlib import Path
+from typing import Any
 
-from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
-from skep.worker.volumes.adapters.backups.jobs import BackupJobs
-from skep.worker.volumes.adapters.location import VolumeLocator
+from skep.worker.volumes.adapters.operations import VolumeOperations
+from skep.worker.volumes.core.jobs import (
+    Job,
+    decode,
+)
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 # Larger than any pipe or stream buffer.
 LARGE = os.urandom(3 << 20)
 
 
-def volume_job(action: VolumeAction, name: str = "data", driver: str = "shared") -> VolumeJob:
-    return VolumeJob(action=action, name=name, driver=driver)
+def volume_job(
+    action: VolumeAction, name: str = "data", driver: str = "shared", **fields: Any
+) -> Job:
+    return decode(VolumeJob(action=action, name=name, driver=driver, **fields))
 
 
 async def read_until_exit(work: Execution) -> tuple[bytes, ExecOutput]:
@@ -36,15 +42,19 @@ async def read_until_exit(work: Execution) -> tuple[bytes, ExecOutput]:
         await work.close()
 
 
-def create_jobs(directory: Path, launcher: str = "") -> BackupJobs:
-    env, storage = new_env(), Storage(DriverPlaces(str(directory), str(directory)))
-    return BackupJobs(env, VolumeLocator(env, storage, None), {}, launcher)
+def create_jobs(directory: Path, launcher: str = "") -> VolumeOperations:
+    storage = Storage(DriverPlaces(str(directory), str(directory)))
+    return VolumeOperations(new_env(), storage, {}, launcher)
 
 
-def backup_job(action: BackupAction, retained_id: str = "") -> BackupJob:
-    return BackupJob(
-        action=action, operation_id="op", volume="data", driver="shared", retained_id=retained_id
-    )
+def backup_job(action: BackupAction, retained_id: str = "", **fields: Any) -> Job:
+    fields = {"operation_id": "op", "volume": "data", "driver": "shared", **fields}
+    return decode(BackupJob(action=action, retained_id=retained_id, **fields))
+
+
+async def run_job(jobs: VolumeOperations, job: Job) -> BackupResult:
+    """Run a backup job, and raise its error rather than encode it."""
+    return await jobs._backups.run(job, await jobs._locator.locate(job))
 
 
 async def import_archive(directory: Path, archive: bytes, launcher: str = "") -> None:
@@ -54,7 +64,7 @@ async def import_archive(directory: Path, archive: bytes, launcher: str = "") ->
     await staging.end_input()
     assert (await read_until_exit(staging))[1].problem == ""
     for action in (BackupAction.SWAP, BackupAction.COMMIT):
-        await jobs.run(backup_job(action))
+        await run_job(jobs, backup_job(action))
 
 
 def create_archive(directory: Path, *arguments: str) -> bytes:

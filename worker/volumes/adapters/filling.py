@@ -13,19 +13,18 @@ import posixpath
 from collections.abc import Collection
 from pathlib import Path
 
-from skep.domain.messages.execution import VolumeAction, VolumeJob
 from skep.domain.tasktext import Text
 from skep.errors import Retryable
 from skep.runtime.confinement.grant import DATA, SOURCE, Grant, confine
 from skep.runtime.env import Env
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
+from skep.worker.engine.adapters.generator_execution import Outputs
 from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.process.adapters.programs import Program
 from skep.worker.storage.core.driver import MountSource
 from skep.worker.storage.core.entering import enter_command
-from skep.worker.volumes.adapters.operations import VolumeProcess, start_volume_process
+from skep.worker.volumes.adapters.processes import Processes
 
 CHECK_DEADLINE_S = 120.0
 COPY_DEADLINE_S = 900.0
@@ -82,7 +81,7 @@ class ConfinedFiller:
     def __init__(self, env: Env, node_id: str, launcher: str) -> None:
         self._env = env
         self._staging = STAGING_PREFIX + node_id
-        self._launcher = launcher
+        self._processes = Processes(env, launcher)
         self._work = BackgroundWork(env, "volume-filler", 4)
 
     async def has_files(self, name: str, volume: MountSource, subpath: str) -> bool:
@@ -118,21 +117,16 @@ class ConfinedFiller:
         The error message is "" on success.
         """
         argv = ("unshare", "--mount", "--propagation", "private", "--", "sh", "-c", *args)
-        # MEASURE takes no input, and its process is killed on close.
-        job = VolumeJob(name=name, action=VolumeAction.MEASURE)
-        start = start_volume_process(self._env, self._work, self._launcher, job, Program(argv=argv))
         try:
-            process = await self._work.start_execution(f"volumes/{name}/fill", start)
-        except OSError as error:
-            raise Retryable(f"cannot populate volume {name}: {error}") from error
-        try:
-            return await self._env.clock.within(deadline_s, _read_result(process))
+            return await self._env.clock.within(
+                deadline_s, _read_result(self._processes.run(name, argv))
+            )
         except TimeoutError:
             raise Retryable(
                 f"timed out after {deadline_s:g} s while populating volume {name}"
             ) from None
-        finally:
-            await process.close()
+        except OSError as error:
+            raise Retryable(f"cannot populate volume {name}: {error}") from error
 
 
 def _arguments(volume: MountSource) -> tuple[str, str, str]:
@@ -156,8 +150,6 @@ def _is_populated(names: Collection[str]) -> bool:
     return bool(names) and not any(name.startswith(STAGING_PREFIX) for name in names)
 
 
-async def _read_result(process: VolumeProcess) -> tuple[str, Text]:
-    output = b""
-    while (part := await process.receive()).data:
-        output += part.data
-    return output.decode(errors="replace"), part.problem
+async def _read_result(outputs: Outputs) -> tuple[str, Text]:
+    parts = [part async for part in outputs]
+    return b"".join(part.data for part in parts).decode(errors="replace"), parts[-1].problem

@@ -1,24 +1,47 @@
-"""Finds the files of the volume that a backup job refers to."""
+"""Resolves a job's volume to its files."""
 
 from __future__ import annotations
 
 import dataclasses
 import os
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from skep.domain.messages.backups import BackupJob
-from skep.domain.spec.service import DOCKER, PROCESS
-from skep.domain.spec.storage import LOCAL, SHARED
+from skep.domain.spec.service import PROCESS
+from skep.domain.spec.storage import SHARED
 from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.storage.adapters.directories import backup_state_directory
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import MountSource, VolumeSpec
-from skep.worker.volumes.adapters.backups.protocol import Location
+from skep.worker.volumes.core.jobs import (
+    CheckTarget,
+    Job,
+    MoveStep,
+    Receive,
+    Stage,
+)
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
+
+
+@dataclass(frozen=True, kw_only=True)
+class Location:
+    """Where a volume's files are on this node."""
+
+    source: MountSource
+    shared_directory: str
+    """The node's shared storage, below which symbolic links must not be followed."""
+    state_directory: str
+    """A private directory on the node for this volume."""
+    reservations_directory: str
+    """The node's ledger for `SpaceGuard.reserve`."""
+    engine_root: str = ""
+    """The data root of the volume's engine. `source.device` is empty if the volume is gone."""
+    is_external: bool = False
+    """Whether options or a plugin define the volume, so that it may depend on a mount."""
 
 
 class VolumeLocator:
@@ -27,60 +50,54 @@ class VolumeLocator:
     def __init__(self, env: Env, storage: Storage, docker: DockerEngine | None) -> None:
         self._storage = storage
         self._docker = docker
-        self._work = BackgroundWork(env, "backup-volumes", 4)
+        self._work = BackgroundWork(env, "volume-locations", 4)
 
-    async def locate(self, job: BackupJob) -> Location | None:
-        """Return the volume's location, or None if the Docker engine has no such volume.
+    async def locate(self, job: Job) -> Location:
+        """Return the location of a job's volume, which may not exist.
 
-        The directory may not exist. Raises Rejected or Retryable if the job cannot use the volume.
+        Raises Rejected or Retryable if the job cannot use the volume.
         """
-        driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
-        if driver is None:
+        volume = job.volume
+        driver = self._storage.driver(volume.driver, has_options=bool(volume.driver_options))
+        if driver is None or (volume.is_local and volume.engine not in ("", PROCESS)):
             return await self._locate_in_engine(job)
-        volume = VolumeSpec(name=job.volume, options=job.driver_options)
-        is_local = job.driver in ("", LOCAL) and not job.driver_options
-        is_external = not is_local and job.driver != SHARED
-        if job.driver == SHARED and not self._storage.places.shared:
-            raise Rejected(f"volume {job.volume}: {driver.ready()}")
-        if is_external and job.action.is_staging:
-            await self._work.in_thread(driver.create, volume)
-        source = await self._work.in_thread(driver.mount, volume)
-        if is_local and await self._find_engine(job, source) != PROCESS:
-            return await self._locate_in_engine(job)
-        return self._describe(job, source, is_external=is_external)
+        if volume.driver == SHARED and not self._storage.places.shared:
+            raise Rejected(f"volume {volume.name}: {driver.ready()}")
+        spec = VolumeSpec(name=volume.name, options=volume.driver_options)
+        is_external = not volume.is_local and volume.driver != SHARED
+        # A restore puts a directory in place itself.
+        if isinstance(job.action, Stage if is_external else CheckTarget | Receive):
+            await self._work.in_thread(driver.create, spec)
+        source = await self._work.in_thread(driver.mount, spec)
+        return self._describe(volume.name, source, is_external=is_external)
 
-    async def _find_engine(self, job: BackupJob, source: MountSource) -> str:
-        if job.engine:
-            return job.engine
-        if self._docker is None or await self._work.in_thread(os.path.isdir, source.device):
-            return PROCESS
-        return DOCKER if await self._docker.has_volume(job.volume) else PROCESS
-
-    async def _locate_in_engine(self, job: BackupJob) -> Location | None:
-        docker = self._docker
+    async def _locate_in_engine(self, job: Job) -> Location:
+        docker, name = self._docker, job.volume.name
         if docker is None:
-            raise Rejected(f"volume {job.volume}: the Docker engine is not available on this node")
+            raise Rejected(f"volume {name}: the Docker engine is not available on this node")
+        if isinstance(job.action, MoveStep) and await docker.has_volume_options(name):
+            raise Rejected(
+                f"volume {name} has a driver or driver options, so it is not a local directory"
+            )
         # The engine mounts such a volume only while a container uses it.
-        is_external = job.driver not in ("", LOCAL) or await docker.is_admin_volume(job.volume)
-        if job.action.is_staging:
+        is_external = not job.volume.is_local or await docker.is_admin_volume(name)
+        if isinstance(job.action, Stage | CheckTarget | Receive):
             if is_external:
                 raise Rejected(
-                    f"cannot restore volume {job.volume} in place: only the Docker engine can "
-                    "mount it; restore into a new volume instead"
+                    f"cannot restore volume {name} in place: only the Docker engine can mount it; "
+                    "restore into a new volume instead"
                 )
-            await docker.create_volume(job.volume)
-        directory = await docker.get_volume_directory(job.volume)
-        if not (directory or job.action.is_for_retained_copies):
-            return None
-        location = self._describe(job, MountSource(directory), is_external=is_external)
+            await docker.create_volume(name)
+        source = MountSource(await docker.get_volume_directory(name))
+        location = self._describe(name, source, is_external=is_external)
         return dataclasses.replace(location, engine_root=await docker.get_data_root())
 
-    def _describe(self, job: BackupJob, source: MountSource, *, is_external: bool) -> Location:
+    def _describe(self, name: str, source: MountSource, *, is_external: bool) -> Location:
         places = self._storage.places
         return Location(
             source=source,
             shared_directory=places.shared,
-            state_directory=str(backup_state_directory(places, job.volume)),
+            state_directory=str(backup_state_directory(places, name)),
             reservations_directory=os.path.abspath(f"{places.own}/space-reservations"),
             is_external=is_external,
         )

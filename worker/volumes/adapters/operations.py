@@ -1,30 +1,21 @@
-"""Operations on volume data: export, measure and delete."""
+"""Performs jobs and deletions on the files of a node's volumes."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import os
-import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
-from functools import partial
+from collections.abc import AsyncIterator, Mapping
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
-from skep.domain.base import replace
 from skep.domain.messages.execution import (
     ExecOutput,
-    ExecSpec,
-    TerminalSize,
-    VolumeAction,
-    VolumeJob,
 )
-from skep.domain.messages.logs import LogStream
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL
-from skep.domain.tasktext import quote
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.confinement.grant import Grant, confine
@@ -32,10 +23,9 @@ from skep.runtime.env import Env
 from skep.worker.core.archives import CREATE_COMMAND, CREATE_GRANT
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.process.adapters.host import can_mount
-from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
-from skep.worker.engine.process.adapters.streams import Streams
-from skep.worker.engine.protocol import Execution
+from skep.worker.engine.protocol import Engine, Execution
 from skep.worker.storage.adapters.directories import (
     ENGINE_RETENTION,
     VOLUMES,
@@ -46,76 +36,107 @@ from skep.worker.storage.adapters.directories import (
     restore_workspace,
 )
 from skep.worker.storage.adapters.storage import Storage
-from skep.worker.storage.core.driver import MountSource, VolumeSpec
+from skep.worker.storage.core.driver import VolumeSpec
 from skep.worker.storage.core.entering import enter_command, path_below
+from skep.worker.volumes.adapters.location import Location, VolumeLocator
+from skep.worker.volumes.adapters.processes import Processes
+from skep.worker.volumes.core.jobs import (
+    Delete,
+    Export,
+    Job,
+    Measure,
+    MoveStep,
+    VolumeRef,
+)
 
 if TYPE_CHECKING:
     from skep.rpc.peers import PeerStreams
     from skep.worker.engine.docker.adapters.engine import DockerEngine
+    from skep.worker.volumes.adapters.backups.jobs import BackupJobs
     from skep.worker.volumes.adapters.transfers import VolumeTransfers
 
 log = logging.getLogger(__name__)
 
-READ_BYTES = 256 * 1024
-ERROR_BYTES = 2000
 # tar's exit code when a file changed while it was being read. The rest of the archive is intact.
 TAR_FILE_CHANGED = 1
 
 # Each script runs in the volume's directory.
-_SCRIPTS = {
-    VolumeAction.EXPORT: f"exec {CREATE_COMMAND}",
-    VolumeAction.MEASURE: 'size=$(du -sB1 --exclude=./.skep-restore .) && echo "${size%%[!0-9]*}"',
-}
-_GRANTS = {VolumeAction.EXPORT: CREATE_GRANT, VolumeAction.MEASURE: Grant(reads_volume=True)}
+_EXPORT = f"exec {CREATE_COMMAND}"
+_MEASURE = 'size=$(du -sB1 --exclude=./.skep-restore .) && echo "${size%%[!0-9]*}"'
 # A volume that needs mounting is mounted in a namespace that disappears with the script.
 _MOUNT_SCRIPT = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
 _CHDIR_SCRIPT = 'set -e\ncd -- "$3"\n'
 
 
 class VolumeOperations:
-    """Handles volume operations.
+    """Performs the jobs and deletions that `JobRunner` has verified.
 
-    `docker` is the node's Docker engine, which manages its own volumes. Confining a command
-    requires an unrestricted process, so commands are started through `launcher`.
+    The code for moves and backups is loaded on first use, so that it costs other nodes no memory.
     """
 
     def __init__(
         self,
         env: Env,
         storage: Storage,
-        docker: DockerEngine | None,
+        engines: Mapping[str, Engine],
         launcher: str,
         peers: PeerStreams | None = None,
     ) -> None:
         self._env = env
         self._storage = storage
-        self._docker = docker
-        self._launcher = launcher
-        self._work = BackgroundWork(env, "volumes", 1)
+        self._engines = engines
+        self._docker = cast("DockerEngine | None", engines.get(DOCKER))
         self._peers = peers
-        self._transfers: VolumeTransfers | None = None
+        self._locator = VolumeLocator(env, storage, self._docker)
+        self._processes = Processes(env, launcher)
+        self._work = BackgroundWork(env, "volumes", 1)
 
-    async def start(self, job: VolumeJob) -> Execution:
-        """Start an operation; see `skep.worker.requests.exec.WorkOnVolume`."""
-        if reason := volume_name_problem(job.name):
-            raise Rejected(reason)
-        if job.transfer is not None:
-            return self._load_transfers().start(job, job.transfer)
-        volume = VolumeSpec(name=job.name, options=job.driver_options)
-        driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
-        if job.action is VolumeAction.DELETE:
-            if driver is None or job.driver in ("", LOCAL):
-                raise Rejected(
-                    f"cannot delete the data of volume {job.name}: it is not a shared volume, so "
-                    "its data remains on its nodes"
-                )
-            await self._work.in_thread(driver.unmount, volume)
-            return GeneratorExecution(
-                partial(_run_once, partial(self._work.in_thread, driver.remove, volume))
+    async def start(self, job: Job) -> Execution:
+        """Start a job. Closing the execution stops it. Raises Rejected or Retryable on failure."""
+        if isinstance(job.action, Delete):
+            return GeneratorExecution(partial(_report_errors, self._delete(job.volume)))
+        location = await self._locator.locate(job)
+        if isinstance(job.action, Export | Measure):
+            return await self._read(job, location)
+        if isinstance(job.action, MoveStep):
+            return self._transfers.start(job.volume.name, job.action, location.source.device)
+        return self._backups.start(job, location)
+
+    @cached_property
+    def _transfers(self) -> VolumeTransfers:
+        from skep.worker.volumes.adapters.transfers import VolumeTransfers
+
+        if self._peers is None:
+            raise Rejected("this node does not support volume moves")
+        return VolumeTransfers(self._env, self._processes, self._peers)
+
+    @cached_property
+    def _backups(self) -> BackupJobs:
+        from skep.worker.volumes.adapters.backups.jobs import BackupJobs
+
+        return BackupJobs(self._env, self._engines, self._processes, self._peers)
+
+    async def _delete(self, volume: VolumeRef) -> Outputs:
+        driver = self._storage.driver(volume.driver)
+        if driver is None or volume.driver in ("", LOCAL):
+            raise Rejected(
+                f"cannot delete the data of volume {volume.name}: it is not a shared volume, so "
+                "its data remains on its nodes"
             )
-        if job.action not in _SCRIPTS:
-            raise Rejected(f"unsupported volume action {job.action.value!r}")
-        source = await self._locate(job, volume)
+        spec = VolumeSpec(name=volume.name, options=volume.driver_options)
+        await self._work.in_thread(driver.unmount, spec)
+        await self._work.in_thread(driver.remove, spec)
+        yield ExecOutput(exit_code=0)
+
+    async def _read(self, job: Job, location: Location) -> Execution:
+        name, source = job.volume.name, location.source
+        if location.engine_root and job.volume.driver_options:
+            raise Rejected(f"storage driver '{job.volume.driver}' not found on this node")
+        is_missing = not source.device
+        if source.type == "none" and not location.engine_root:
+            is_missing = not await self._work.in_thread(os.path.isdir, source.device)
+        if is_missing:
+            raise Rejected(f"volume {name} has no data on this node yet")
         args: tuple[str, ...] = ("sh", "-c")
         chdir_script, shared = _CHDIR_SCRIPT, self._storage.places.shared
         if relative := path_below(shared, source.device):
@@ -127,39 +148,26 @@ class VolumeOperations:
             # Without mounting, the device path does not refer to the volume's data and could be any
             # directory on the node.
             raise Rejected(
-                f"volume {job.name} must be mounted (type {source.type[:80]!r}), which this node's "
+                f"volume {name} must be mounted (type {source.type[:80]!r}), which this node's "
                 "agent cannot do; use a node whose agent runs as root"
             )
         names = (source.type, source.options, source.device)
-        tool = confine(_GRANTS[job.action], "sh", "-c", _SCRIPTS[job.action])
-        program = Program(argv=(*args, f'{script}shift 3\nexec "$@"', "sh", *names, *tool))
-        startup = start_volume_process(self._env, self._work, self._launcher, job, program)
-        return await self._work.start_execution(f"volumes/{job.name}", startup)
-
-    def _load_transfers(self) -> VolumeTransfers:
-        from skep.worker.volumes.adapters.transfers import VolumeTransfers
-
-        if self._peers is None:
-            raise Rejected("this node does not support volume moves")
-        if self._transfers is None:
-            parts = self._env, self._storage, self._docker, self._launcher, self._peers
-            self._transfers = VolumeTransfers(*parts)
-        return self._transfers
+        if isinstance(job.action, Export):
+            tool, warning_code = confine(CREATE_GRANT, "sh", "-c", _EXPORT), TAR_FILE_CHANGED
+        else:
+            tool, warning_code = confine(Grant(reads_volume=True), "sh", "-c", _MEASURE), 0
+        argv = (*args, f'{script}shift 3\nexec "$@"', "sh", *names, *tool)
+        outputs = self._processes.run(name, argv, warning_code)
+        return GeneratorExecution(partial(_report_errors, outputs))
 
     async def remove(self, removed: RemovedVolume) -> None:
         """Delete a volume's node-local data. Raises Retryable if that is not currently possible."""
         volume, local_driver = VolumeSpec(name=removed.name), self._storage.driver(LOCAL)
         assert local_driver is not None
-        engine = removed.engine
-        if not engine:
-            is_process_volume = await self._work.in_thread(
-                os.path.isdir, local_driver.mount(volume).device
-            )
-            engine = PROCESS if is_process_volume else DOCKER
         # The other engine may have a volume of the same name that does not belong to the cluster.
-        if engine == PROCESS and removed.spares_retained:
+        if removed.engine == PROCESS and removed.spares_retained:
             await self._work.in_thread(delete_files, Path(local_driver.mount(volume).device))
-        elif engine == PROCESS:
+        elif removed.engine == PROCESS:
             await self._work.in_thread(local_driver.remove, volume)
         elif self._docker is None:
             raise Retryable("the Docker engine is not available on this node")
@@ -189,7 +197,7 @@ class VolumeOperations:
     async def _remove_from_engine(self, docker: DockerEngine, removed: RemovedVolume) -> None:
         if not removed.spares_retained:
             await docker.remove_volume(removed.name)
-            await self.remove_retained(replace(removed, engine=DOCKER))
+            await self.remove_retained(removed)
             return
         directory = await docker.get_volume_directory(removed.name)
         must_stay = (
@@ -201,94 +209,11 @@ class VolumeOperations:
         else:
             await docker.remove_volume(removed.name)
 
-    async def _locate(self, job: VolumeJob, volume: VolumeSpec) -> MountSource:
-        """Return the location of a volume's data. Raises Rejected if it is not on this node."""
-        driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
-        if self._docker is not None and (driver is None or job.driver in ("", LOCAL)):
-            directory = await self._docker.get_volume_directory(job.name)
-            if directory and not job.driver_options:
-                return MountSource(directory)
-        if driver is None:
-            raise Rejected(f"storage driver '{job.driver}' not found on this node")
-        source = await self._work.in_thread(driver.mount, volume)
-        if source.type == "none" and not await self._work.in_thread(os.path.isdir, source.device):
-            raise Rejected(f"volume {job.name} has no data on this node yet")
-        return source
 
-
-async def start_volume_process(
-    env: Env, work: BackgroundWork, launcher: str, job: VolumeJob, program: Program
-) -> VolumeProcess:
-    """Start the command for a volume operation through `launcher`. Raises OSError on failure."""
-    streams = Streams()
+async def _report_errors(outputs: Outputs, stdin: AsyncIterator[bytes]) -> Outputs:
     try:
-        await streams.open(ExecSpec(argv=program.argv, has_input=True))
-        running = await work.in_thread(start, launcher, program, streams.child_fds)
-    except BaseException:
-        streams.close()
-        raise
-    finally:
-        streams.close_child_fds()
-    return VolumeProcess(env, running, streams, job)
-
-
-async def _run_once(work: Callable[[], Awaitable[None]], stdin: AsyncIterator[bytes]) -> Outputs:
-    await work()
-    yield ExecOutput(exit_code=0)
-
-
-class VolumeProcess:
-    """A running volume operation. Output is never dropped, even if the reader is slow.
-
-    Implements `skep.worker.engine.protocol.Execution`.
-    """
-
-    def __init__(self, env: Env, running: RunningProcess, streams: Streams, job: VolumeJob) -> None:
-        self._running = running
-        self._streams = streams
-        self._job = job
-        self._exit_code = 0
-        self._exited = asyncio.Event()
-        asyncio.get_running_loop().add_reader(running.pidfd, self._on_exit)
-        self._errors = env.spawn(f"volume/{running.pid}/errors", self._read_errors())
-
-    def _on_exit(self) -> None:
-        asyncio.get_running_loop().remove_reader(self._running.pidfd)
-        self._exit_code = self._running.reap()
-        self._exited.set()
-
-    async def send(self, data: bytes) -> None:
-        """Do nothing, because no operation has input."""
-
-    async def end_input(self) -> None:
-        """Do nothing, because no operation has input."""
-
-    async def resize(self, size: TerminalSize) -> None:
-        """Do nothing, because there is no terminal."""
-
-    async def receive(self) -> ExecOutput:
-        if data := await self._streams.outputs[LogStream.STDOUT].read(READ_BYTES):
-            return ExecOutput(data=data)
-        errors = await asyncio.shield(self._errors)
-        await self._exited.wait()
-        code = self._exit_code
-        if code == 0 or (code == TAR_FILE_CHANGED and self._job.action is VolumeAction.EXPORT):
-            return ExecOutput(exit_code=code)
-        # Use the first line: tar's last line only refers to previous errors.
-        reason = quote(errors.strip().partition("\n")[0]) or f"exit code {code}"
-        return ExecOutput(problem=f"volume {self._job.name}: " + reason)
-
-    async def close(self) -> None:
-        if not self._exited.is_set():
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self._running.pid, signal.SIGKILL)
-        self._streams.close()
-        await self._exited.wait()
-        self._errors.cancel()
-        await asyncio.wait((self._errors,))
-
-    async def _read_errors(self) -> str:
-        tail = b""
-        while data := await self._streams.outputs[LogStream.STDERR].read(READ_BYTES):
-            tail = (tail + data)[-ERROR_BYTES:]
-        return tail.decode(errors="replace")
+        async with contextlib.aclosing(outputs):
+            async for output in outputs:
+                yield output
+    except (Rejected, Retryable, OSError) as error:
+        yield ExecOutput(problem=quote_error(error))

@@ -13,22 +13,13 @@ import contextlib
 import os
 import re
 import shutil
-import signal
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from skep.domain.messages.execution import (
     ExecOutput,
-    ExecSpec,
-    TransferStep,
-    VolumeJob,
-    VolumeTransfer,
 )
-from skep.domain.messages.logs import LogStream
-from skep.domain.spec.service import PROCESS
-from skep.domain.spec.storage import LOCAL
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.rpc.peers import CHUNK_BYTES, PeerStreams, relay
 from skep.runtime.confinement.grant import Grant, confine
@@ -40,16 +31,17 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.docker.adapters import shipped_record
 from skep.worker.engine.process.adapters.host import can_mount
-from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
-from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
-from skep.worker.storage.adapters.storage import Storage
-from skep.worker.storage.core.driver import VolumeSpec
 from skep.worker.volumes.adapters.backups.mounts import reject_nested_mounts
 from skep.worker.volumes.adapters.backups.retained import has_files
-
-if TYPE_CHECKING:
-    from skep.worker.engine.docker.adapters.engine import DockerEngine
+from skep.worker.volumes.adapters.processes import Process, Processes
+from skep.worker.volumes.core.jobs import (
+    CheckSource,
+    CheckTarget,
+    MoveStep,
+    Receive,
+    Send,
+)
 
 Report = Callable[[int], None]
 
@@ -101,23 +93,14 @@ _MEASURE = "du --summarize --block-size=1 --exclude=./.skep-restore ."
 class VolumeTransfers:
     """Performs the steps of a move on this node; see `TransferStep`."""
 
-    def __init__(
-        self,
-        env: Env,
-        storage: Storage,
-        docker: DockerEngine | None,
-        launcher: str,
-        peers: PeerStreams,
-    ) -> None:
+    def __init__(self, env: Env, processes: Processes, peers: PeerStreams) -> None:
         self._env = env
-        self._storage = storage
-        self._docker = docker
-        self._launcher = launcher
+        self._processes = processes
         self._peers = peers
         self._work = BackgroundWork(env, "transfers", 1)
         self._latest: dict[str, asyncio.Task[None]] = {}
 
-    def start(self, job: VolumeJob, transfer: VolumeTransfer) -> Execution:
+    def start(self, name: str, step: MoveStep, directory: str) -> Execution:
         """Start a step. Raises Rejected if this node cannot take part in moves."""
         if not can_mount():
             raise Rejected("moving a volume requires an agent that runs as root")
@@ -125,17 +108,11 @@ class VolumeTransfers:
             raise Rejected(
                 "rsync is not installed; install it, for example with: apt install rsync"
             )
-        return GeneratorExecution(partial(self._run, job, transfer))
+        return GeneratorExecution(partial(self._run, name, step, directory))
 
     async def _run(
-        self, job: VolumeJob, transfer: VolumeTransfer, stdin: AsyncIterator[bytes]
+        self, name: str, step: MoveStep, directory: str, stdin: AsyncIterator[bytes]
     ) -> Outputs:
-        steps = {
-            TransferStep.MEASURE: self._measure,
-            TransferStep.CHECK: self._check,
-            TransferStep.SEND: self._send,
-            TransferStep.RECEIVE: self._receive,
-        }
         reports: asyncio.Queue[ExecOutput] = asyncio.Queue()
 
         def report(size_bytes: int) -> None:
@@ -143,46 +120,60 @@ class VolumeTransfers:
                 reports.put_nowait(ExecOutput(data=b"%d" % size_bytes))
 
         async def run() -> None:
-            result = ExecOutput(problem=f"volume {job.name}: interrupted", is_partial=True)
+            result = ExecOutput(problem=f"volume {name}: interrupted", is_partial=True)
             try:
-                await steps[transfer.step](job, transfer, report)
+                await self._run_step(step, directory, report)
                 result = ExecOutput(exit_code=0)
             except (Rejected, Retryable, CallError, StreamBroken, OSError) as error:
                 is_transient = isinstance(error, Retryable | CallError | StreamBroken)
-                problem = f"volume {job.name}: " + quote_error(error)
+                problem = f"volume {name}: " + quote_error(error)
                 result = ExecOutput(problem=problem, is_partial=is_transient)
             finally:
                 reports.put_nowait(result)
 
         # A step of a deposed leader must not write to the volume after this one.
-        if (previous := self._latest.get(job.name)) is not None:
+        if (previous := self._latest.get(name)) is not None:
             previous.cancel()
-        task = self._latest[job.name] = self._work.spawn(f"transfer/{job.name}", run())
+        task = self._latest[name] = self._work.spawn(f"transfer/{name}", run())
         try:
             while True:
                 yield await reports.get()
         finally:
             task.cancel()
-            if self._latest.get(job.name) is task:
-                del self._latest[job.name]
+            if self._latest.get(name) is task:
+                del self._latest[name]
 
-    async def _measure(self, job: VolumeJob, transfer: VolumeTransfer, report: Report) -> None:
-        report(await self._read_size(await self._locate(job)))
+    async def _run_step(self, step: MoveStep, directory: str, report: Report) -> None:
+        if not await self._work.in_thread(os.path.isdir, directory):
+            raise Rejected("its directory does not exist")
+        await self._work.in_thread(lambda: reject_nested_mounts(Path(directory).resolve()))
+        match step:
+            case CheckSource():
+                report(await self._read_size(directory))
+            case CheckTarget():
+                await self._check(step, directory, report)
+            case Send():
+                await self._send(step, directory, report)
+            case Receive():
+                await self._receive(step, directory, report)
 
-    async def _check(self, job: VolumeJob, transfer: VolumeTransfer, report: Report) -> None:
-        directory, used_bytes = await self._locate(job, create=True), 0
+    async def _check(self, step: CheckTarget, directory: str, report: Report) -> None:
+        used_bytes = 0
         if await self._work.in_thread(has_files, (directory, ".")):
-            if not transfer.overwrite:
+            if not step.overwrite:
                 raise Rejected(
                     f"{directory} already contains files, which may be the data that the volume "
                     "should have; wait until 'skep volume ls' lists the unknown copy, and try again"
                 )
             used_bytes = max(await self._read_size(directory), 1)
-        needed_bytes = transfer.size_bytes - (used_bytes if transfer.no_retain else 0)
+        needed_bytes = step.size_bytes - (used_bytes if step.no_retain else 0)
         try:
-            await self._work.in_thread(_create_guard(transfer, directory).check, needed_bytes)
+            await self._work.in_thread(
+                SpaceGuard(directory, Pressure.CRITICAL if step.no_retain else Pressure.HIGH).check,
+                needed_bytes,
+            )
         except NoSpace as error:
-            if transfer.no_retain or not used_bytes:
+            if step.no_retain or not used_bytes:
                 raise
             raise NoSpace(
                 f"{error}; free some space, or pass --no-retain to overwrite the node's files "
@@ -190,12 +181,11 @@ class VolumeTransfers:
             ) from None
         report(used_bytes)
 
-    async def _send(self, job: VolumeJob, transfer: VolumeTransfer, report: Report) -> None:
-        assert transfer.link is not None
-        script = _SEND.format(checksum="--checksum" if transfer.is_final else "")
+    async def _send(self, step: Send, directory: str, report: Report) -> None:
+        script = _SEND.format(checksum="--checksum" if step.is_final else "")
         connected, disconnected = asyncio.Event(), asyncio.Event()
-        directory, record = await self._locate(job), b""
-        if transfer.is_final:
+        record = b""
+        if step.is_final:
             record = await self._work.in_thread(shipped_record.export, Path(directory))
         async with self._spawn(directory, script, _SEND_GRANT) as process:
 
@@ -210,19 +200,17 @@ class VolumeTransfers:
                     finally:
                         disconnected.set()
 
-            with self._peers.accept(transfer.link, serve):
+            with self._peers.accept(step.link, serve):
                 report(0)
                 await disconnected.wait()
-            await process.check_result(is_final=transfer.is_final)
+            await process.check_result(is_final=step.is_final)
 
-    async def _receive(self, job: VolumeJob, transfer: VolumeTransfer, report: Report) -> None:
-        assert transfer.link is not None
-        script = _RECEIVE.format(checksum="--checksum" if transfer.is_final else "")
-        directory = await self._locate(job, create=True)
+    async def _receive(self, step: Receive, directory: str, report: Report) -> None:
+        script = _RECEIVE.format(checksum="--checksum" if step.is_final else "")
         # An earlier copy of the volume may have left its record here.
         await self._work.in_thread(shipped_record.forget, Path(directory))
         async with contextlib.AsyncExitStack() as stack:
-            stream = await self._peers.connect(transfer.link)
+            stream = await self._peers.connect(step.link)
             stack.push_async_callback(stream.close)
             record = await _receive_record(stream)
             process = await stack.enter_async_context(
@@ -231,10 +219,10 @@ class VolumeTransfers:
             relaying = self._env.spawn("transfer/relay", process.relay(stream))
             stack.callback(relaying.cancel)
             # The source can send more than it has announced.
-            async with _create_guard(transfer, directory).watch():
+            async with SpaceGuard(directory, Pressure.CRITICAL).watch():
                 while not (await asyncio.wait([process.exited], timeout=PROGRESS_S))[0]:
                     report(process.copied_bytes)
-            await process.check_result(is_final=transfer.is_final)
+            await process.check_result(is_final=step.is_final)
             await relaying
         await self._work.in_thread(shipped_record.receive, Path(directory), record)
 
@@ -245,52 +233,13 @@ class VolumeTransfers:
             await process.check_result(is_final=True)
         raise Rejected("cannot measure its size")
 
-    async def _locate(self, job: VolumeJob, *, create: bool = False) -> str:
-        """Return the directory of the volume of `job.engine`. Raises Rejected if there is none."""
-        if job.engine == PROCESS:
-            volume, driver = VolumeSpec(name=job.name), self._storage.driver(LOCAL)
-            assert driver is not None
-            if create:
-                await self._work.in_thread(driver.create, volume)
-            directory = driver.mount(volume).device
-        elif self._docker is None:
-            raise Rejected("the Docker engine is not available")
-        else:
-            if await self._docker.has_volume_options(job.name):
-                raise Rejected("it has a driver or driver options, so it is not a local directory")
-            if create:
-                await self._docker.create_volume(job.name)
-            directory = await self._docker.get_volume_directory(job.name)
-        if not await self._work.in_thread(os.path.isdir, directory):
-            raise Rejected("its directory does not exist")
-        await self._work.in_thread(lambda: reject_nested_mounts(Path(directory).resolve()))
-        return directory
-
     @contextlib.asynccontextmanager
-    async def _spawn(self, directory: str, script: str, grant: Grant) -> AsyncIterator[_Process]:
+    async def _spawn(self, directory: str, script: str, grant: Grant) -> AsyncIterator[_Script]:
         """Run a script that is confined to a directory, and kill it on exit."""
         argv = ("sh", "-c", _PROLOGUE, directory, *confine(grant, "sh", "-c", script))
-
-        async def launch() -> _Process:
-            streams = Streams()
-            try:
-                await streams.open(ExecSpec(argv=argv, has_input=True))
-                program = Program(argv=argv)
-                running = await self._work.in_thread(
-                    start, self._launcher, program, streams.child_fds
-                )
-            except BaseException:
-                streams.close()
-                raise
-            finally:
-                streams.close_child_fds()
-            return _Process(self._env, running, streams)
-
-        launching = self._work.spawn("transfer/launch", launch())
-        try:
-            yield await asyncio.shield(launching)
-        finally:
-            launching.add_done_callback(_kill_launched)
+        async with self._processes.open(argv) as process:
+            with contextlib.closing(_Script(self._env, process)) as running:
+                yield running
 
 
 async def _send_record(stream: Stream, record: bytes) -> None:
@@ -310,55 +259,31 @@ async def _receive_record(stream: Stream) -> bytes:
     return bytes(record)
 
 
-def _create_guard(transfer: VolumeTransfer, directory: str) -> SpaceGuard:
-    return SpaceGuard(directory, Pressure.CRITICAL if transfer.no_retain else Pressure.HIGH)
-
-
-def _kill_launched(launching: asyncio.Task[_Process]) -> None:
-    if not launching.cancelled() and launching.exception() is None:
-        launching.result().kill()
-
-
-class _Process:
+class _Script:
     """A running script, with rsync's progress and first error message."""
 
-    def __init__(self, env: Env, running: RunningProcess, streams: Streams) -> None:
-        self.stdout = streams.outputs[LogStream.STDOUT]
-        self.exited: asyncio.Future[int] = asyncio.Future()
+    def __init__(self, env: Env, process: Process) -> None:
+        self.stdout = process.stdout
+        self.exited = process.exited
         self.copied_bytes = 0
         self._env = env
-        self._running = running
-        self._streams = streams
+        self._process = process
         self._error = ""
         self._messages = env.spawn("transfer/messages", self._read_messages())
-        asyncio.get_running_loop().add_reader(running.pidfd, self._on_exit)
 
-    def _on_exit(self) -> None:
-        asyncio.get_running_loop().remove_reader(self._running.pidfd)
-        self._kill_group()
-        self.exited.set_result(self._running.reap())
-
-    def _kill_group(self) -> None:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._running.pid, signal.SIGKILL)
-
-    def kill(self) -> None:
-        if not self.exited.done():
-            self._kill_group()
-        self._streams.close()
+    def close(self) -> None:
         self._messages.cancel()
 
     async def relay(self, stream: Stream) -> None:
         """Connect the process to a peer. If that fails, the process reports a broken connection."""
-        assert self._streams.stdin is not None
         with contextlib.suppress(StreamBroken, CallError, OSError):
-            await relay(self._env, stream, self.stdout, self._streams.stdin)
+            await relay(self._env, stream, self.stdout, self._process.stdin)
         while await self.stdout.read(CHUNK_BYTES):
             pass
 
     async def check_result(self, *, is_final: bool) -> None:
         """Wait for the exit. Raises Retryable for a broken connection, or else Rejected."""
-        code = await asyncio.shield(self.exited)
+        code = await self._process.wait()
         if code == 0 or (code in _CHANGED and not is_final):
             return
         await asyncio.wait([self._messages], timeout=PROGRESS_S)
@@ -367,7 +292,7 @@ class _Process:
 
     async def _read_messages(self) -> None:
         rest = b""
-        while data := await self._streams.outputs[LogStream.STDERR].read(CHUNK_BYTES):
+        while data := await self._process.stderr.read(CHUNK_BYTES):
             *lines, rest = re.split(rb"[\r\n]", rest[:ERROR_BYTES] + data)
             for line in lines:
                 if match := _PROGRESS.fullmatch(line):

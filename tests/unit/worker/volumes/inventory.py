@@ -16,6 +16,7 @@ from skep.api import codec
 from skep.domain.base import TaskId, VolumeId
 from skep.domain.messages.backups import BackupAction, BackupJob, BackupResult
 from skep.domain.messages.execution import ExecOutput
+from skep.domain.messages.peers import PeerLink
 from skep.domain.principal import CLUSTER_PRINCIPAL, Principal
 from skep.domain.rows.copies import LocalCopy
 from skep.domain.rows.nodes import RemovedVolume
@@ -32,6 +33,7 @@ from skep.worker.volumes.adapters import markers
 from skep.worker.volumes.inventory import Inventory
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
+LINK = PeerLink(token="token")
 TASK = TaskId("t1")
 REMOVED = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER, principal=CLUSTER_PRINCIPAL)
 
@@ -57,7 +59,7 @@ class Node:
     def restart(self, boot_id: str = "first") -> None:
         store = stores.DiskCopies(self._env, self, boot_id)
         self.inventory = Inventory(self._env, DOCKER, store, lambda: self.running, lambda _: None)
-        self.jobs = jobs.CheckedJobs({DOCKER: self.inventory})
+        self.jobs = jobs.JobRunner({DOCKER: self.inventory})
 
     async def find(self, names: Collection[str], *, is_complete: bool) -> Sequence[FoundCopy]:
         base = self.root if self.is_accessible else self.root / "elsewhere"
@@ -110,8 +112,9 @@ class Node:
         async def start(job: object) -> Execution:
             return GeneratorExecution(run)
 
+        keys = {"task_id": TASK, "emptied_paths": ("",), **keys}
         job = BackupJob(action=action, operation_id="op", volume="data", engine=DOCKER, **keys)
-        output = await (await self.jobs.start_backup_job(start, job, principal)).receive()
+        output = await (await self.jobs.start(start, job, principal)).receive()
         if output.problem:
             raise Rejected(output.problem)
         return codec.decode(BackupResult, output.data)

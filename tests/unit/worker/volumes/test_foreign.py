@@ -16,9 +16,9 @@ from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
 from skep.worker.storage.core.copies import ForeignMount
-from skep.worker.volumes.runner import CheckedJobs
+from skep.worker.volumes.runner import JobRunner
 from tests.support.principals import DEPLOYER_PRINCIPAL
-from tests.unit.worker.volumes.inventory import REMOVED, Node, node, run
+from tests.unit.worker.volumes.inventory import LINK, REMOVED, Node, node, run
 
 __all__ = ["node"]
 
@@ -97,16 +97,16 @@ def test_a_foreign_container_blocks_moves_and_deletions(node: Node) -> None:
     async def check() -> None:
         await node.claim()
         node.foreign = [ForeignMount(volume="data", is_writable=False)]
-        moves = (replace(job, transfer=VolumeTransfer(step=step)) for step in TransferStep)
+        moves = (
+            replace(job, transfer=VolumeTransfer(step=step, link=LINK)) for step in TransferStep
+        )
         for blocked in (*moves, replace(job, action=VolumeAction.DELETE)):
             with pytest.raises(Rejected, match=IN_USE):
-                await node.jobs.start_volume_job(work, blocked, CLUSTER_PRINCIPAL)
+                await node.jobs.start(work, blocked, CLUSTER_PRINCIPAL)
         with pytest.raises(Retryable, match=IN_USE):
             await node.jobs.remove(work, REMOVED)
         work.assert_not_called()
-        await node.jobs.start_volume_job(
-            work, replace(job, action=VolumeAction.EXPORT), CLUSTER_PRINCIPAL
-        )
+        await node.jobs.start(work, replace(job, action=VolumeAction.EXPORT), CLUSTER_PRINCIPAL)
 
     run(check)
 
@@ -135,18 +135,19 @@ def test_only_admins_use_an_admin_only_volume_and_its_backups_are_marked(node: N
     async def check() -> None:
         await node.claim()
         assert not (await node.run_job(BackupAction.SAVE_FILES)).is_admin_volume
-        node.jobs = CheckedJobs({DOCKER: node.inventory}, mock.AsyncMock(), rejecting)
+        node.jobs = JobRunner({DOCKER: node.inventory}, mock.AsyncMock(), rejecting)
         result = await node.run_job(BackupAction.SAVE_DUMP, task_id="t1")
         assert (result.is_admin_volume, result.is_admin_task) == (False, True)
 
-        node.jobs = CheckedJobs({DOCKER: node.inventory}, rejecting)
+        node.jobs = JobRunner({DOCKER: node.inventory}, rejecting)
         assert (await node.run_job(BackupAction.SAVE_FILES)).is_admin_volume
         for action in BackupAction:
             with pytest.raises(Rejected, match="only admins"):
                 await node.run_job(action, principal=DEPLOYER_PRINCIPAL)
-        for job in (VolumeJob(action=action, name="data") for action in VolumeAction):
+        for kind in (VolumeAction.EXPORT, VolumeAction.MEASURE, VolumeAction.DELETE):
+            job = VolumeJob(action=kind, name="data")
             with pytest.raises(Rejected, match="only admins"):
-                await node.jobs.start_volume_job(work, job, DEPLOYER_PRINCIPAL)
+                await node.jobs.start(work, job, DEPLOYER_PRINCIPAL)
         work.assert_not_called()
 
     run(check)

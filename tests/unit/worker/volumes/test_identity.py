@@ -10,14 +10,12 @@ import pytest
 
 from skep.domain.base import VolumeId, replace
 from skep.domain.messages.backups import BackupAction
-from skep.domain.messages.execution import TransferStep, VolumeAction
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.copies import ExpectedCopy, LocalCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
 from skep.worker.storage.core.copies import FoundCopy, Marker
-from skep.worker.volumes import runner as jobs
 from skep.worker.volumes.adapters import disks as stores
 from skep.worker.volumes.adapters import markers
 from skep.worker.volumes.inventory import Unreadable
@@ -201,7 +199,3 @@ def test_a_marker_survives_a_torn_write_and_detects_other_writers(tmp_path: Path
     assert markers.inspect_directory(found, path).marker == third
     path.write_bytes(path.read_bytes().replace(b'"generation":2', b'"generation":9'))
     assert markers.inspect_directory(found, path).marker == second
-
-
-def test_every_job_has_a_rule() -> None:
-    assert jobs._ACCESS.keys() == {*BackupAction, *VolumeAction, *TransferStep}

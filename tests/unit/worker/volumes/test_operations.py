@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 from skep.domain.base import ServiceId, TaskId, VolumeId, pairs, replace
-from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
+from skep.domain.messages.execution import ExecOutput, VolumeAction
 from skep.domain.messages.session import Assignment, NodeDirective, VolumeDeleted
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import RemovedVolume
@@ -26,7 +26,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.storage.adapters.directories import restore_workspace
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
-from skep.worker.volumes.adapters.operations import _SCRIPTS, VolumeOperations
+from skep.worker.volumes.adapters.operations import VolumeOperations
 from skep.worker.volumes.adapters.removals import VolumeRemovals
 from tests.unit.worker.engine.process.adapters.harness import new_env
 from tests.unit.worker.volume_jobs import LARGE, read_until_exit, volume_job
@@ -39,7 +39,7 @@ def run_with_volumes(directory: Path, body: Callable[[VolumeOperations], Awaitab
 
     async def go() -> None:
         storage = Storage(DriverPlaces(str(directory), str(directory)))
-        await body(VolumeOperations(new_env(), storage, None, ""))
+        await body(VolumeOperations(new_env(), storage, {}, ""))
 
     asyncio.run(go())
 
@@ -113,11 +113,8 @@ def test_removed_volume_is_deleted_by_engine_that_owned_it(
         with pytest.raises(Retryable):
             await volumes.remove(removed)
         assert volume.exists()
-        for engine in (PROCESS, ""):
-            (volume / "file").write_text("old")
-            await volumes.remove(replace(removed, engine=engine))
-            assert not volume.exists()
-            volume.mkdir()
+        await volumes.remove(replace(removed, engine=PROCESS))
+        assert not volume.exists()
 
     run_with_volumes(tmp_path, body)
 
@@ -137,7 +134,7 @@ def test_volume_commands_cannot_access_devices_or_host_files(
         (volume / "link").symlink_to("/etc/debian_version")
         _, end = await read_until_exit(await volumes.start(volume_job(VolumeAction.EXPORT)))
         assert end == ExecOutput(exit_code=0)
-        monkeypatch.setitem(_SCRIPTS, VolumeAction.EXPORT, probe)
+        monkeypatch.setattr("skep.worker.volumes.adapters.operations._EXPORT", probe)
         opened, _ = await read_until_exit(await volumes.start(volume_job(VolumeAction.EXPORT)))
         assert opened == b"file\n"
 
@@ -146,8 +143,10 @@ def test_volume_commands_cannot_access_devices_or_host_files(
 
 def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
     async def body(volumes: VolumeOperations) -> None:
-        with pytest.raises(Rejected, match="not a shared volume"):
+        _, end = await read_until_exit(
             await volumes.start(volume_job(VolumeAction.DELETE, driver=""))
+        )
+        assert "not a shared volume" in reveal(end.problem)
         done = await volumes.start(volume_job(VolumeAction.DELETE))
         assert (await done.receive()).exit_code == 0
         assert not (tmp_path / "volumes/data").exists()
@@ -161,27 +160,12 @@ def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
 def test_volume_with_device_is_mounted_temporarily(tmp_path: Path) -> None:
     async def body(volumes: VolumeOperations) -> None:
         options = pairs({"type": "tmpfs", "device": "tmpfs", "o": "size=1m"})
-        measured = VolumeJob(action=VolumeAction.MEASURE, name="a", driver_options=options)
+        measured = volume_job(VolumeAction.MEASURE, "a", "", driver_options=options)
         size, end = await read_until_exit(await volumes.start(measured))
         assert (size, end.exit_code) == (b"0\n", 0)
         assert " /mnt " not in Path("/proc/mounts").read_text()
 
     run_with_volumes(tmp_path, body)
-
-
-@pytest.mark.parametrize("action", VolumeAction)
-def test_request_with_invalid_name_never_reaches_engine(
-    tmp_path: Path, action: VolumeAction
-) -> None:
-    docker = mock.AsyncMock()
-
-    async def go() -> None:
-        volumes = VolumeOperations(new_env(), Storage(DriverPlaces(str(tmp_path))), docker, "")
-        with pytest.raises(Rejected, match="not a valid volume name"):
-            await volumes.start(volume_job(action, "a/../data", driver=""))
-
-    asyncio.run(go())
-    assert not docker.mock_calls
 
 
 def test_removed_volume_with_invalid_name_is_confirmed_without_deletion() -> None:
@@ -233,6 +217,6 @@ def test_agent_that_cannot_mount_rejects_volume_with_device(
     async def body(volumes: VolumeOperations) -> None:
         for action in (VolumeAction.EXPORT, VolumeAction.MEASURE):
             with pytest.raises(Rejected, match="must be mounted"):
-                await volumes.start(replace(volume_job(action, driver=""), driver_options=options))
+                await volumes.start(volume_job(action, driver="", driver_options=options))
 
     run_with_volumes(tmp_path, body)

@@ -16,7 +16,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.protocol import RunningTask
 from skep.worker.storage.core.copies import ForeignMount, find_foreign_writer
-from skep.worker.volumes.runner import CheckedJobs
+from skep.worker.volumes.runner import JobRunner
 from skep.worker.volumes.strays import StrayTasks
 from tests.unit.worker.fakes import assignment
 from tests.unit.worker.volumes.inventory import REMOVED, Node, node, run
@@ -63,7 +63,7 @@ def test_a_writer_waits_only_for_strays_on_its_storage(
 def test_a_stray_task_blocks_restores_and_deletions_but_not_backups(node: Node) -> None:
     async def check() -> None:
         copy, delete = ExpectedCopy(name="data", id=await node.claim()), mock.AsyncMock()
-        node.jobs = CheckedJobs({DOCKER: node.inventory}, strays=strays_of(("data",)))
+        node.jobs = JobRunner({DOCKER: node.inventory}, strays=strays_of(("data",)))
         with pytest.raises(Rejected, match=WRITING):
             await node.run_job(BackupAction.SWAP, copy=copy)
         with pytest.raises(Retryable, match=WRITING):

@@ -9,18 +9,19 @@ from unittest import mock
 
 import pytest
 
-from skep.domain.messages.execution import TransferStep, VolumeAction, VolumeJob, VolumeTransfer
-from skep.domain.spec.service import PROCESS
 from skep.domain.tasktext import reveal
-from skep.worker.storage.adapters.storage import Storage
-from skep.worker.storage.core.driver import DriverPlaces
 from skep.worker.volumes.adapters import transfers
+from skep.worker.volumes.core.jobs import (
+    CheckSource,
+    CheckTarget,
+    MoveStep,
+)
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 
-@pytest.mark.parametrize("step", [TransferStep.MEASURE, TransferStep.CHECK])
+@pytest.mark.parametrize("step", [CheckSource(), CheckTarget(0, overwrite=True, no_retain=False)])
 def test_volume_that_contains_a_mount_is_not_moved(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: TransferStep
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: MoveStep
 ) -> None:
     volume = tmp_path.resolve() / "volumes/data"
     (volume / "wal").mkdir(parents=True)
@@ -30,11 +31,9 @@ def test_volume_that_contains_a_mount_is_not_moved(
     monkeypatch.setattr("shutil.which", mock.Mock())
 
     async def run() -> str:
-        storage = Storage(DriverPlaces(str(tmp_path)))
-        node = transfers.VolumeTransfers(new_env(), storage, None, "", mock.Mock())
+        node = transfers.VolumeTransfers(new_env(), mock.Mock(), mock.Mock())
         monkeypatch.setattr(node, "_read_size", mock.AsyncMock(return_value=0))
-        job = VolumeJob(action=VolumeAction.MEASURE, name="data", engine=PROCESS)
-        execution = node.start(job, VolumeTransfer(step=step, overwrite=True))
+        execution = node.start("data", step, str(volume))
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(execution.close)
             return reveal((await execution.receive()).problem)

@@ -237,10 +237,6 @@ class DockerEngine:
             raise Retryable("the Docker engine does not report its data directory")
         return self.leftovers.data_paths[0]
 
-    async def has_volume(self, name: str) -> bool:
-        """Return whether a volume exists. Raises Retryable on failure."""
-        return await volumes.inspect_volume(self._api, name) is not None
-
     async def has_volume_options(self, name: str) -> bool:
         """Return whether a volume exists with a driver or options. Raises Retryable on failure."""
         existing = await volumes.inspect_volume(self._api, name)

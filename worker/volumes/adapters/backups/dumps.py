@@ -8,7 +8,8 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from skep.domain import dumpfile
-from skep.domain.messages.backups import BackupJob, BackupResult
+from skep.domain.base import TaskId
+from skep.domain.messages.backups import BackupResult
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.logs import LogStream
 from skep.domain.tasktext import Text, quote
@@ -16,6 +17,12 @@ from skep.errors import Rejected
 from skep.restic.runner import Restic
 from skep.runtime.env import Env
 from skep.worker.engine.protocol import Execution
+from skep.worker.volumes.core.jobs import (
+    ExportDump,
+    ImportDump,
+    LoadDump,
+    SaveDump,
+)
 
 FILENAME = "dump"
 # A dump command may wait for a lock or prepare a file before it writes anything.
@@ -26,8 +33,8 @@ TAIL_BYTES = 1000
 # Archive readers may leave padding at the end of their input.
 UNREAD_LIMIT_BYTES = 16 * 1024
 
-StartCommand = Callable[[ExecSpec], contextlib.AbstractAsyncContextManager[Execution]]
-"""Runs a command in the task, and kills it and its children when the context exits."""
+StartCommand = Callable[[TaskId, ExecSpec], contextlib.AbstractAsyncContextManager[Execution]]
+"""Runs a command in a task, and kills it and its children when the context exits."""
 
 # The arguments are the command and a marker. Without pipefail, `pg_dump | gzip` always succeeds.
 _CHOOSE_SHELL = """
@@ -56,40 +63,42 @@ class CommandFailed(Rejected):
         self.output = output
 
 
-async def save(env: Env, restic: Restic, start: StartCommand, job: BackupJob) -> BackupResult:
-    """Save the output of the job's command as a snapshot.
+async def save(
+    env: Env, restic: Restic, start: StartCommand, action: SaveDump, tag: str
+) -> BackupResult:
+    """Save the output of the action's command as a snapshot.
 
     Raises:
         Rejected: The command failed, or its output was truncated. No snapshot was saved.
         ResticError: The dump is empty or could not be saved.
     """
-    async with _start_command(env, start, _SAVE, job) as command:
-        return await restic.save_stream(_read_dump(command), FILENAME, tags=(job.operation_id,))
+    async with _start_command(env, start, _SAVE, action) as command:
+        return await restic.save_stream(_read_dump(command), FILENAME, tags=(tag,))
 
 
-async def load(env: Env, restic: Restic, start: StartCommand, job: BackupJob) -> BackupResult:
-    """Run the job's command with a saved dump as its input.
+async def load(env: Env, restic: Restic, start: StartCommand, action: LoadDump) -> BackupResult:
+    """Run the action's command with a saved dump as its input.
 
     Raises:
         Rejected: The command failed or did not read the dump.
         ResticError: The dump could not be read. The command was killed before the end of its input.
     """
-    async with restic.dump(job.snapshot_id, FILENAME) as chunks:
-        return await load_chunks(env, chunks, start, job)
+    async with restic.dump(action.snapshot_id, FILENAME) as chunks:
+        return await load_chunks(env, chunks, start, action)
 
 
-async def export(env: Env, start: StartCommand, job: BackupJob) -> AsyncGenerator[bytes, None]:
-    """Yield the output of the job's command as a dump file. Raises Rejected if it fails."""
-    async with _start_command(env, start, _SAVE, job) as command:
+async def export(env: Env, start: StartCommand, action: ExportDump) -> AsyncGenerator[bytes, None]:
+    """Yield the output of the action's command as a dump file. Raises Rejected if it fails."""
+    async with _start_command(env, start, _SAVE, action) as command:
         async for chunk in dumpfile.encode(_read_dump(command)):
             yield chunk
 
 
 async def load_chunks(
-    env: Env, chunks: AsyncIterator[bytes], start: StartCommand, job: BackupJob
+    env: Env, chunks: AsyncIterator[bytes], start: StartCommand, action: LoadDump | ImportDump
 ) -> BackupResult:
-    """Run the job's command with a dump as its input. It is killed if `chunks` raises."""
-    async with _start_command(env, start, _LOAD, job) as command:
+    """Run the action's command with a dump as its input. It is killed if `chunks` raises."""
+    async with _start_command(env, start, _LOAD, action) as command:
         sending = env.spawn("backups/load/in", _send_dump(command.execution, chunks))
         receiving = env.spawn("backups/load/out", _count_unread(command))
         tasks = (sending, receiving)
@@ -151,11 +160,14 @@ class _Command:
 
 @contextlib.asynccontextmanager
 async def _start_command(
-    env: Env, start: StartCommand, script: str, job: BackupJob
+    env: Env,
+    start: StartCommand,
+    script: str,
+    action: SaveDump | ExportDump | LoadDump | ImportDump,
 ) -> AsyncIterator[_Command]:
     marker = env.ids.new_id()
-    argv = ("sh", "-c", script, "sh", job.command, marker)
-    async with start(ExecSpec(argv=argv, has_input=True)) as execution:
+    argv = ("sh", "-c", script, "sh", action.command, marker)
+    async with start(action.task_id, ExecSpec(argv=argv, has_input=True)) as execution:
         yield _Command(env, execution, "dump" if script == _SAVE else "restore", marker)
 
 

@@ -26,6 +26,11 @@ from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
 from skep.worker.volumes.adapters.backups import attributes, mounts, omissions
 from skep.worker.volumes.adapters.backups.protocol import HelperRequest
 from skep.worker.volumes.adapters.backups.staging import Workspace
+from skep.worker.volumes.core.jobs import (
+    Job,
+    SaveFiles,
+    Stage,
+)
 
 # These update timestamps as described above, using this node's clock.
 _RELIABLE_FILESYSTEMS = ("ext4", "xfs", "btrfs")
@@ -34,31 +39,32 @@ _TIMESTAMP_ERROR_NS = 1_100_000_000
 _SYNC_PERIOD_S = 0.5
 
 
-async def save(request: HelperRequest, workspace: Workspace) -> BackupResult:
+async def save(request: HelperRequest, action: SaveFiles, workspace: Workspace) -> BackupResult:
     """Save the volume as a snapshot. Raises ResticError, Rejected or OSError on failure."""
-    job = request.job
     try:
         directory = workspace.open_volume()
     except FileNotFoundError:
         raise Rejected("it does not exist on this node") from None
     started_at_ns = time.time_ns() - _TIMESTAMP_ERROR_NS
-    period_ns = _prepare_change_detection(request, directory)
+    period_ns = _prepare_change_detection(request, action.snapshot_id, directory)
     excluded = RESTORE_WORKSPACE if workspace.is_in_volume else ""
-    omissions.reject_links(job, directory)
+    omissions.reject_links(action, directory)
     inventory = attributes.scan(
-        directory, lambda entry: entry == excluded or omissions.is_omitted(job, entry), period_ns
+        directory, lambda entry: entry == excluded or omissions.is_omitted(action, entry), period_ns
     )
-    _check_not_empty(request, inventory.entry_count)
-    restic = _create_restic(request)
+    _check_not_empty(request, action, inventory.entry_count)
+    restic = create_restic(request.job)
     volume = Volume(directory, attributes.needs_privileges(inventory.tags, to_set=False))
 
     async def run(parent: str) -> str:
         source = Path(locate_volume(directory))
-        tags = (job.operation_id, *inventory.tags)
-        exclude = omissions.list_patterns(job, source) + [str(source / excluded)] * bool(excluded)
+        tags = (request.job.operation_id, *inventory.tags)
+        exclude = omissions.list_patterns(action, source) + [str(source / excluded)] * bool(
+            excluded
+        )
         return await restic.save_directory(volume, parent=parent, tags=tags, exclude=exclude)
 
-    parent = job.snapshot_id if period_ns and not inventory.has_changes_in_period else ""
+    parent = action.snapshot_id if period_ns and not inventory.has_changes_in_period else ""
     try:
         snapshot_id = await run(parent)
     except ResticError as error:
@@ -83,33 +89,33 @@ class Snapshot(NamedTuple):
     has_privileged_xattrs: bool
 
 
-async def inspect(request: HelperRequest, directory: str) -> Snapshot:
+async def inspect(request: HelperRequest, action: Stage, directory: str) -> Snapshot:
     """Prepare to extract the job's snapshot. Raises ResticError, Rejected or OSError on failure."""
-    restic = _create_restic(request)
-    version, snapshots = await restic.version(), await restic.snapshots(request.job.snapshot_id)
+    restic = create_restic(request.job)
+    version, snapshots = await restic.version(), await restic.snapshots(action.snapshot_id)
     if not snapshots:
         # Unlike listing the snapshot, reading it fails with the cause.
-        await restic.read_back(request.job.snapshot_id)
+        await restic.read_back(action.snapshot_id)
         raise Rejected("the snapshot's tags could not be read; try again")
     tags = snapshots[0].tags
     attributes.check_support(directory, tags, version)
     is_sparse, can_skip_holes = attributes.SPARSE in tags, version >= (0, 15)
-    size_bytes = attributes.read_count(tags, attributes.ALLOCATED) or request.job.size_bytes
-    if request.job.is_dump or (is_sparse and not can_skip_holes):
-        size_bytes = max(size_bytes, request.job.size_bytes)
+    size_bytes = attributes.read_count(tags, attributes.ALLOCATED) or action.size_bytes
+    if action.is_dump or (is_sparse and not can_skip_holes):
+        size_bytes = max(size_bytes, action.size_bytes)
     inodes = attributes.read_count(tags, attributes.ENTRIES)
     is_privileged = attributes.needs_privileges(tags, to_set=True)
     return Snapshot(restic, size_bytes, inodes, is_sparse, can_skip_holes, is_privileged)
 
 
-async def extract(request: HelperRequest, snapshot: Snapshot, guard: SpaceGuard) -> None:
+async def extract(action: Stage, snapshot: Snapshot, guard: SpaceGuard) -> None:
     """Extract the job's snapshot into the guarded directory. Raises the errors of `inspect`."""
-    job, restic, directory = request.job, snapshot.restic, guard.directory
+    restic, directory = snapshot.restic, guard.directory
     target = Volume(directory, snapshot.has_privileged_xattrs)
 
     async def restore() -> None:
         async with guard.watch():
-            await restic.restore(job.snapshot_id, target, sparse=snapshot.can_skip_holes)
+            await restic.restore(action.snapshot_id, target, sparse=snapshot.can_skip_holes)
 
     restoring = asyncio.create_task(restore())
     try:
@@ -122,19 +128,20 @@ async def extract(request: HelperRequest, snapshot: Snapshot, guard: SpaceGuard)
         await asyncio.gather(restoring, return_exceptions=True)
     if snapshot.is_sparse and not snapshot.can_skip_holes:
         attributes.dig_holes(directory)
-    for name in os.listdir(directory) if job.emptied_paths else ():
+    for name in os.listdir(directory) if action.emptied_paths else ():
         with open_beneath(directory, name) as volume:
-            omissions.truncate_files(job, volume)
+            omissions.truncate_files(action, volume)
 
 
-def _create_restic(request: HelperRequest) -> Restic:
-    if request.job.repository is None:
+def create_restic(job: Job) -> Restic:
+    """Return restic for the job's repository. Raises Rejected if it has none."""
+    if job.repository is None:
         raise Rejected("a repository is required")
-    return Restic(request.job.repository)
+    return Restic(job.repository)
 
 
-def _check_not_empty(request: HelperRequest, entry_count: int) -> None:
-    if entry_count == 0 and (request.location.is_external or request.job.expects_files):
+def _check_not_empty(request: HelperRequest, action: SaveFiles, entry_count: int) -> None:
+    if entry_count == 0 and (request.location.is_external or action.expects_files):
         raise Rejected(
             "it is empty, so its file system may not be mounted; if it is meant to be empty, "
             "write a non-empty file to it"
@@ -150,13 +157,13 @@ def _check_not_removed(workspace: Workspace, directory: str, before: attributes.
     raise Rejected("it was emptied, removed or replaced during the backup")
 
 
-def _prepare_change_detection(request: HelperRequest, directory: str) -> range:
+def _prepare_change_detection(request: HelperRequest, parent_id: str, directory: str) -> range:
     """Return when the volume's parent snapshot was saved, if that can be relied on."""
     if mounts.find_filesystem(directory) in _RELIABLE_FILESYSTEMS:
         mounts.sync_filesystem(directory)
         with contextlib.suppress(OSError, ValueError):
             start, end, snapshot_id = _period_file(request).read_text().split()
-            if snapshot_id == request.job.snapshot_id:
+            if snapshot_id == parent_id:
                 return range(int(start), int(end))
     return range(0)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from skep.domain.messages.backups import BackupAction, BackupResult, RetainedFiles
+from skep.domain.messages.backups import BackupResult, RetainedFiles
 from skep.errors import Rejected
 from skep.restic.errors import ResticError
 from skep.runtime.beneath import open_beneath
@@ -42,6 +42,7 @@ from skep.worker.volumes.adapters.backups.protocol import (
     encode_frame,
 )
 from skep.worker.volumes.adapters.backups.staging import Workspace
+from skep.worker.volumes.core import jobs
 
 # The time for cleaning up after the agent has canceled the job or died.
 STOP_GRACE_S = 20.0
@@ -67,7 +68,7 @@ def main() -> None:
         name = os.path.basename(str(error.filename or "")).strip(".")
         reason = error.strerror or str(error)
         response = HelperResponse(problem=f"{name!r}: {reason}" if name else reason)
-    if request.job.action is BackupAction.EXPORT_RETAINED:
+    if isinstance(request.job.action, jobs.ExportRetained):
         _write(encode_frame(b""))
     _write(msgspec.json.encode(response))
     os._exit(0)
@@ -79,35 +80,36 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
         mounts.enter_namespace()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     threading.Thread(target=_supervise, args=(threading.get_ident(),), daemon=True).start()
-    if job.action.is_for_retained_copies:
-        return _access_retained(stack, request)
+    if isinstance(job.action, jobs.RetainedAction):
+        return _access_retained(stack, request, job.action)
     _lock(stack, state)
     if job.repository is not None:
         _use_temporary_directory(state / "tmp")
     workspace = workspaces.open_workspace(stack, request)
-    if job.action in (BackupAction.SWAP, BackupAction.REVERT):
+    if isinstance(job.action, jobs.Swap | jobs.Revert):
         # Finish moving the files, rather than leave the volume incomplete until the next job.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-    match job.action:
-        case BackupAction.SAVE_FILES:
-            return asyncio.run(files.save(request, workspace))
-        case BackupAction.CHECK_SPACE:
-            return BackupResult(must_discard=incoming.must_discard(request, workspace))
-        case BackupAction.STAGE | BackupAction.STAGE_ARCHIVE:
-            incoming.stage(request, workspace, _read_archive())
-        case BackupAction.SWAP:
+    match action := job.action:
+        case jobs.SaveFiles():
+            return asyncio.run(files.save(request, action, workspace))
+        case jobs.CheckSpace():
+            return BackupResult(must_discard=incoming.must_discard(request, action, workspace))
+        case jobs.Stage():
+            incoming.stage(request, action, workspace, _read_archive())
+        case jobs.Swap():
             workspace.swap(job.operation_id)
-            trees.record_restored(Path(request.location.source.device), job.mounted_paths)
-        case BackupAction.CHECK_LOAD:
-            incoming.check_load(job, workspace)
-        case BackupAction.COMMIT:
-            workspace.commit(job.operation_id, retain=job.retain)
+            trees.record_restored(Path(request.location.source.device), action.mounted_paths)
+        case jobs.CheckLoad():
+            incoming.check_load(action, workspace)
+        case jobs.Commit():
+            workspace.commit(job.operation_id, retain=action.retain)
             return _describe_retained(workspace, job.operation_id)
-        case _:
-            assert job.action is BackupAction.REVERT
-            workspace.revert(job.operation_id, retain=job.retain)
+        case jobs.Revert():
+            workspace.revert(job.operation_id, retain=action.retain)
             trees.record_restored(Path(request.location.source.device), ())
             return _describe_retained(workspace, job.operation_id)
+        case _:
+            raise AssertionError(action)
     return BackupResult()
 
 
@@ -132,13 +134,15 @@ def _describe_retained(workspace: Workspace, copy_id: str) -> BackupResult:
     return BackupResult(retained=(RetainedFiles(id=copy_id, size_bytes=size_bytes),))
 
 
-def _access_retained(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
-    if request.job.action is BackupAction.LIST_RETAINED:
-        return workspaces.list_retained(request)
-    if request.job.action is BackupAction.DELETE_RETAINED:
-        workspaces.delete_retained(stack, request)
+def _access_retained(
+    stack: contextlib.ExitStack, request: HelperRequest, action: jobs.RetainedAction
+) -> BackupResult:
+    if isinstance(action, jobs.ListRetained):
+        return workspaces.list_retained(request, action)
+    if isinstance(action, jobs.DeleteRetained):
+        workspaces.delete_retained(stack, request, action.retained_id)
         return BackupResult()
-    entry = workspaces.find_retained(stack, request).get(request.job.retained_id)
+    entry = workspaces.find_retained(stack, request).get(action.retained_id)
     if entry is None or not retained.has_files(entry):
         raise retained.describe_missing()
     directory = stack.enter_context(open_beneath(*entry))

@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from skep.domain.messages.backups import BackupAction, BackupJob
 from skep.errors import Rejected
 from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
@@ -15,6 +14,12 @@ from skep.worker.volumes.adapters.backups import files, omissions, tarballs
 from skep.worker.volumes.adapters.backups.protocol import HelperRequest
 from skep.worker.volumes.adapters.backups.retained import KEPT
 from skep.worker.volumes.adapters.backups.staging import Workspace
+from skep.worker.volumes.core.jobs import (
+    CheckLoad,
+    Job,
+    Stage,
+    StageArchive,
+)
 
 _ARCHIVE = "archive"
 # Data of unknown size is assumed to be at most this many times as large as the data it replaces.
@@ -23,16 +28,16 @@ _GROWTH_FACTOR = 10
 _EXTRACTION_FACTOR = 8
 
 
-def create_guard(job: BackupJob, directory: str) -> SpaceGuard:
+def create_guard(action: Stage, directory: str) -> SpaceGuard:
     """Return a job's guard. Once the previous data is deleted, giving up would be worse."""
-    return SpaceGuard(directory, Pressure.CRITICAL if job.discard_previous else Pressure.HIGH)
+    return SpaceGuard(directory, Pressure.CRITICAL if action.discard_previous else Pressure.HIGH)
 
 
-def suggest_remedy(job: BackupJob, *, has_files: bool = True) -> str:
+def suggest_remedy(job: Job, action: Stage, *, has_files: bool = True) -> str:
     """Return what a user can do about a job that has reached the reserve."""
-    if job.requires_empty and not job.driver:
+    if action.requires_empty and not job.volume.driver:
         return "free some space, or select another node with --node"
-    if job.requires_empty or job.discard_previous or not has_files:
+    if action.requires_empty or action.discard_previous or not has_files:
         return "free some space"
     return (
         "free some space, or pass --no-retain to delete the volume's current data instead of "
@@ -40,19 +45,19 @@ def suggest_remedy(job: BackupJob, *, has_files: bool = True) -> str:
     )
 
 
-def must_discard(request: HelperRequest, workspace: Workspace) -> bool:
+def must_discard(request: HelperRequest, action: Stage, workspace: Workspace) -> bool:
     """Return whether the previous files must be deleted first. Raises NoSpace if that is futile."""
     job = request.job
-    source = job.snapshot_id or ("" if job.is_dump else _ARCHIVE)
+    source = action.snapshot_id or ("" if action.is_dump else _ARCHIVE)
     if not (directory := workspace.start_staging(job.operation_id, source)):
         return False
     previous_bytes, previous_inodes = workspace.measure()
-    size_bytes, inodes = job.size_bytes, 0
-    if job.snapshot_id:
-        snapshot = asyncio.run(files.inspect(request, directory))
+    size_bytes, inodes = action.size_bytes, 0
+    if action.snapshot_id:
+        snapshot = asyncio.run(files.inspect(request, action, directory))
         size_bytes, inodes = snapshot.size_bytes, snapshot.inodes
     upper_bytes = size_bytes
-    if job.is_dump or not job.snapshot_id:
+    if action.is_dump or not action.snapshot_id:
         upper_bytes += _GROWTH_FACTOR * previous_bytes
     if source == _ARCHIVE and size_bytes:
         upper_bytes = min(upper_bytes, _EXTRACTION_FACTOR * size_bytes)
@@ -65,29 +70,31 @@ def must_discard(request: HelperRequest, workspace: Workspace) -> bool:
     return True
 
 
-def stage(request: HelperRequest, workspace: Workspace, archive: Iterable[bytes]) -> None:
+def stage(
+    request: HelperRequest, action: Stage, workspace: Workspace, archive: Iterable[bytes]
+) -> None:
     """Stage the job's data. Raises ResticError, Rejected or OSError on failure."""
     job = request.job
-    if workspace.is_in_volume and job.is_dump and not job.snapshot_id:
+    if workspace.is_in_volume and action.is_dump and not action.snapshot_id:
         raise Rejected(
             "it is a mount point, so its files cannot be set aside while a dump is loaded; restore "
             "into a new volume instead"
         )
-    if job.requires_empty and workspace.has_files():
+    if action.requires_empty and workspace.has_files():
         raise Rejected("it already has files, which may be newer than the backup")
-    source = _ARCHIVE if job.action is BackupAction.STAGE_ARCHIVE else job.snapshot_id
-    source = KEPT + job.retained_id if job.retained_id else source
+    source = _ARCHIVE if isinstance(action, StageArchive) else action.snapshot_id
+    source = KEPT + action.retained_id if action.retained_id else source
     if not (directory := workspace.start_staging(job.operation_id, source)):
         return
     # A canceled upload both fails the read and causes one interrupt, which may cut a revert short.
     with _reverting(workspace, job, KeyboardInterrupt), _reverting(workspace, job, BaseException):
-        with _suggesting(suggest_remedy(job, has_files=workspace.has_files())):
-            _write(request, workspace, directory, archive)
+        with _suggesting(suggest_remedy(job, action, has_files=workspace.has_files())):
+            _write(request, action, workspace, directory, archive)
         workspace.finish_staging(job.operation_id, source)
 
 
 @contextlib.contextmanager
-def _reverting(workspace: Workspace, job: BackupJob, error: type[BaseException]) -> Iterator[None]:
+def _reverting(workspace: Workspace, job: Job, error: type[BaseException]) -> Iterator[None]:
     try:
         yield
     except error:
@@ -96,13 +103,13 @@ def _reverting(workspace: Workspace, job: BackupJob, error: type[BaseException])
         raise
 
 
-def check_load(job: BackupJob, workspace: Workspace) -> None:
+def check_load(action: CheckLoad, workspace: Workspace) -> None:
     """Raise Rejected if loading a dump has left the mount that it stands for without data."""
-    (path,) = job.emptied_paths
+    (path,) = action.emptied_paths
     # The files of a rootless container may belong to other users.
     with contextlib.suppress(PermissionError):
         with contextlib.suppress(FileNotFoundError):
-            if omissions.has_data(workspace.open_volume(), path, job.mounted_paths):
+            if omissions.has_data(workspace.open_volume(), path, action.mounted_paths):
                 return
         raise Rejected(
             f"the restore command wrote no data to {repr(path) if path else 'it'}; mount a named "
@@ -111,23 +118,29 @@ def check_load(job: BackupJob, workspace: Workspace) -> None:
 
 
 def _write(
-    request: HelperRequest, workspace: Workspace, directory: str, archive: Iterable[bytes]
+    request: HelperRequest,
+    action: Stage,
+    workspace: Workspace,
+    directory: str,
+    archive: Iterable[bytes],
 ) -> None:
-    job, guard = request.job, create_guard(request.job, directory)
+    guard = create_guard(action, directory)
     # If the repository cannot be read, nothing has been deleted yet.
-    snapshot = asyncio.run(files.inspect(request, directory)) if job.snapshot_id else None
-    if job.discard_previous:
+    snapshot = (
+        asyncio.run(files.inspect(request, action, directory)) if action.snapshot_id else None
+    )
+    if action.discard_previous:
         workspace.clear()
     ledger = Path(request.location.reservations_directory)
     if snapshot is not None:
         with guard.reserve(ledger, snapshot.size_bytes, snapshot.inodes):
-            asyncio.run(files.extract(request, snapshot, guard))
-    elif job.action is BackupAction.STAGE_ARCHIVE:
-        guard.check(job.size_bytes)
+            asyncio.run(files.extract(action, snapshot, guard))
+    elif isinstance(action, StageArchive):
+        guard.check(action.size_bytes)
         if not tarballs.extract(archive, directory, guard):
             workspace.copy_attributes(directory, "data")
-    elif job.is_dump:
-        guard.check(job.size_bytes)
+    elif action.is_dump:
+        guard.check(action.size_bytes)
 
 
 @contextlib.contextmanager

@@ -14,33 +14,36 @@ import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from skep.domain.messages.backups import BackupJob
 from skep.errors import Rejected
 from skep.runtime.beneath import open_beneath, walk_beneath
 from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
+from skep.worker.volumes.core.jobs import (
+    SaveFiles,
+    Stage,
+)
 
 
-def is_omitted(job: BackupJob, path: str) -> bool:
+def is_omitted(action: SaveFiles, path: str) -> bool:
     """Return whether an entry of a saved directory is left out, with everything below it."""
-    return path.rpartition("/")[0] in job.emptied_paths and path not in job.kept_paths
+    return path.rpartition("/")[0] in action.emptied_paths and path not in action.kept_paths
 
 
-def list_patterns(job: BackupJob, root: Path) -> list[str]:
+def list_patterns(action: SaveFiles, root: Path) -> list[str]:
     """Return the equivalent of `is_omitted` as restic's exclude patterns for a volume at `root`.
 
     The last matching pattern wins, so the patterns for a directory precede those below it.
     """
     patterns = []
-    for path in sorted({*job.emptied_paths, *job.kept_paths}):
+    for path in sorted({*action.emptied_paths, *action.kept_paths}):
         literal = re.sub(r"[][\\*?]", r"\\\g<0>", str(root / path))
-        patterns += [f"!{literal}"] * (path in job.kept_paths)
-        patterns += [f"{literal}/*"] * (path in job.emptied_paths)
+        patterns += [f"!{literal}"] * (path in action.kept_paths)
+        patterns += [f"{literal}/*"] * (path in action.emptied_paths)
     return patterns
 
 
-def reject_links(job: BackupJob, directory: str) -> None:
+def reject_links(action: SaveFiles, directory: str) -> None:
     """Raise Rejected if a symbolic link hides which files a dump stands for."""
-    for path in filter(None, (*job.emptied_paths, *job.kept_paths)):
+    for path in filter(None, (*action.emptied_paths, *action.kept_paths)):
         try:
             with contextlib.suppress(FileNotFoundError), _open_parent(directory, path) as entry:
                 if os.path.islink(entry):
@@ -52,9 +55,9 @@ def reject_links(job: BackupJob, directory: str) -> None:
             ) from None
 
 
-def truncate_files(job: BackupJob, directory: str) -> None:
+def truncate_files(action: Stage, directory: str) -> None:
     """Empty each restored file that a dump stands for. The mount needs the file itself."""
-    for path in filter(None, job.emptied_paths):
+    for path in filter(None, action.emptied_paths):
         with contextlib.suppress(FileNotFoundError), _open_parent(directory, path) as entry:
             if stat.S_ISREG(os.lstat(entry).st_mode):
                 os.close(os.open(entry, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW | os.O_NONBLOCK))

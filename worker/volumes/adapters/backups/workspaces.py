@@ -10,15 +10,21 @@ import os
 import subprocess
 from pathlib import Path
 
-from skep.domain.messages.backups import BackupAction, BackupResult, RetainedFiles
+from skep.domain.messages.backups import BackupResult, RetainedFiles
 from skep.errors import Rejected
 from skep.runtime.beneath import open_beneath
 from skep.worker.storage.adapters.directories import ENGINE_RETENTION
 from skep.worker.storage.core.entering import path_below
 from skep.worker.volumes.adapters.backups import mounts, retained
-from skep.worker.volumes.adapters.backups.protocol import HelperRequest, Location
+from skep.worker.volumes.adapters.backups.protocol import HelperRequest
 from skep.worker.volumes.adapters.backups.retained import Entry, RetainedCopies
 from skep.worker.volumes.adapters.backups.staging import Workspace
+from skep.worker.volumes.adapters.location import Location
+from skep.worker.volumes.core.jobs import (
+    ListRetained,
+    SaveFiles,
+    Stage,
+)
 
 MOUNT_TIMEOUT_S = 120.0
 
@@ -36,28 +42,28 @@ def find_retained(stack: contextlib.ExitStack, request: HelperRequest) -> dict[s
     return RetainedCopies(stack, _list_outside(request)).list()
 
 
-def list_retained(request: HelperRequest) -> BackupResult:
-    """Perform LIST_RETAINED."""
+def list_retained(request: HelperRequest, action: ListRetained) -> BackupResult:
+    """Report the retained copies that are on the disk."""
     copies = []
     with contextlib.ExitStack() as stack:
         for copy_id, entry in find_retained(stack, request).items():
-            is_known = copy_id in request.job.measured_ids and retained.has_files(entry)
+            is_known = copy_id in action.measured_ids and retained.has_files(entry)
             size_bytes = None if is_known else retained.measure(entry)[0]
             copies.append(RetainedFiles(id=copy_id, size_bytes=size_bytes))
     return BackupResult(retained=tuple(copies))
 
 
-def delete_retained(stack: contextlib.ExitStack, request: HelperRequest) -> None:
-    """Perform DELETE_RETAINED."""
+def delete_retained(stack: contextlib.ExitStack, request: HelperRequest, copy_id: str) -> None:
+    """Delete a retained copy, if it exists."""
     if request.location.source.device:
-        open_workspace(stack, request).delete_retained(request.job.retained_id)
+        open_workspace(stack, request).delete_retained(copy_id)
     else:
-        RetainedCopies(stack, _list_outside(request)).delete(request.job.retained_id)
+        RetainedCopies(stack, _list_outside(request)).delete(copy_id)
 
 
 def _list_outside(request: HelperRequest) -> list[Entry]:
     root = request.location.engine_root
-    return [(root, f"{ENGINE_RETENTION}/{request.job.volume}")] if root else []
+    return [(root, f"{ENGINE_RETENTION}/{request.job.volume.name}")] if root else []
 
 
 def open_workspace(stack: contextlib.ExitStack, request: HelperRequest) -> Workspace:
@@ -70,9 +76,9 @@ def open_workspace(stack: contextlib.ExitStack, request: HelperRequest) -> Works
     else:
         path = Path(_mount(location) if needs_mount(location) else source.device).resolve()
         root = path.parent
-    if location.is_external and request.job.action.is_staging and not path.exists():
+    if location.is_external and isinstance(request.job.action, Stage) and not path.exists():
         raise Rejected(f"{path} does not exist; mount its file system, or create the directory")
-    if request.job.action is BackupAction.SAVE_FILES or request.job.action.is_staging:
+    if isinstance(request.job.action, SaveFiles | Stage):
         mounts.reject_nested_mounts(path)
     parent, name = (path, ".") if path in mounts.list_mounts() else (path.parent, path.name)
     try:

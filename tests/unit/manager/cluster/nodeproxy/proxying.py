@@ -22,7 +22,6 @@ from skep.domain.messages.execution import (
     VolumeJob,
 )
 from skep.domain.messages.logs import LogStream
-from skep.domain.messages.peers import StoreJob
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.principal import Principal
 from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
@@ -132,7 +131,6 @@ class Harness:
                 self.install,
                 self.start_volume_operation,
                 self.start_operation,
-                backups=self.start_backup_job,
             ),
         )
         self.jobs: list[VolumeJob] = []
@@ -140,7 +138,11 @@ class Harness:
         self.failing: set[BackupAction] = set()
         self.task_jobs: list[TaskJob] = []
 
-    async def start_volume_operation(self, job: VolumeJob, principal: Principal) -> Echo:
+    async def start_volume_operation(
+        self, job: BackupJob | VolumeJob, principal: Principal
+    ) -> Echo:
+        if isinstance(job, BackupJob):
+            return await self.start_backup_job(job, principal)
         self.jobs.append(job)
         echo = Echo(exit_code=0)
         if job.action is VolumeAction.DELETE:
@@ -148,8 +150,7 @@ class Harness:
         self.engine.echoes.append(echo)
         return echo
 
-    async def start_backup_job(self, job: BackupJob | StoreJob, principal: Principal) -> Echo:
-        assert isinstance(job, BackupJob), job
+    async def start_backup_job(self, job: BackupJob, principal: Principal) -> Echo:
         self.backup_jobs.append(job)
         self.engine.echoes.append(echo := Echo(exit_code=0))
         if job.action in self.failing:

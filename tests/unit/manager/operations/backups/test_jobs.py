@@ -17,6 +17,10 @@ from skep.restic.errors import Failure, ResticError
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from skep.worker.volumes.adapters.backups.dumps import CommandFailed
 from skep.worker.volumes.adapters.backups.jobs import BackupJobs
+from skep.worker.volumes.core.jobs import (
+    Job,
+    decode,
+)
 from tests.sim.environment.world import World, simulate
 from tests.unit.manager.build import node
 from tests.unit.manager.cluster.nodeproxy.proxying import CLUSTER, Echo, Harness
@@ -34,15 +38,15 @@ def run(outcome: BackupResult | Exception | None, node_id: str = "w1") -> Backup
         await harness.start()
 
         class SlowJobs(BackupJobs):
-            async def run(self, job: BackupJob, archive: object = None) -> BackupResult:
+            async def run(self, job: Job, location: object, archive: object = None) -> BackupResult:
                 await harness.worker.clock.sleep(300.0)
                 if isinstance(outcome, Exception):
                     raise outcome
                 return outcome or RESULT
 
-        jobs = SlowJobs(harness.worker, mock.Mock(), {}, "")
+        jobs = SlowJobs(harness.worker, {}, mock.Mock(), None)
         start = mock.AsyncMock(wraps=jobs.start) if outcome else mock.AsyncMock(return_value=Echo())
-        handlers = OperationHandlers(backups=lambda job, _: start(job))
+        handlers = OperationHandlers(volumes=lambda job, _: start(decode(job), None))
         harness.runner = ExecRunner(harness.worker, CLUSTER, NodeId("w1"), {}, handlers)
         execs, worker = harness.execs[0], node("w1")
         description = replace(worker.description, attributes=((RESTIC_ATTRIBUTE, "installed"),))

@@ -13,8 +13,12 @@ from skep.errors import Rejected
 from skep.runtime.beneath import open_beneath
 from skep.worker.storage.core.driver import MountSource
 from skep.worker.volumes.adapters.backups import incoming, retained
-from skep.worker.volumes.adapters.backups.protocol import HelperRequest, Location
+from skep.worker.volumes.adapters.backups.protocol import HelperRequest
 from skep.worker.volumes.adapters.backups.staging import Workspace
+from skep.worker.volumes.adapters.location import Location
+from skep.worker.volumes.core.jobs import (
+    Stage,
+)
 from tests.unit.worker.volume_jobs import backup_job, create_archive
 
 pytestmark = pytest.mark.process
@@ -32,7 +36,8 @@ def stage(volume: Path, archive: Iterator[bytes]) -> None:
     )
     with contextlib.ExitStack() as stack:
         parent = stack.enter_context(open_beneath(volume.parent, ""))
-        incoming.stage(request, Workspace(stack, parent, volume.name), archive)
+        assert isinstance(request.job.action, Stage)
+        incoming.stage(request, request.job.action, Workspace(stack, parent, volume.name), archive)
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["before-deletion", "after-deletion"])

@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from skep.domain.base import replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
 from skep.manager.operations.restores.core.scratch import watch_scratch
 from tests.support.tasktext import raises_revealed
-from tests.unit.worker.volume_jobs import backup_job, create_jobs
+from tests.unit.worker.volume_jobs import backup_job, create_jobs, run_job
 
 pytestmark = pytest.mark.process
 
@@ -25,13 +24,13 @@ def test_mount_points_and_other_mounts_are_no_data(tmp_path: Path, path: str) ->
     (uploads := tmp_path / "volumes/data/pg/uploads").mkdir(parents=True)
     (uploads / "photo").write_text("photo")
     (uploads.parent / "mount-point").touch()
-    check = replace(
-        backup_job(BackupAction.CHECK_LOAD), emptied_paths=(path,), mounted_paths=("pg/uploads",)
+    check = backup_job(
+        BackupAction.CHECK_LOAD, emptied_paths=(path,), mounted_paths=("pg/uploads",)
     )
     with raises_revealed(Rejected, match="wrote no data"):
-        asyncio.run(create_jobs(tmp_path).run(check))
+        asyncio.run(run_job(create_jobs(tmp_path), check))
     (uploads.parent / "rows").write_text("rows")
-    asyncio.run(create_jobs(tmp_path).run(check))
+    asyncio.run(run_job(create_jobs(tmp_path), check))
 
 
 @pytest.mark.parametrize(

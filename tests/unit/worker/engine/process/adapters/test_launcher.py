@@ -123,7 +123,7 @@ def test_restore_preserves_setuid_bit(tmp_path: Path, launcher: Launcher) -> Non
 
     async def body() -> None:
         storage = Storage(DriverPlaces(str(tmp_path), str(tmp_path)))
-        volumes = VolumeOperations(new_env(), storage, None, launcher.path)
+        volumes = VolumeOperations(new_env(), storage, {}, launcher.path)
         program.touch()
         program.chmod(0o4755)
         archive, _ = await read_until_exit(await volumes.start(volume_job(VolumeAction.EXPORT)))

@@ -1,56 +1,19 @@
-"""What a job does with a copy, and how that changes the copy's marker."""
+"""How a job changes the history in its copy's marker."""
 
 from __future__ import annotations
 
-import enum
-from dataclasses import dataclass
-
 from skep.domain.base import replace
-from skep.domain.principal import Principal
-from skep.domain.rows.copies import ExpectedCopy
-from skep.domain.spec.storage import Mount
 from skep.worker.storage.core.copies import BACKUP_IDS_LIMIT, Marker, ReplacedFiles
+from skep.worker.volumes.core.jobs import (
+    Access,
+    Action,
+    Job,
+    LoadDump,
+    Swap,
+)
 
 
-class Access(enum.Enum):
-    """What a job does with a copy."""
-
-    READ = "read"
-    DUMP = "dump"
-    """It reads through a task, which sees the latest writes even if the directory is stale."""
-    LOAD = "load"
-    """It writes through a task."""
-    STAGE = "stage"
-    """It creates a missing volume, and leaves existing files alone."""
-    REPLACE = "replace"
-    REVERT = "revert"
-    NONE = "none"
-    """It uses only what operations have left next to the copy, so any copy will do."""
-
-
-@dataclass(frozen=True)
-class CopyJob:
-    """The parts of a `BackupJob` or a `VolumeJob` that concern its copy."""
-
-    access: Access
-    mount: Mount
-    engine: str
-    expected: ExpectedCopy | None
-    principal: Principal
-    operation_id: str = ""
-    restored_ids: tuple[str, ...] = ()
-    """The snapshots that the copy holds once the job has succeeded."""
-    has_result: bool = False
-    """Whether the last output is a `BackupResult`."""
-    is_handover: bool = False
-    """Whether the job sends the final pass of a move."""
-    is_exclusive: bool = False
-    """Whether the job is a step toward replacing, moving or deleting the files."""
-    requires_empty: bool = False
-    requires_known: bool = False
-
-
-def mark_before(marker: Marker, job: CopyJob) -> Marker:
+def mark_before(marker: Marker, job: Job) -> Marker:
     """Return a copy's marker for as long as a job may be changing its files."""
     is_repeated = marker.replaced is not None and marker.replaced.operation_id == job.operation_id
     match job.access:
@@ -79,14 +42,16 @@ def mark_before(marker: Marker, job: CopyJob) -> Marker:
             return marker
 
 
-def mark_after(marker: Marker, job: CopyJob, saved_id: str) -> Marker:
-    """Return a copy's marker after a job has succeeded. `saved_id` is the snapshot that it took."""
+def mark_after(marker: Marker, job: Job, saved_id: str, staged_id: str) -> Marker:
+    """Return a copy's marker after a job has succeeded.
+
+    `saved_id` is the snapshot that it took, and `staged_id` the one that its operation has staged.
+    """
     previous, generation = marker.replaced, marker.generation + 1
     match job.access:
         case Access.REPLACE | Access.LOAD:
-            return replace(
-                marker, backup_ids=job.restored_ids, generation=generation, is_replacing=False
-            )
+            restored = _list_restored(job.action, staged_id)
+            return replace(marker, backup_ids=restored, generation=generation, is_replacing=False)
         case Access.REVERT if previous is not None and previous.operation_id == job.operation_id:
             return replace(
                 marker,
@@ -101,3 +66,10 @@ def mark_after(marker: Marker, job: CopyJob, saved_id: str) -> Marker:
             return replace(marker, backup_ids=(*marker.backup_ids, saved_id)[-BACKUP_IDS_LIMIT:])
         case _:
             return marker
+
+
+def _list_restored(action: Action, staged_id: str) -> tuple[str, ...]:
+    """Return the snapshots that a copy holds after an action."""
+    if isinstance(action, LoadDump):
+        return tuple(dict.fromkeys(filter(None, (staged_id, action.snapshot_id))))
+    return (staged_id,) if staged_id and isinstance(action, Swap) and not action.is_dump else ()

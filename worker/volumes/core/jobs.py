@@ -1,0 +1,287 @@
+"""Volume jobs: a volume, and a typed action that declares its access to the volume's copy.
+
+The leader's messages are flat, and most of their fields apply to only a few actions. `decode` is
+the only reader of those messages, which document each action and field.
+"""
+
+from __future__ import annotations
+
+import enum
+import typing
+from typing import ClassVar
+
+import msgspec
+
+from skep.domain.base import Pairs, TaskId
+from skep.domain.messages.backups import OPERATION_ID, BackupJob, Repository
+from skep.domain.messages.execution import VolumeJob
+from skep.domain.messages.peers import PeerLink
+from skep.domain.rows.copies import ExpectedCopy
+from skep.domain.spec.storage import LOCAL
+from skep.domain.volumes import volume_name_problem
+from skep.errors import Rejected
+
+
+class Access(enum.Enum):
+    """What a job does with a copy."""
+
+    READ = "read"
+    DUMP = "dump"
+    """It reads through a task, which sees the latest writes even if the directory is stale."""
+    LOAD = "load"
+    """It writes through a task."""
+    STAGE = "stage"
+    """It creates a missing volume, and leaves existing files alone."""
+    REPLACE = "replace"
+    REVERT = "revert"
+    NONE = "none"
+    """It uses only what operations have left next to the copy, so any copy will do."""
+
+
+class _Action(msgspec.Struct, frozen=True, tag=True):
+    """The tag is the action's name in the leader's message. Fields have the message's names."""
+
+    access: ClassVar[Access]
+
+    def __str__(self) -> str:
+        return str(self.__struct_config__.tag)
+
+
+class Export(_Action, frozen=True, tag="export"):
+    """Send the files as a tar archive."""
+
+    access = Access.READ
+
+
+class Measure(_Action, frozen=True, tag="measure"):
+    """Report the size of the files."""
+
+    access = Access.READ
+
+
+class Delete(_Action, frozen=True, tag="delete"):
+    """Delete a shared volume."""
+
+    access = Access.NONE
+
+
+class CheckSource(_Action, frozen=True, tag="move-measure"):
+    """Verify that the files can be moved, and report their size."""
+
+    access = Access.READ
+
+
+class CheckTarget(_Action, frozen=True, tag="move-check"):
+    """Verify that the files of a move fit, and report the size of the files in their way."""
+
+    access = Access.STAGE
+    size_bytes: int
+    overwrite: bool
+    no_retain: bool
+
+
+class Send(_Action, frozen=True, tag="move-send"):
+    """Send one pass of a move."""
+
+    access = Access.READ
+    link: PeerLink
+    is_final: bool
+
+
+class Receive(_Action, frozen=True, tag="move-receive"):
+    """Receive one pass of a move."""
+
+    access = Access.REPLACE
+    link: PeerLink
+    is_final: bool
+
+
+class SaveFiles(_Action, frozen=True, tag="save-files"):
+    """Save the files as a snapshot."""
+
+    access = Access.READ
+    snapshot_id: str
+    emptied_paths: tuple[str, ...]
+    kept_paths: tuple[str, ...]
+    expects_files: bool
+
+
+class SaveDump(_Action, frozen=True, tag="save-dump"):
+    """Save the output of a command as a snapshot."""
+
+    access = Access.DUMP
+    task_id: TaskId
+    command: str
+
+
+class ExportDump(_Action, frozen=True, tag="export-dump"):
+    """Send the output of a command."""
+
+    access = Access.DUMP
+    task_id: TaskId
+    command: str
+
+
+class LoadDump(_Action, frozen=True, tag="load-dump"):
+    """Run a command with a snapshot as its input."""
+
+    access = Access.LOAD
+    task_id: TaskId
+    command: str
+    snapshot_id: str
+
+
+class ImportDump(_Action, frozen=True, tag="import-dump"):
+    """Run a command with the job's input."""
+
+    access = Access.LOAD
+    task_id: TaskId
+    command: str
+
+
+class Stage(_Action, frozen=True, tag="stage"):
+    """Stage a snapshot, a retained copy or an empty directory."""
+
+    access = Access.STAGE
+    snapshot_id: str
+    retained_id: str
+    size_bytes: int
+    emptied_paths: tuple[str, ...]
+    is_dump: bool
+    discard_previous: bool
+    requires_empty: bool
+    replaces_unknown: bool
+
+
+class StageArchive(Stage, frozen=True, tag="stage-archive"):
+    """Stage the tar archive in the job's input."""
+
+
+class CheckSpace(Stage, frozen=True, tag="check-space"):
+    """Report whether staging needs `discard_previous`."""
+
+
+class Swap(_Action, frozen=True, tag="swap"):
+    """Put the staged files in place."""
+
+    access = Access.REPLACE
+    mounted_paths: tuple[str, ...]
+    is_dump: bool
+    requires_empty: bool
+    replaces_unknown: bool
+
+
+class CheckLoad(_Action, frozen=True, tag="check-load"):
+    """Verify that loading a dump has written data."""
+
+    access = Access.NONE
+    emptied_paths: tuple[str]
+    mounted_paths: tuple[str, ...]
+
+
+class Commit(_Action, frozen=True, tag="commit"):
+    """Retain or delete the previous files."""
+
+    access = Access.NONE
+    retain: bool
+
+
+class Revert(_Action, frozen=True, tag="revert"):
+    """Put the previous files back."""
+
+    access = Access.REVERT
+    retain: bool
+
+
+class ListRetained(_Action, frozen=True, tag="list-retained"):
+    """Report the retained copies."""
+
+    access = Access.NONE
+    measured_ids: tuple[str, ...]
+
+
+class ExportRetained(_Action, frozen=True, tag="export-retained"):
+    """Send a retained copy as a tar archive."""
+
+    access = Access.NONE
+    retained_id: str
+
+
+class DeleteRetained(_Action, frozen=True, tag="delete-retained"):
+    """Delete a retained copy."""
+
+    access = Access.NONE
+    retained_id: str
+
+
+MoveStep = CheckSource | CheckTarget | Send | Receive
+RestoreStep = CheckSpace | Stage | StageArchive | Swap | LoadDump | CheckLoad | Commit | Revert
+RetainedAction = ListRetained | ExportRetained | DeleteRetained
+"""These leave the volume alone, so they can run alongside other jobs."""
+ReportedAction = SaveFiles | SaveDump | RestoreStep | ListRetained | DeleteRetained
+"""These send heartbeats, and then a `BackupResult`."""
+RelayedAction = ExportDump | ImportDump | ExportRetained
+Action = Export | Measure | Delete | MoveStep | ReportedAction | RelayedAction
+
+
+class VolumeRef(msgspec.Struct, frozen=True):
+    """What locates a volume on a node. `engine` is empty if the leader does not know it."""
+
+    name: str
+    driver: str = ""
+    driver_options: Pairs = ()
+    engine: str = ""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether it has the default driver and no options."""
+        return self.driver in ("", LOCAL) and not self.driver_options
+
+
+class Job(msgspec.Struct, frozen=True):
+    """An action on a volume. Its names are safe to use in paths."""
+
+    volume: VolumeRef
+    action: Action
+    expected: ExpectedCopy | None = None
+    operation_id: str = ""
+    repository: Repository | None = None
+    repository_link: PeerLink | None = None
+
+    @property
+    def access(self) -> Access:
+        """What the job does with the volume's copy."""
+        is_discarding = isinstance(self.action, Stage) and self.action.discard_previous
+        return Access.REPLACE if is_discarding else self.action.access
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether the job is a step toward replacing, moving or deleting the files."""
+        return isinstance(self.action, Stage | Swap | MoveStep | Delete)
+
+
+def decode(message: BackupJob | VolumeJob) -> Job:
+    """Return the job in a leader's message. Raises Rejected if it is invalid."""
+    name = message.volume if isinstance(message, BackupJob) else message.name
+    if reason := volume_name_problem(name):
+        raise Rejected(reason)
+    volume = VolumeRef(name, message.driver, message.driver_options, message.engine)
+    if isinstance(message, VolumeJob):
+        transfer = message.transfer
+        tag = message.action.value if transfer is None else f"move-{transfer.step.value}"
+        return Job(volume, _decode_action(tag, transfer or message), message.copy)
+    for id_ in filter(None, (message.operation_id, message.retained_id)):
+        if not OPERATION_ID.fullmatch(id_):
+            raise Rejected(f"invalid operation ID {id_[:80]!r}")
+    action = _decode_action(message.action.value, message)
+    if isinstance(action, ReportedAction) and not message.operation_id:
+        raise Rejected("an operation ID is required")
+    return Job(volume, action, message.copy, message.operation_id, message.repository, message.link)
+
+
+def _decode_action(tag: str, message: msgspec.Struct) -> Action:
+    fields = msgspec.structs.asdict(message) | {"type": tag}
+    try:
+        return typing.cast("Action", msgspec.convert(fields, Action))
+    except msgspec.ValidationError as error:
+        raise Rejected(f"invalid volume job {tag!r}: {error}") from None
