@@ -1,9 +1,9 @@
 """The files that a writable project mount ships, and the manifests that describe them.
 
-A mount's `content` consists of layers. Each is a bundle of the whole mount, of which only the part
-at or below its *scope* counts. The first deploy adds a layer for the whole mount, and each later
-choice of files that Git does not track adds one for that path. The files that Git tracks come from
-`tracked_content`, or else from the first layer. A spec thus has all that a rollback needs.
+A mount's `content` is a bundle of the whole mount, which seeds a new volume. The files that Git
+tracks come from `tracked_content`, or else from that bundle. A spec thus has all that a rollback
+needs. In a spec from 0.4.0, more bundles can follow, as layers: of each, only the untracked files
+at or below its *scope* count.
 
 Paths are relative to the mount, and b"" is the mount itself.
 """
@@ -23,7 +23,7 @@ import msgspec
 from skep.domain import bundles
 from skep.domain.base import replace
 from skep.domain.bundles import ENTRIES_LIMIT, Entry
-from skep.domain.rows.shipments import Shipment
+from skep.domain.rows.shipments import ALL_FILES, Shipment
 from skep.domain.spec.storage import FileReference, LocalPath, Mount, MountKind, ProjectMount
 from skep.errors import Rejected
 
@@ -157,12 +157,6 @@ def list_layers(content: Content) -> Iterator[tuple[str, Content]]:
         yield scope, tuple(parts)
 
 
-def list_scopes(project: ProjectMount) -> tuple[str, ...]:
-    """Return the paths for which a mount has the files that Git does not track."""
-    scopes = tuple(scope for scope, _ in list_layers(project.content))
-    return ("",) if project.is_unseeded else scopes
-
-
 def knows_files(project: ProjectMount) -> bool:
     """Return whether a mount says which files its volume should have, even if those are none."""
     return bool(project.content or project.tracked_content or project.is_unseeded)
@@ -196,11 +190,15 @@ def list_parents(path: bytes) -> Iterator[bytes]:
         yield (path := posixpath.dirname(path))
 
 
-def select_files(entries: Iterable[Entry], scopes: Iterable[str]) -> dict[bytes, ShippedFile]:
-    """Return the files that a shipment writes: those that Git tracks, and any in these scopes."""
-    paths = [scope.encode() for scope in scopes]
+def select_files(entries: Iterable[Entry], shipment: Shipment) -> dict[bytes, ShippedFile]:
+    """Return the files that a shipment may write.
+
+    A deploy omits the seed, which may have a file that Git has tracked and deleted since.
+    """
+    names = ALL_FILES if shipment.is_rollback else (*shipment.scopes, *shipment.copied_paths)
+    paths = [name.encode() for name in names]
     return build_manifest(
         entry
         for entry in entries
-        if entry.is_tracked or any(covers(scope, entry.path) for scope in paths)
+        if entry.is_tracked or any(covers(at, entry.path) for at in paths)
     )

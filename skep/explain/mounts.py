@@ -36,6 +36,13 @@ def mount_notes(outcomes: Sequence[MountOutcome]) -> Iterator[str]:
         yield f"warning: {first.warning}" + (f" (also {_join_paths(rest)})" if rest else "")
 
 
+def describe_unchanged(revision: int, outcomes: Iterable[MountOutcome]) -> str:
+    """Return the state of a stack that a deploy has not changed, to follow the stack's name."""
+    if paths := _join_paths(outcome for outcome in outcomes if outcome.has_restored_files):
+        return f"stays at revision {revision}, but restored files in {paths} differ from it"
+    return f"is up to date at revision {revision}"
+
+
 def _join_paths(outcomes: Iterable[MountOutcome]) -> str:
     return ", ".join(display(outcome.path) for outcome in outcomes)
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Sequence
 
 from skep.domain.checks.project import is_project_path
-from skep.domain.messages.paths import FileGroup, FileVerdict
+from skep.domain.messages.paths import NAMES_LIMIT, FileGroup, FileVerdict
 from skep.domain.project import display, display_below
 from skep.domain.shipping import CHOICE_LENGTH_LIMIT
 from skep.domain.spec.storage import LocalPath
@@ -22,6 +22,7 @@ _SUMMARIES = {
     FileVerdict.KEPT: "keeps {}, changed on the node",
     FileVerdict.DECLINED: "keeps the node's {} as requested",
 }
+_ROLLBACK_SUMMARIES = _SUMMARIES | {FileVerdict.UNTRACKED: "does not roll back the untracked {}"}
 _STOPS = {
     FileVerdict.CONFLICT: "changed both in the project and on the node",
     FileVerdict.UNDECIDED: "changed locally and may be data, because Git does not track it",
@@ -35,14 +36,18 @@ def _list_names(path: str, group: FileGroup, limit: int = _SUMMARY_NAMES) -> str
     return ", ".join(names) + (f" and {more} more" if more > 0 else "")
 
 
+def can_choose(group: FileGroup) -> bool:
+    """Return whether a group names all of its files, in a form that `FileChoices` can hold."""
+    return len(group.names) == group.count and all(
+        is_project_path(name) and "\N{REPLACEMENT CHARACTER}" not in name for name in group.names
+    )
+
+
 def _format_flags(flag: str, path: str, groups: Sequence[FileGroup] = ()) -> str:
     """Return the flags that choose all of these files or, if there are too many, their mount."""
     names = [display_below(path, name) for group in groups for name in group.names]
-    is_valid = all(
-        is_project_path(name.removeprefix("./")) and len(name) <= CHOICE_LENGTH_LIMIT
-        for name in names
-    )
-    if not names or not is_valid or len(names) != sum(group.count for group in groups):
+    is_valid = all(len(name) <= CHOICE_LENGTH_LIMIT for name in names)
+    if not (names and is_valid and all(map(can_choose, groups))):
         names = [display(path)]
     return " ".join(f"{flag} {_quote(name)}" for name in names)
 
@@ -52,10 +57,11 @@ def _quote(name: str) -> str:
     return re.sub(r"[^\w@%+=:,./-]", r"\\\g<0>", name)
 
 
-def describe_groups(path: str, groups: Iterable[FileGroup]) -> str:
-    """Return what a deploy does to the files that differ, or "" if there are none."""
-    described = (group for group in groups if group.verdict in _SUMMARIES)
-    return "; ".join(_SUMMARIES[g.verdict].format(_list_names(path, g)) for g in described)
+def describe_groups(path: str, groups: Iterable[FileGroup], *, is_rollback: bool = False) -> str:
+    """Return what a deploy or a rollback does to the files that differ, or "" if there are none."""
+    texts = _ROLLBACK_SUMMARIES if is_rollback else _SUMMARIES
+    described = (group for group in groups if group.verdict in texts)
+    return "; ".join(texts[g.verdict].format(_list_names(path, g)) for g in described)
 
 
 def describe_stop(path: str, found: Iterable[FileGroup]) -> str:
@@ -72,11 +78,39 @@ def describe_stop(path: str, found: Iterable[FileGroup]) -> str:
 
 
 def describe_untracked(path: str, group: FileGroup) -> str:
-    """Return the warning for local changes that Git does not track."""
+    """Return the warning for local changes that Git does not track.
+
+    It has no flags to paste, because the files are often a developer's database.
+    """
     return (
         f"has local changes that are not deployed, because Git does not track them: "
-        f"{_list_names(path, group)}; to deploy them, add "
-        f"'{_format_flags('--use-local', path, (group,))}'"
+        f"{_list_names(path, group)}; such a file belongs to the application, and is replaced only "
+        "if you name it with --use-local"
+    )
+
+
+def describe_uncopied(path: str, name: str) -> str:
+    """Return the warning for a chosen path that has no files."""
+    return (
+        f"has nothing to copy at {display_below(path, name)}, and --use-local never deletes files "
+        "that Git does not track"
+    )
+
+
+def describe_outdated(node: str) -> str:
+    """Return the error for untracked files that are chosen, but that an agent would ignore."""
+    return (
+        f"is on node {node}, which must be upgraded before --use-local can copy files that Git "
+        f"does not track; see 'skep upgrade --help'"
+    )
+
+
+def describe_restored(path: str, group: FileGroup) -> str:
+    """Return the warning for files that a restore has made differ from the release."""
+    return (
+        f"has restored files that differ from the release: {_list_names(path, group, NAMES_LIMIT)}. To "
+        f"deploy the project's version, add '{_format_flags('--use-local', path, (group,))}'. To "
+        f"keep them as data, add '{_format_flags('--use-node', path, (group,))}'"
     )
 
 
@@ -136,12 +170,6 @@ def describe_other_type(volume: str, *, is_file: bool) -> str:
         f"is a {local}, but was deployed as a {stored} in volume {volume}; rename the path, or "
         f"remove the services that mount it and run 'skep volume rm {volume}'"
     )
-
-
-def describe_too_many(path: str) -> str:
-    """Return the error for a mount that has more separately chosen paths than a spec can hold."""
-    flags = _format_flags("--use-local", path)
-    return f"has too many separately chosen paths; choose their directory, as in '{flags}'"
 
 
 def describe_unused_choice(chosen: str, paths: Sequence[str]) -> str:

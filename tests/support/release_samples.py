@@ -44,7 +44,9 @@ CURRENT_MESSAGES = DATA / f"messages-{__version__}.xz"
 SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
 GONE = "a removed field"
 
-CHANGED: dict[str, str] = {}
+CHANGED: dict[str, str] = {
+    "Shipment.untracked_version": "Untracked files are no longer rolled back.",
+}
 """Fields, as "Type.field", that are no longer read as they were written, and why that is safe."""
 
 

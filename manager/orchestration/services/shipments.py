@@ -14,9 +14,9 @@ from skep.domain.project import PATHS_LIMIT
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.shipments import Shipment
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.shipping import compute_version, find_shipment, is_shipped, list_scopes
+from skep.domain.shipping import compute_version, find_shipment, is_shipped
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.spec.storage import Mount, ProjectMount
+from skep.domain.spec.storage import Mount
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -25,6 +25,13 @@ def list_mounts(specs: Iterable[ServiceSpec]) -> list[Mount]:
     """Return a mount for each project path that these specs have in a volume. The last one wins."""
     mounts = (mount for spec in specs for mount in spec.task.run.mounts if is_shipped(mount))
     return list({(mount.source, mount.subpath): mount for mount in mounts}.values())
+
+
+def find_latest(volume: Volume | None, subpath: str) -> Shipment | None:
+    """Return the latest shipment to a path in a volume, if there is one."""
+    return (
+        next((row for row in volume.shipments if row.subpath == subpath), None) if volume else None
+    )
 
 
 def find_current(view: View, mount: Mount) -> Shipment | None:
@@ -58,20 +65,12 @@ def align(specs: Sequence[ServiceSpec], revision: StackRevision | None) -> list[
 def describe(view: View, mount: Mount, *, is_rollback: bool) -> Shipment:
     """Return the shipment that gives a volume the files of a mount.
 
-    Untracked files are included only if the releases differ in them. A volume that is older than
-    its stack may have some that no release knows.
+    A spec may not show that its project is in Git, so that is taken from the latest shipment.
     """
     assert mount.project is not None
-    volume, scopes = view.named(Volume, mount.source), list_scopes(mount.project)
-    same = mount.subpath, _compute_untracked_version(mount.project)
-    for earlier in () if volume is None else volume.shipments:
-        if (earlier.subpath, earlier.untracked_version) == same:
-            scopes = earlier.scopes  # It may not have been written yet.
+    latest = find_latest(view.named(Volume, mount.source), mount.subpath)
+    scopes = () if latest is None or mount.project.tracked_content else latest.scopes
     return Shipment(volume=mount.source, scopes=scopes, is_rollback=is_rollback)
-
-
-def _compute_untracked_version(project: ProjectMount) -> str:
-    return compute_version(replace(project, tracked_content=(), rewrites=0))
 
 
 def ship(tx: Transaction, mount: Mount, shipment: Shipment) -> None:
@@ -83,7 +82,6 @@ def ship(tx: Transaction, mount: Mount, shipment: Shipment) -> None:
     at_ns = max((tx.now_ns, shipment.at_ns, *(earlier.at_ns + 1 for earlier in volume.shipments)))
     version = compute_version(mount.project)
     shipment = replace(shipment, subpath=mount.subpath, version=version, at_ns=at_ns)
-    shipment = replace(shipment, untracked_version=_compute_untracked_version(mount.project))
     others = [earlier for earlier in volume.shipments if earlier.subpath != mount.subpath]
     tx.update(replace(volume, shipments=(*others, shipment)[-PATHS_LIMIT:]))
 

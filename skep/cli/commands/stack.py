@@ -55,7 +55,7 @@ from skep.domain.project import part_prefix
 from skep.domain.rows.objects import Volume
 from skep.explain import images
 from skep.explain.handovers import describe_handover
-from skep.explain.mounts import mount_notes
+from skep.explain.mounts import describe_unchanged, mount_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack
 
@@ -237,7 +237,7 @@ async def _report_detached(
     if not started:
         for line in list_failing_routes(view, 0):
             output.warn(line)
-    outcome = f"stack {stack.name} is up to date at revision {stack.revision}"
+    outcome = f"stack {stack.name} {describe_unchanged(stack.revision, response.mounts)}"
     if is_held:
         outcome = f"not released yet; awaiting promotion: {join_names(view.awaiting_promotion)}"
     elif started or view.verdict is not StackVerdict.SUCCEEDED:

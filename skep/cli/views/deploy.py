@@ -10,6 +10,7 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain.failing_requests import name_host
+from skep.explain.mounts import describe_unchanged
 from skep.explain.text import join_names, pluralize, printable
 
 CREATED, UPDATED, RESTARTED, COMPLETED, REMOVED = ACTIONS = (
@@ -35,6 +36,7 @@ class Changes:
         self.removed = update.removed if update is not None and update.state.is_active else ()
         """The services that are removed once all others are done."""
         self._skipped_jobs = () if deploy is None else deploy.retained_jobs
+        self._mounts = () if deploy is None else deploy.mounts
         if deploy is not None:
             self.pending = dict.fromkeys(deploy.created, CREATED)
             self.pending |= dict.fromkeys(deploy.updated, UPDATED)
@@ -81,7 +83,7 @@ class Changes:
         parts = [f"{counts[action]} {action}" for action in ACTIONS if counts[action]]
         outcome = f"converged on revision {stack.revision}"
         if is_deploy and not (parts or tolerated):
-            outcome = f"is up to date at revision {stack.revision}"
+            outcome = describe_unchanged(stack.revision, self._mounts)
         if not (is_deploy and parts):
             parts = [pluralize(len(services), "service")]
         elif unchanged:

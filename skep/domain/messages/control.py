@@ -694,6 +694,8 @@ class MountOutcome(Struct, frozen=True, kw_only=True):
     """In a plan, whether the client must upload the content before it deploys."""
     needs_tracked_upload: bool = False
     """In a plan, whether the client must upload `LocalPath.tracked`."""
+    has_restored_files: bool = False
+    """Whether a restore has left files that differ from the release. `warning` names them."""
 
 
 class DeployStackResponse(Struct, frozen=True, kw_only=True):

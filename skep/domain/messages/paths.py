@@ -45,13 +45,15 @@ class FileQuery(Struct, frozen=True, kw_only=True):
     """See `Shipment.scopes`."""
     choices: FileChoices = FileChoices()
     is_tracked_only: bool = False
-    """Whether `manifest` omits the files outside `scopes` that Git does not track."""
+    """Whether `manifest` is that of a release, as for a rollback, and not of a local path."""
     is_outside_git: bool = False
     """Whether nothing tells configuration from data, so that most changes need a choice."""
     record: Confidential[bytes] | None = None
     """The files that were last shipped, for a node that has lost its record. It stores them."""
     recorded_at_ns: int = 0
     """The `Shipment.at_ns` of `record`."""
+    copied_paths: tuple[str, ...] = ()
+    """See `Shipment.copied_paths`."""
 
 
 class MountState(enum.Enum):
@@ -107,7 +109,11 @@ class FileComparison(Struct, frozen=True, kw_only=True):
     """The `Shipment.at_ns` that the node has last written."""
     groups: tuple[FileGroup, ...] = ()
     writes_untracked: bool = False
-    """Whether a deploy would write, delete or record a file that Git does not track."""
+    """Whether a deploy would write a file that Git does not track."""
+    can_copy: bool = False
+    """Whether the agent supports `FileQuery.copied_paths`."""
+    restored: FileGroup | None = None
+    """The kept files that differ from the release because of a restore."""
 
     @property
     def is_known(self) -> bool:

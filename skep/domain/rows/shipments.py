@@ -14,12 +14,17 @@ class FileChoices(Struct, frozen=True, kw_only=True):
     """
 
     use_local: tuple[str, ...] = ()
-    """Deploy these paths, even if Git does not track them or they have changed on the node."""
+    """Deploy these paths, even if they have changed on the node. In a Git checkout, untracked files
+    are copied only for a path at or below which Git tracks nothing.
+    """
     use_node: tuple[str, ...] = ()
     """Leave these paths as they are on the node."""
 
 
 NO_CHOICES = FileChoices()
+
+ALL_FILES = ("",)
+"""The `Shipment.scopes` of a release that consists of all files of its mount."""
 
 
 class Shipment(Struct, frozen=True, kw_only=True):
@@ -35,13 +40,13 @@ class Shipment(Struct, frozen=True, kw_only=True):
     at_ns: int = 0
     """Orders the shipments to a volume. A node writes each of them once."""
     scopes: tuple[str, ...] = ()
-    """The paths below the mount in which files that Git does not track are written too."""
+    """`ALL_FILES` for a project outside Git. Otherwise, the release has only the tracked files."""
     choices: FileChoices = FileChoices()
     retained_id: str = ""
     """The `RetainedCopy` for the data that it overwrites. Without one, nothing is overwritten."""
     is_rollback: bool = False
     """Whether the node skips conflicting files. Otherwise, a conflict fails the task."""
-    untracked_version: str = ""
-    """Like `version`, but only for the files that Git does not track."""
     is_manual: bool = False
     """For a rollback, whether a user waits for it. Skipping a file then fails the first task."""
+    copied_paths: tuple[str, ...] = ()
+    """The untracked paths below the mount that the user has chosen to copy to the node."""

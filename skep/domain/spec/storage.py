@@ -116,8 +116,8 @@ class ProjectMount(Struct, frozen=True, kw_only=True):
     """For a volume, the path that it was created for: `path` or one of its ancestors."""
     is_file: bool = False
     content: tuple[FileReference, ...] = ()
-    """The secrets that hold the consecutive parts of a bundle (see `skep.domain.bundles`). A volume
-    may have several bundles, with their scopes as targets.
+    """The secrets that hold the consecutive parts of a bundle (see `skep.domain.bundles`). For a
+    volume, see `skep.domain.shipping`.
     """
     is_implied: bool = False
     """Whether Skep added this mount, because `path` is stored separately from an ancestor

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain import three_way
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.services import shipments
 from skep.manager.workloads.mounts.core import file_reports
@@ -19,6 +20,9 @@ def _ablate(owner: object, name: str, result: object, *words: str) -> Ablation:
 
 
 SHIPPED_FILES = {
+    "untracked files belong to the application": _ablate(
+        three_way._Comparison, "_follows_table", True, "deleted an untracked file"
+    ),
     "a conflict stops a deploy": _ablate(
         file_reports.Report, "describe_stop", "", "the application had changed"
     ),

@@ -28,10 +28,13 @@ class SimProjectFiles:
     def list_files(self, path: bytes) -> Iterator[bytes]:
         return iter(self.files)
 
+    def list_journals(self, path: bytes) -> list[bytes]:
+        return []
+
 
 @dataclass
 class SimShippedFiles:
-    """Implements `skep.worker.volumes.shipper.ShippedFiles` for files that Git tracks."""
+    """Implements `skep.worker.volumes.shipper.ShippedFiles` for a project in Git."""
 
     find: Callable[[str], SimProjectFiles | None]
     dependencies: Dependencies
@@ -39,7 +42,7 @@ class SimShippedFiles:
     async def compare(self, query: FileQuery) -> FileComparison:
         if (tree := self.find(query.volume)) is None:
             return FileComparison(state=MountState.MISSING)
-        local, rules = shipping.unpack_manifest(query.manifest), three_way.Rules((), query.choices)
+        local, rules = shipping.unpack_manifest(query.manifest), three_way.Rules(query.choices)
         differences = three_way.compare(tree.shipped, local, tree, rules)
         groups = tuple(
             FileGroup(verdict=verdict, count=len(paths), names=tuple(map(bytes.decode, paths)))
@@ -58,12 +61,18 @@ class SimShippedFiles:
         if tree is None or tree.written_at_ns >= shipment.at_ns:
             return ()
         entries = list_entries(project, self.dependencies.files)
-        local, rules = shipping.select_files(entries, ()), three_way.Rules((), shipment.choices)
+        if not (tree.written_at_ns or tree.files):
+            tree.shipped = shipping.build_manifest(entries)
+            tree.files = {e.path: e.data for e in entries if e.path in tree.shipped}
+        local, rules = shipping.select_files(entries, shipment), three_way.Rules(shipment.choices)
         differences = three_way.compare(tree.shipped, local, tree, rules)
         conflicts = differences.select(FileVerdict.CONFLICT)
         if conflicts and not shipment.is_rollback:
             return conflicts
         tree.files |= {e.path: e.data for e in entries if e.path in differences.writes}
+        for path in differences.writes:
+            if differences.records[path] is None:
+                del tree.files[path], tree.shipped[path]
         tree.shipped |= {path: file for path, file in differences.records.items() if file}
         tree.written_at_ns = shipment.at_ns
         return conflicts

@@ -33,6 +33,8 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 VOLUME = volume_name("shop", "conf")
+# The checkout with this version of the tracked file also has an untracked one.
+WITH_SEED = b"first"
 MOUNT = Mount(
     kind=MountKind.BIND, source="/conf", target="/conf", project=ProjectMount(path="conf")
 )
@@ -91,9 +93,11 @@ async def shipped_files(world: World) -> None:
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
         shop = Shop(cluster, await start_cluster(cluster))
-        await shop.release(b"one", APP)
+        await shop.release(WITH_SEED, APP)
         await shop.release(b"two", APP)
         await shop.expect(b"two", "an edit is written")
+        if shop.files.get(b"db") != b"seed":
+            raise Violation("a deploy from a fresh clone has deleted an untracked file")
 
         # Neither of these rollbacks replaces the running task.
         job = replace(
@@ -154,4 +158,8 @@ def _describe(text: bytes) -> LocalPath:
     root = Entry(path=b"", mode=stat.S_IFDIR | 0o755, is_tracked=True)
     file = Entry(path=b"f", mode=stat.S_IFREG | 0o644, data=text, is_tracked=True)
     local = shipping.describe("conf", [root, file])
-    return replace(local, tracked=TrackedFiles(digest=local.digest, bundle=local.bundle))
+    tracked = TrackedFiles(digest=local.digest, bundle=local.bundle)
+    if text == WITH_SEED:
+        seed = Entry(path=b"db", mode=file.mode, data=b"seed")
+        local = shipping.describe("conf", [root, seed, file])
+    return replace(local, tracked=tracked)

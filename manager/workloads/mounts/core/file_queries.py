@@ -5,21 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from skep.domain import bundles
+from skep.domain import bundles, sqlite
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.paths import FileQuery
 from skep.domain.project import below, contains
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Secret, Volume
-from skep.domain.rows.shipments import FileChoices, Shipment
+from skep.domain.rows.shipments import ALL_FILES, FileChoices, Shipment
 from skep.domain.shipping import (
+    CHOICES_LIMIT,
     MANIFEST_LIMIT_BYTES,
     Content,
+    build_manifest,
+    covers,
     find_shipment,
     knows_files,
     merge_layers,
     pack_manifest,
-    select_files,
+    unpack_manifest,
 )
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath, Mount, MountKind, ProjectMount, content_of
@@ -64,32 +67,47 @@ def _depth(path: str) -> int:
     return 0 if path == "." else len(path) + 1
 
 
+def select_untracked(choices: FileChoices, paths: Iterable[LocalPath]) -> FileChoices:
+    """Return the chosen paths that are in a mount, and at or below which Git tracks nothing.
+
+    A SQLite database brings its WAL along. Raises Rejected if a manifest is corrupt.
+    """
+    selected = set()
+    for local in (local for local in paths if local.tracked is not None):
+        chosen = [at for at in choices.use_local[:CHOICES_LIMIT] if contains(local.path, at)]
+        files = unpack_manifest(local.manifest) if chosen else {}
+        # A file without a digest is tracked, but not checked out.
+        tracked = [path for path, file in files.items() if file.is_tracked or not file.digest]
+        for at in chosen:
+            name = below(local.path, at).encode()
+            if not any(covers(name, path) for path in tracked):
+                selected.add(at)
+                if name + sqlite.WAL in files:
+                    selected.add(at + sqlite.WAL.decode())
+    return FileChoices(use_local=tuple(sorted(selected)))
+
+
 def query_deploy(view: View, spec: StackSpec, choices: FileChoices) -> Iterator[PathQuery]:
     """Yield a query for each of a deploy's local paths that is in a volume, or encloses one."""
-    layout = Layout(view, spec)
+    layout, copied = Layout(view, spec), select_untracked(choices, spec.local_paths)
     for local in (local for local in spec.local_paths if local.path in layout.requested):
         root = layout.find_root(local.path)
         is_volume = root is not None and root.kind is MountKind.VOLUME
         volume = view.named(Volume, root.source) if root and is_volume else None
         if root and volume and volume.stack == spec.name:
-            query = _describe_local(local, narrow_choices(choices, local.path))
-            query = replace(query, volume=volume.name, subpath=locate(root, local.path))
+            query = FileQuery(
+                volume=volume.name,
+                subpath=locate(root, local.path),
+                manifest=local.manifest[:MANIFEST_LIMIT_BYTES],
+                choices=narrow_choices(choices, local.path),
+                is_outside_git=local.tracked is None,
+                copied_paths=narrow_choices(copied, local.path).use_local,
+            )
             yield PathQuery(local.path, volume, query)
     for root in layout.list_enclosed():
         if (volume := view.named(Volume, root.source)) is not None:
-            query = FileQuery(volume=volume.name, subpath=locate(root, root.path))
+            query = FileQuery(volume=volume.name, subpath=locate(root, root.path), scopes=ALL_FILES)
             yield PathQuery(root.path, volume, query)
-
-
-def _describe_local(local: LocalPath, choices: FileChoices) -> FileQuery:
-    return FileQuery(
-        volume="",
-        manifest=local.manifest[:MANIFEST_LIMIT_BYTES],
-        scopes=() if local.problem else choices.use_local,
-        choices=choices,
-        is_tracked_only=bool(local.problem),
-        is_outside_git=local.tracked is None,
-    )
 
 
 def query_rollback(
@@ -128,16 +146,15 @@ def with_manifest(view: View, item: PathQuery) -> FileQuery:
     """Return a query with the files that a rollback restores. Raises Rejected if they are gone."""
     if item.restored is None:
         return item.query
-    return replace(item.query, manifest=_list_files(view, item.restored, item.query.scopes))
+    return replace(item.query, manifest=_list_files(view, item.restored))
 
 
 def with_record(view: View, item: PathQuery, query: FileQuery) -> FileQuery:
     """Return a query with the files that were last shipped, as far as they are still stored."""
-    earlier = (row for row in item.volume.shipments if row.subpath == query.subpath)
-    shipment = next(earlier, None)
+    shipment = shipments.find_latest(item.volume, query.subpath)
     layout = Layout(view, StackSpec(name=item.volume.stack))
     project = None if shipment is None else find_shipped(view, layout, shipment)
-    record = b"" if project is None else _list_files(view, project, ("",))
+    record = b"" if project is None else _list_files(view, project)
     return replace(query, record=record, recorded_at_ns=shipment.at_ns if shipment else 0)
 
 
@@ -150,9 +167,9 @@ def find_shipped(view: View, layout: Layout, shipment: Shipment) -> ProjectMount
     return None
 
 
-def _list_files(view: View, project: ProjectMount, scopes: Iterable[str]) -> bytes:
+def _list_files(view: View, project: ProjectMount) -> bytes:
     def unpack(content: Content) -> list[bundles.Entry]:
         parts = stored_content.find_parts(view, content)
         return bundles.unpack(b"".join(part.spec.data for part in parts))
 
-    return pack_manifest(select_files(merge_layers(project, unpack), scopes))
+    return pack_manifest(build_manifest(merge_layers(project, unpack)))

@@ -51,13 +51,20 @@ class Report:
     unknown: str = ""
     """Why the files are not known, if some node has not compared them."""
     is_new: bool = False
-    """Whether no task has had the path yet, so that this is its first deploy."""
+    """Whether no task has had the path yet, so that this is its first deploy. There are then
+    comparisons only if its volume is not new.
+    """
 
     def find(self, verdict: FileVerdict) -> FileGroup | None:
         """Return the files with a verdict on the node that has the most of them, if any."""
         groups = (group for item in self.comparisons.values() for group in item.groups)
         matches = (group for group in groups if group.verdict is verdict)
         return max(matches, key=lambda group: group.count, default=None)
+
+    @property
+    def restored(self) -> FileGroup | None:
+        """The files that differ from the release because of a restore, on any one node."""
+        return next((item.restored for item in self.comparisons.values() if item.restored), None)
 
     @property
     def has_writes(self) -> bool:
@@ -97,7 +104,7 @@ def read_report(view: View, survey: PathSurvey, name: str, subpath: str, path: s
         *(() if volume.copies else (MountState.MISSING,)),
     )
     if all(comparison.state in new_states for comparison in by_node.values()):
-        return Report(is_new=True)
+        return Report(by_node if is_used else {}, is_new=True)
     for node_id, comparison in by_node.items():
         is_empty = comparison.state is MountState.MISSING and not volume.copy_on(node_id)
         if comparison.state not in (MountState.NEW, MountState.RECORDED) and not is_empty:
@@ -161,12 +168,17 @@ def describe_rollback(
     specs: Iterable[ServiceSpec], deliveries: Mapping[tuple[str, str], Delivery]
 ) -> tuple[MountOutcome, ...]:
     """Return what a rollback does to the files of each path."""
-    return tuple(
-        MountOutcome(path=path, kind=MountKind.VOLUME, source=mount.source, summary=summary)
-        for mount in shipments.list_mounts(specs)
-        if mount.project and (delivery := deliveries.get((mount.source, mount.subpath)))
-        if (summary := delivery.report.describe(path := mount.project.path))
-    )
+    outcomes = []
+    for mount in shipments.list_mounts(specs):
+        if mount.project and (delivery := deliveries.get((mount.source, mount.subpath))):
+            path, groups = mount.project.path, filter(None, map(delivery.report.find, FileVerdict))
+            if summary := explain.describe_groups(path, groups, is_rollback=True):
+                outcomes.append(
+                    MountOutcome(
+                        path=path, kind=MountKind.VOLUME, source=mount.source, summary=summary
+                    )
+                )
+    return tuple(outcomes)
 
 
 def deliver(

@@ -1,12 +1,14 @@
 """Selects the files that a deploy ships to the project paths that are in volumes.
 
-The first deploy of a path ships everything. After that, a checkout ships the files that Git tracks,
-and other files only by choice. Outside Git, it ships everything or nothing, depending on what the
-nodes report. See `skep.domain.shipping` for how a mount holds the result.
+A new volume is seeded with everything. After that, a checkout ships the files that Git tracks, and
+copies an untracked path only if a choice names it. Outside Git, it ships everything or nothing,
+depending on what the nodes report. See `skep.domain.shipping` for how a mount holds the result.
 """
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import replace
@@ -14,13 +16,19 @@ from skep.domain.bundles import EMPTY_DIGEST
 from skep.domain.messages.paths import FileVerdict, MountState
 from skep.domain.project import display
 from skep.domain.rows.objects import Volume
-from skep.domain.rows.shipments import FileChoices, Shipment
-from skep.domain.shipping import LAYERED_PARTS_LIMIT, Content, covers, list_layers, unpack_manifest
+from skep.domain.rows.shipments import ALL_FILES, FileChoices, Shipment
+from skep.domain.shipping import covers, list_layers, unpack_manifest
 from skep.domain.spec.storage import LocalPath, LocalPathState, MountKind, ProjectMount
 from skep.explain import shipping as explain
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.mounts.core.file_queries import find_shipped, narrow_choices
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
+from skep.manager.orchestration.services import shipments
+from skep.manager.workloads.mounts.core.file_queries import (
+    find_shipped,
+    narrow_choices,
+    select_untracked,
+)
 from skep.manager.workloads.mounts.core.file_reports import Delivery, Report, read_report
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.mounts.core.project_content import Contents
@@ -41,13 +49,14 @@ class Selection:
     choices: FileChoices
     report: Report
     scopes: tuple[str, ...] = ()
+    copied_paths: tuple[str, ...] = ()
     warnings: list[str] = field(default_factory=list)
 
     @property
     def delivery(self) -> Delivery:
         """The shipment to record."""
         shipment = Shipment(volume=self.root.source, scopes=self.scopes, choices=self.choices)
-        return Delivery(shipment, self.report)
+        return Delivery(replace(shipment, copied_paths=self.copied_paths), self.report)
 
 
 class VolumeFiles:
@@ -70,6 +79,7 @@ class VolumeFiles:
         self._contents = contents
         self._survey = survey
         self._choices = choices
+        self._copied = select_untracked(choices, map(contents.find_local, layout.requested))
 
     def select(self, root: Root, path: str, *, is_file: bool) -> ProjectMount:
         """Return the mount of a path in a root's volume, with the files to deploy."""
@@ -85,8 +95,7 @@ class VolumeFiles:
 
     def _start(self, root: Root, path: str, *, is_file: bool) -> Selection:
         volume, subpath = self._view.named(Volume, root.source), locate(root, path)
-        earlier = (row for row in (volume.shipments if volume else ()) if row.subpath == subpath)
-        previous, project = next(earlier, None), ProjectMount(path=path)
+        previous, project = shipments.find_latest(volume, subpath), ProjectMount(path=path)
         if previous is not None:
             project = find_shipped(self._view, self._layout, previous) or project
         elif volume is None and path in self._layout.shipped:
@@ -100,6 +109,9 @@ class VolumeFiles:
         if not self._is_usable(selection, local):
             selection.report = Report(is_new=report.is_new)
             return
+        # Only a new volume gets untracked files, but a task cannot start without a mounted file.
+        if report.is_new and report.comparisons and local.tracked and not before.is_file:
+            report = selection.report = Report(report.comparisons)
         if report.is_new:
             self._seed(selection, local)
         elif report.unknown and selection.choices == _KEEP_ALL:
@@ -119,6 +131,8 @@ class VolumeFiles:
         )
         if report.unknown and has_files:
             selection.warnings.append(f"was not compared, because {report.unknown}")
+        if restored := selection.report.restored:
+            selection.warnings.append(explain.describe_restored(local.path, restored))
         # A plan has no secrets for new content, but must show that the tasks are replaced.
         if is_uploading or (selection.project == before and self._rewrites_files(selection)):
             selection.project = replace(selection.project, rewrites=before.rewrites + 1)
@@ -157,45 +171,56 @@ class VolumeFiles:
             raise self._contents.error(local.path, explain.describe_unseeded(local))
         elif local.state is not LocalPathState.EMPTY or can_seed(self._view):
             selection.project = replace(project, content=self._contents.take(local))
+        if local.tracked is None and not local.has_git_failed:
+            selection.scopes = ALL_FILES
         # The choices were about an empty volume.
-        selection.choices = FileChoices()
+        selection.report, selection.choices = Report(is_new=True), FileChoices()
 
     def _update_in_git(self, selection: Selection, local: LocalPath) -> None:
-        report = selection.report
+        _keep_formerly_tracked(selection)
         self._stop_for_choice(selection, local)
-        if local.problem and _chooses_untracked(selection, local):
-            raise self._contents.error(local.path, explain.describe_unchosen(local))
-        if any(comparison.writes_untracked for comparison in report.comparisons.values()):
-            self._add_layers(selection, local)
-        self._select_tracked(selection, local)
+        report, copied = selection.report, narrow_choices(self._copied, local.path).use_local
+        if copied:
+            self._check_copied(selection, local, copied)
+        if copied and any(item.writes_untracked for item in report.comparisons.values()):
+            selection.copied_paths = copied
+            self._select_all(selection, local)
+        else:
+            self._select_tracked(selection, local)
         if local.problem and "" not in selection.choices.use_node:
             selection.warnings.append(explain.SKIPPED)
         if untracked := report.find(FileVerdict.UNTRACKED):
             selection.warnings.append(explain.describe_untracked(local.path, untracked))
 
-    def _add_layers(self, selection: Selection, local: LocalPath) -> None:
-        """Add the chosen paths to a mount's content, in place of what it had there."""
-        chosen = selection.choices.use_local
-        selection.scopes = tuple(at for at in chosen if not _is_below_another(at, chosen))
-        parts = self._take_all(local)
-        content = [
-            *(p for p in selection.project.content if not _is_covered(p.target, selection.scopes)),
-            *(replace(part, target=scope) for scope in selection.scopes for part in parts),
-        ]
-        if len(content) + (0 if parts else len(selection.scopes)) > LAYERED_PARTS_LIMIT:
-            raise self._contents.error(local.path, explain.describe_too_many(local.path))
-        tracked = () if "" in chosen else selection.project.tracked_content
-        selection.project = replace(
-            selection.project, content=tuple(content), tracked_content=tracked
-        )
+    def _check_copied(self, selection: Selection, local: LocalPath, copied: Sequence[str]) -> None:
+        """Reject the untracked paths that cannot be copied, and warn of those without files."""
+        comparisons, files = selection.report.comparisons, unpack_manifest(local.manifest)
+        # A path can also have been chosen to delete files that Git used to track.
+        groups = (group for item in comparisons.values() for group in item.groups)
+        compared = [name.encode() for group in groups for name in group.names]
+        for name in copied:
+            is_below = functools.partial(covers, name.encode())
+            if any(map(is_below, files)):
+                for node_id, item in comparisons.items():
+                    if item.is_known and not item.can_copy:
+                        problem = explain.describe_outdated(node_name(self._view, node_id))
+                        raise self._contents.error(local.path, problem)
+            elif not any(map(is_below, compared)):
+                if local.problem:
+                    raise self._contents.error(local.path, explain.describe_unchosen(local))
+                selection.warnings.append(explain.describe_uncopied(local.path, name))
+
+    def _select_all(self, selection: Selection, local: LocalPath) -> None:
+        if local.state is LocalPathState.MISSING:
+            raise self._contents.error(local.path, explain.describe_missing(local.path))
+        content = self._contents.take(local)
+        selection.project = replace(selection.project, content=content, tracked_content=())
 
     def _select_tracked(self, selection: Selection, local: LocalPath) -> None:
         project, tracked = selection.project, local.tracked
         assert tracked is not None, local.path
         if project.is_file and tracked.digest == EMPTY_DIGEST:
             return  # Git does not track the file.
-        if "" in selection.scopes:
-            return  # The new content has the tracked files too.
         seed = self._contents.verify(dict(list_layers(project.content)).get("", ()))
         if seed is not None:
             is_needed = tracked.digest != seed.tracked
@@ -215,6 +240,8 @@ class VolumeFiles:
         is_changed = local.problem or report.has_writes or report.describe_stop(local.path)
         if local.has_git_failed and is_changed:
             raise self._contents.error(local.path, explain.describe_git_failure(local.path))
+        if local.has_git_failed:
+            return
         if local.problem:
             raise self._contents.error(local.path, explain.describe_uncompared(local))
         layers = dict(list_layers(project.content))
@@ -230,14 +257,9 @@ class VolumeFiles:
             had_files = project.tracked_content or (seed and seed.content != EMPTY_DIGEST)
             if not (had_files and report.unknown):
                 return
-        selection.scopes = ("",)
+        selection.scopes = ALL_FILES
         if not is_same:
-            selection.project = replace(project, content=self._take_all(local), tracked_content=())
-
-    def _take_all(self, local: LocalPath) -> Content:
-        if local.state is LocalPathState.MISSING:
-            raise self._contents.error(local.path, explain.describe_missing(local.path))
-        return self._contents.take(local)
+            self._select_all(selection, local)
 
     def _stop_for_choice(self, selection: Selection, local: LocalPath) -> None:
         if problem := selection.report.describe_stop(local.path):
@@ -283,20 +305,17 @@ class VolumeFiles:
         return [f"changes for {', '.join(names)} too, without a restart"] if is_affected else []
 
 
-def _chooses_untracked(selection: Selection, local: LocalPath) -> bool:
-    """Return whether a chosen path has no file that was compared, given only the tracked files."""
-    if not selection.choices.use_local:
-        return False
-    groups = (group for found in selection.report.comparisons.values() for group in found.groups)
-    known = {name.encode() for group in groups for name in group.names}
-    known.update(unpack_manifest(local.manifest))
-    chosen = map(str.encode, selection.choices.use_local)
-    return not all(any(covers(at, path) for path in known) for at in chosen)
+def _keep_formerly_tracked(selection: Selection) -> None:
+    """Leave to the application the files that still exist locally, but that Git no longer tracks.
 
-
-def _is_covered(path: str, scopes: tuple[str, ...]) -> bool:
-    return any(covers(scope.encode(), path.encode()) for scope in scopes)
-
-
-def _is_below_another(path: str, paths: tuple[str, ...]) -> bool:
-    return _is_covered(path, tuple(other for other in paths if other != path))
+    A node would take them for deleted. If it has not named them all, the user has to choose.
+    """
+    comparisons, kept = dict(selection.report.comparisons), set(selection.choices.use_node)
+    for node_id, item in comparisons.items():
+        for group in item.groups:
+            if group.verdict is FileVerdict.UNDECIDED and explain.can_choose(group):
+                kept.update(group.names)
+                others = tuple(other for other in item.groups if other is not group)
+                comparisons[node_id] = replace(item, groups=others)
+    selection.choices = replace(selection.choices, use_node=tuple(sorted(kept)))
+    selection.report = Report(comparisons, selection.report.unknown)

@@ -208,7 +208,12 @@ class _Resolver:
         """Return the outcome for each path, after all services have been resolved."""
         paths = sorted(self._layout.requested)
         outcomes = (self._contents.describe(path, self._files.describe) for path in paths)
-        return tuple(map(self._read_only.warn_of_hidden, map(self._read_only.annotate, outcomes)))
+        return tuple(map(self._annotate, outcomes))
+
+    def _annotate(self, outcome: MountOutcome) -> MountOutcome:
+        if (selection := self._files.selections.get(outcome.path)) and selection.report.restored:
+            outcome = replace(outcome, has_restored_files=True)
+        return self._read_only.warn_of_hidden(self._read_only.annotate(outcome))
 
     def list_deliveries(self) -> dict[tuple[str, str], Delivery]:
         """Return the files to ship, after all services have been resolved."""

@@ -14,6 +14,7 @@ import stat
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
+from skep.domain import sqlite
 from skep.domain.bundles import CONTENT_LIMIT_BYTES, Entry
 from skep.domain.shipping import hash_file, join, list_parents
 from skep.domain.three_way import DIRECTORY, MISSING, OTHER
@@ -41,7 +42,10 @@ class MountTree:
         return None
 
     def read(self, path: bytes) -> bytes:
-        """Return the digest of a file, or MISSING, DIRECTORY or OTHER."""
+        """Return the digest of a file, or MISSING, DIRECTORY or OTHER.
+
+        A SQLite database with a WAL is OTHER, because its file does not show the latest commits.
+        """
         with _ignore_absence(), self._open(path) as fd:
             status = os.fstat(fd)
             if stat.S_ISDIR(status.st_mode):
@@ -51,8 +55,24 @@ class MountTree:
             if not stat.S_ISREG(status.st_mode) or status.st_size > CONTENT_LIMIT_BYTES:
                 return OTHER
             with open(f"/proc/self/fd/{fd}", "rb") as file:
-                return hash_file(file.read(status.st_size + 1), is_link=False)
+                data = file.read(status.st_size + 1)
+            wal = join(self._subpath, path) + sqlite.WAL
+            has_wal = sqlite.is_database(data) and MountTree(self._data).stat(wal) is not None
+            return OTHER if has_wal else hash_file(data, is_link=False)
         return MISSING
+
+    def read_header(self, path: bytes) -> bytes:
+        """Return the first `sqlite.HEADER_BYTES` of a regular file, or b"" for anything else."""
+        with _ignore_absence(), self._open(path) as fd:
+            if stat.S_ISREG(os.fstat(fd).st_mode):
+                with open(f"/proc/self/fd/{fd}", "rb") as file:
+                    return file.read(sqlite.HEADER_BYTES)
+        return b""
+
+    def list_journals(self, path: bytes) -> list[bytes]:
+        """Return the journal files that exist next to a file, if it is a SQLite database."""
+        suffixes = sqlite.JOURNALS if path and sqlite.is_database(self.read_header(path)) else ()
+        return [path + suffix for suffix in suffixes if self.stat(path + suffix)]
 
     def list_files(self, path: bytes) -> Iterator[bytes]:
         """Yield everything below a directory, except for directories."""

@@ -70,9 +70,9 @@ class MountWriter:
     def _check_unchanged(self, path: bytes) -> None:
         """Narrow the time in which a running task's write could be lost to that of one file."""
         old, on_disk = self._shipped.get(path), self._tree.read(path)
-        if old is None and on_disk == DIRECTORY:
+        if on_disk == DIRECTORY:
             on_disk = next(self._tree.list_files(path), MISSING)
-        if not self._is_forced(path) and on_disk != (MISSING if old is None else old.digest):
+        if not self._is_forced(path) and on_disk not in (MISSING, old and old.digest):
             raise Retryable("a file has changed while the project's files were being written")
 
     def _delete(self, path: bytes, trash: Path) -> None:

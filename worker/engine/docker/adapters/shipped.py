@@ -6,13 +6,14 @@ All functions block, and raise OSError on failure. Each can be repeated after a 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from skep.domain import three_way
+from skep.domain import sqlite, three_way
 from skep.domain.bundles import Entry
 from skep.domain.messages.paths import (
     NAMES_LIMIT,
@@ -22,7 +23,7 @@ from skep.domain.messages.paths import (
     FileVerdict,
     MountState,
 )
-from skep.domain.rows.shipments import Shipment
+from skep.domain.rows.shipments import ALL_FILES, Shipment
 from skep.domain.shipping import (
     Manifest,
     ShippedFile,
@@ -34,7 +35,7 @@ from skep.domain.shipping import (
     split_absent,
     unpack_manifest,
 )
-from skep.domain.three_way import DIRECTORY, MISSING, Differences, Rules
+from skep.domain.three_way import DIRECTORY, MISSING, OTHER, Differences, Rules
 from skep.worker.engine.docker.adapters import trees
 from skep.worker.engine.docker.adapters.mount_tree import MountTree
 from skep.worker.engine.docker.adapters.mount_writer import (
@@ -69,16 +70,31 @@ def _classify(data: Path, record: Record, subpath: bytes) -> MountState:
     is_restored = trees.is_restored(data, os.fsdecode(subpath))
     if not is_restored and MountTree(data).stat(subpath) is None:
         return MountState.NEW
-    if not record.mounts.keys().isdisjoint(list_parents(subpath)):
-        return MountState.RECORDED
-    return MountState.NEW if record.is_fresh and not is_restored else MountState.UNRECORDED
+    if is_restored or not record.is_fresh:
+        return MountState.UNRECORDED
+    is_nested = not record.mounts.keys().isdisjoint(list_parents(subpath))
+    return MountState.RECORDED if is_nested else MountState.NEW
 
 
-def _adopt(record: Record, subpath: bytes, files: Manifest, at_ns: int) -> None:
-    """Assume that a mount without a record has received these files."""
-    known = record.list_below(subpath)
-    record.update(subpath, {path: file for path, file in files.items() if path not in known})
+def _adopt(data: Path, record: Record, subpath: bytes, files: Manifest, at_ns: int) -> None:
+    """Rebuild the record of a restored mount from its release, and note which files differ."""
+    tree, expected = _ReadOnce(data, b""), {join(subpath, at): file for at, file in files.items()}
+    for path, file in record.deleted.items():
+        if covers(subpath, path) and tree.read(path) == file.digest:
+            expected.setdefault(path, file._replace(digest=MISSING))
+    for path in expected.keys() - record.files.keys():
+        file = record.files[path] = expected[path]
+        differs = tree.read(path) not in (file.digest, OTHER)
+        # A database is what the restore was for, so a repair of its directory must not replace it.
+        if differs and not sqlite.is_database(tree.read_header(sqlite.strip_journal(path))):
+            record.restored[path] = tree.read(path)
     record.mounts[subpath] = at_ns
+
+
+def _list_restored(record: Record, subpath: bytes, tree: MountTree) -> set[bytes]:
+    """Return the files of a mount that a restore has changed, and the application has not."""
+    digests = ((at, record.restored.get(join(subpath, at))) for at in record.list_below(subpath))
+    return {path for path, digest in digests if digest is not None and digest == tree.read(path)}
 
 
 # ---------------------------------------------------------------------------------- seeding
@@ -107,7 +123,9 @@ def seed(data: Path, name: str, list_entries: ListEntries, at_ns: int, *, is_fil
             record.seeding.remove(subpath)
             record.mounts[subpath] = at_ns
         elif state is MountState.UNRECORDED:
-            _adopt(record, subpath, build_manifest(list_entries()), at_ns)
+            if not at_ns:
+                return  # Otherwise, the latest shipment would be written over the restored files.
+            _adopt(data, record, subpath, build_manifest(list_entries()), at_ns)
         elif subpath in record.mounts:
             return
         else:
@@ -168,27 +186,39 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
         if state is MountState.UNRECORDED and query.record is None:
             return FileComparison(state=state)
         if state is MountState.UNRECORDED:
-            _adopt(record, subpath, unpack_manifest(query.record or b""), query.recorded_at_ns)
+            _adopt(
+                data, record, subpath, unpack_manifest(query.record or b""), query.recorded_at_ns
+            )
             record.save(data)
             state = MountState.RECORDED
         shipped = record.list_below(subpath)
         is_pristine = state is MountState.RECORDED and _is_pristine(record, subpath, tree)
-        rules = Rules(query.scopes, query.choices, absent=absent)
+        rules = Rules(
+            query.choices,
+            query.copied_paths,
+            is_in_git=query.scopes != ALL_FILES,
+            is_rollback=query.is_tracked_only,
+            restored=_list_restored(record, subpath, tree),
+            absent=absent,
+        )
         if query.is_outside_git:
             may_edit = is_pristine and not any(file.is_adopted for file in shipped.values())
-            rules = Rules(("",), query.choices, may_edit=may_edit, may_add=False)
+            rules = dataclasses.replace(rules, is_in_git=False, may_edit=may_edit, may_add=False)
             local = {path: file._replace(is_tracked=False) for path, file in local.items()}
-        elif query.is_tracked_only:
-            shipped = _select_shipped(record, subpath, query.scopes, local)
+        elif rules.is_rollback:
+            shipped = _select_shipped(record, subpath, local)
         differences = three_way.compare(shipped, local, tree, rules)
-    changed = {path for path, file in differences.records.items() if file != shipped.get(path)}
-    written = (local.get(path) or shipped[path] for path in changed.union(differences.writes))
+    groups = (_summarize(verdict, differences.select(verdict)) for verdict in FileVerdict)
+    written = filter(None, map(differences.records.get, differences.writes))
+    restored = [path for path in differences.select(FileVerdict.KEPT) if path in rules.restored]
     return FileComparison(
         state=state,
         is_pristine=is_pristine,
         written_at_ns=record.mounts.get(subpath, 0),
-        groups=tuple(_summarize(differences)),
+        groups=tuple(filter(None, groups)),
         writes_untracked=not all(file.is_tracked for file in written),
+        can_copy=True,
+        restored=_summarize(FileVerdict.KEPT, restored),
     )
 
 
@@ -206,31 +236,23 @@ def _is_pristine(record: Record, subpath: bytes, tree: MountTree) -> bool:
     return all(tree.read(path) == file.digest for path, file in shipped.items())
 
 
-def _summarize(differences: Differences) -> Iterator[FileGroup]:
-    for verdict in FileVerdict:
-        if paths := sorted(differences.select(verdict)):
-            names = tuple(path.decode(errors="replace")[:1024] for path in paths[:NAMES_LIMIT])
-            yield FileGroup(verdict=verdict, count=len(paths), names=names)
+def _summarize(verdict: FileVerdict, paths: Sequence[bytes]) -> FileGroup | None:
+    names = tuple(path.decode(errors="replace")[:1024] for path in sorted(paths)[:NAMES_LIMIT])
+    return FileGroup(verdict=verdict, count=len(paths), names=names) if paths else None
 
 
-def _select_shipped(
-    record: Record, subpath: bytes, scopes: Sequence[str], local: Manifest
-) -> dict[bytes, ShippedFile]:
-    """Return the shipped files that a release replaces, or deletes because it lacks them."""
-    included = [scope.encode() for scope in scopes]
+def _select_shipped(record: Record, subpath: bytes, local: Manifest) -> dict[bytes, ShippedFile]:
+    """Return the shipped files to compare with the files of a release."""
     # A mount that was added later has brought files of which this one knows nothing.
     nested = [at for at in record.mounts if at != subpath and covers(subpath, at)]
 
-    def is_selected(path: bytes, file: ShippedFile) -> bool:
-        if path in local:
-            return True
+    def may_delete(path: bytes, file: ShippedFile) -> bool:
         is_nested = any(covers(at, join(subpath, path)) for at in nested)
-        is_included = not is_nested and any(covers(scope, path) for scope in included)
         # A mounted file is never deleted.
-        return bool(path) and (file.is_tracked or is_included)
+        return bool(path) and (file.is_tracked or not is_nested)
 
     files = record.list_below(subpath)
-    return {path: file for path, file in files.items() if is_selected(path, file)}
+    return {path: file for path, file in files.items() if path in local or may_delete(path, file)}
 
 
 # ---------------------------------------------------------------------------------- writing
@@ -275,7 +297,12 @@ def write(
             retain(overwritten)
         subpath = resolve(data, shipment.subpath)
         MountWriter(data, record, subpath, list_entries(), differences).run()
+        deleted = (path for path in differences.writes if differences.records[path] is None)
+        record.note_deleted(join(subpath, path) for path in deleted)
         record.update(subpath, differences.records)
+        if overwritten:
+            same = (at for at, id_ in record.overwritten.items() if id_ == shipment.retained_id)
+            record.overwritten = dict.fromkeys((*same, *overwritten), shipment.retained_id)
         record.mounts[subpath], record.pending, record.rewriting = shipment.at_ns, {}, None
         record.save(data)
     return conflicts
@@ -288,15 +315,23 @@ def _compare_shipment(
     subpath = resolve(data, shipment.subpath)
     if record.mounts.get(subpath, 0) >= shipment.at_ns:
         return None, []
-    local = select_files(list_entries(), shipment.scopes)
-    shipped = _select_shipped(record, subpath, shipment.scopes, local)
-    later = [at for at, at_ns in record.mounts.items() if at_ns > shipment.at_ns]
-    for path in shipped.keys() | local.keys() if later else ():
-        if any(covers(at, join(subpath, path)) for at in later):
+    local = select_files(list_entries(), shipment)
+    shipped, tree = _select_shipped(record, subpath, local), _ReadOnce(data, subpath)
+    # Nested mounts share files, and the shipment of another mount may have written them.
+    done = {at for at, at_ns in record.mounts.items() if at_ns > shipment.at_ns}
+    done |= {at for at, id_ in record.overwritten.items() if id_ == shipment.retained_id}
+    for path in shipped.keys() | local.keys() if done else ():
+        if not done.isdisjoint((full := join(subpath, path), *list_parents(full))):
             shipped.pop(path, None)
             local.pop(path, None)
-    rules = Rules(("",), shipment.choices)
-    differences = three_way.compare(shipped, local, _ReadOnce(data, subpath), rules)
+    rules = Rules(
+        shipment.choices,
+        shipment.copied_paths,
+        is_in_git=shipment.scopes != ALL_FILES,
+        is_rollback=shipment.is_rollback,
+        restored=_list_restored(record, subpath, tree),
+    )
+    differences = three_way.compare(shipped, local, tree, rules)
     for path in () if shipment.retained_id else differences.select(FileVerdict.OVERWRITTEN):
         differences.verdicts[path] = FileVerdict.CONFLICT
         del differences.records[path]

@@ -13,7 +13,7 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -23,7 +23,9 @@ from skep.domain.three_way import DIRECTORY, MISSING
 from skep.runtime.diskwork import sync_directory
 from skep.worker.engine.docker.adapters.mount_tree import MountTree
 
-_RECORD = "skep-shipped"
+_RECORD, _FORMER = "skep-shipped", "skep-shipped.former"
+# A build that puts hashes in file names deletes files with every release.
+_DELETED_LIMIT = 1000
 
 
 class Record(msgspec.Struct, kw_only=True):
@@ -42,6 +44,12 @@ class Record(msgspec.Struct, kw_only=True):
     """The files that are being replaced or deleted. Each is either the old or the new version."""
     rewriting: bytes | None = None
     """The pending file that is being written in place, and so may be neither."""
+    restored: dict[bytes, bytes] = {}
+    """The digests with which a restore has left files, where they differ from `files`."""
+    deleted: dict[bytes, ShippedFile] = {}
+    """The latest files that releases have deleted, and that a restore could bring back."""
+    overwritten: dict[bytes, str] = {}
+    """The files that the latest choice has overwritten, with the ID of their retained copy."""
 
     def list_below(self, subpath: bytes) -> dict[bytes, ShippedFile]:
         """Return the files of a mount, with paths that are relative to it."""
@@ -51,10 +59,16 @@ class Record(msgspec.Struct, kw_only=True):
     def update(self, subpath: bytes, files: Mapping[bytes, ShippedFile | None]) -> None:
         """Record that files of a mount have been shipped or deleted."""
         for path, file in files.items():
+            self.restored.pop(join(subpath, path), None)
             if file is None:
                 self.files.pop(join(subpath, path), None)
             else:
                 self.files[join(subpath, path)] = file
+
+    def note_deleted(self, paths: Iterable[bytes]) -> None:
+        """Remember the shipped versions of files, before `update` records their deletion."""
+        self.deleted |= {at: file for at in paths if (file := self.files.get(at)) and file.digest}
+        self.deleted = dict(list(self.deleted.items())[-_DELETED_LIMIT:])
 
     def save(self, data: Path) -> None:
         """Store the record atomically and durably."""
@@ -74,16 +88,22 @@ def open_record(data: Path) -> Iterator[Record]:
     try:
         # Several agents may share one engine.
         fcntl.flock(fd, fcntl.LOCK_EX)
-        try:
-            record = msgspec.msgpack.decode(data.with_name(_RECORD).read_bytes(), type=Record)
-        except (FileNotFoundError, msgspec.DecodeError):
+        if (record := _read(data.with_name(_RECORD))) is None:
+            former = _read(data.with_name(_FORMER)) or Record()
             with os.scandir(data) as entries:
-                record = Record(is_fresh=next(entries, None) is None)
+                record = Record(is_fresh=next(entries, None) is None, deleted=former.deleted)
         if record.pending:
             _settle(data, record)
         yield record
     finally:
         os.close(fd)
+
+
+def _read(path: Path) -> Record | None:
+    try:
+        return msgspec.msgpack.decode(path.read_bytes(), type=Record)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
 
 
 def _settle(data: Path, record: Record) -> None:
@@ -104,10 +124,10 @@ def _settle(data: Path, record: Record) -> None:
 
 
 def forget(data: Path) -> None:
-    """Delete the record of a volume, if it has one, because all of its files are being replaced."""
+    """Discard a volume's record, except for `deleted`, because its files are being replaced."""
     with contextlib.suppress(FileNotFoundError, PermissionError):
         if data.name == "_data":
-            data.with_name(_RECORD).unlink()
+            data.with_name(_RECORD).rename(data.with_name(_FORMER))
             sync_directory(data.parent)
 
 
@@ -126,6 +146,7 @@ def receive(data: Path, exported: bytes) -> None:
     except msgspec.DecodeError:
         return
     paths = (*record.files, *record.mounts, *record.mount_points, *record.seeding)
+    paths += (*record.restored, *record.deleted)
     if data.name == "_data" and not record.pending and all(map(is_relative, paths)):
         with open_record(data):
             record.save(data)

@@ -84,28 +84,6 @@ def test_conflict_stops_until_a_side_is_chosen(tmp_path: Path, is_in_git: bool) 
 
 
 @pytest.mark.slow
-def test_untracked_files_are_shipped_only_at_first_or_by_choice(tmp_path: Path) -> None:
-    site = deploy_directory(tmp_path, is_in_git=True, **{"ignored/db": "1", "ignored.env": "1"})
-    data, before = site.data("conf"), site.stack().spec
-    site.edit({"conf/ignored/db": None, "conf/ignored/new": "2", "conf/ignored.env": "2"})
-    response = site.deploy()
-    assert response.unchanged == ("app_web",)
-    assert "./conf/ignored.env, ./conf/ignored/db, ./conf/ignored/new" in response.mounts[0].warning
-    site.deploy(use_local=["conf/ignored.env"])
-    site.edit({"conf/a": "3"})
-    chosen = site.deploy().stack.spec
-    expected = FIRST | {"a": "3", "ignored/db": "1", "ignored.env": "2"}
-    assert read_files(data) == expected
-    site.edit({"conf/ignored.env": "4"})
-    site.deploy(use_local=["conf"])
-    assert read_files(data) == FIRST | {"a": "3", "ignored/new": "2", "ignored.env": "4"}
-    site.roll_back(chosen)
-    assert read_files(data) == expected
-    site.roll_back(before)
-    assert read_files(data) == FIRST | {"ignored/db": "1", "ignored.env": "1"}
-
-
-@pytest.mark.slow
 def test_developers_data_does_not_block_a_deploy_from_git(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path, ignored_seed="1")
     os.mkfifo(site.checkout / "conf/ignored.sock")
@@ -146,16 +124,6 @@ def test_new_service_with_an_outdated_spec_ships_nothing(tmp_path: Path) -> None
     site.store.transact(lambda tx: revisions.create(tx, copy))
     site.start()
     assert read_files(site.data("conf")) == FIRST | {"a": "2"}
-
-
-def test_file_that_git_no_longer_tracks_is_not_deleted_unasked(tmp_path: Path) -> None:
-    site = deploy_directory(tmp_path)
-    site.git("rm", "-q", "--cached", "conf/a", "conf/b")
-    site.edit({".gitignore": "conf/[ab]\n"})
-    with pytest.raises(CallError, match=r"\./conf/a, \./conf/b changed locally"):
-        site.deploy()
-    site.deploy(use_node=["conf/a"], use_local=["conf/b"])
-    assert (site.deploy().unchanged, read_files(site.data("conf"))) == (("app_web",), FIRST)
 
 
 @pytest.mark.slow
@@ -243,16 +211,6 @@ def test_only_the_services_that_mount_an_edited_path_are_restarted(tmp_path: Pat
     site.edit({"d/tab": "2"})
     assert sorted(site.deploy().updated) == ["app_cron", "app_web"]
     assert read_files(site.data("d")) == {"a": "1", "tab": "2"}
-
-
-def test_path_mounted_later_below_a_volume_brings_its_content(tmp_path: Path) -> None:
-    site = deploy_directory(tmp_path)
-    first = site.stack().spec
-    site.services["db"] = ["./conf/ignored:/db"]
-    site.edit({"conf/ignored/seed": "1", "conf/a": "2"})
-    site.deploy()
-    site.roll_back(first)
-    assert read_files(site.data("conf")) == FIRST | {"ignored/seed": "1"}
 
 
 def test_task_of_another_release_does_not_undo_a_shipment(tmp_path: Path) -> None:

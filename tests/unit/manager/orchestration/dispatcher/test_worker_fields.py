@@ -154,8 +154,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
         NESTED: "statuses volumes comparisons",
     },
     "FileComparison": {
-        SCALAR: "state is_pristine written_at_ns writes_untracked",
-        NESTED: "groups",
+        SCALAR: "state is_pristine written_at_ns writes_untracked can_copy",
+        NESTED: "groups restored",
     },
     "FileGroup": {SCALAR: "verdict count", RELAYED: "names"},
     "MetricsResponse": {MATCHED: "request_id", VALIDATED: "at_ns", NESTED: "tasks router"},
