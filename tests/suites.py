@@ -139,7 +139,9 @@ SUITES: Mapping[str, Suite] = {
     ),
     "clients": Suite("Docker's tools and a Node.js client against Skep", ("clients",)),
     "cluster": Suite("faults in the cluster of docker-compose.test.yml", ("cluster",)),
-    "compose": Suite("Compose features and applications", ("compose",), command=_UNCAPTURED),
+    "compose": Suite(
+        "Compose features and applications", ("compose",), command=_UNCAPTURED, tools=("sqlite3",)
+    ),
     "durability": Suite(
         "PostgreSQL on every type of storage",
         ("durability",),

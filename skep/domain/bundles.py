@@ -19,6 +19,7 @@ import msgspec
 from skep.domain.base import Struct, replace
 from skep.domain.node_limits import file_cost_bytes
 from skep.domain.spec.storage import SECRET_LIMIT_BYTES, LocalPath, LocalPathState, TrackedFiles
+from skep.domain.sqlite import is_wal_database
 from skep.errors import Rejected
 
 BUNDLE_LIMIT_BYTES = 8 * 1024**2
@@ -145,6 +146,7 @@ def describe(path: str, entries: Sequence[Entry]) -> LocalPath:
         local,
         seed_digest=compute_seed_digest(entries),
         private_digest=compute_private_digest(entries),
+        is_wal_database=is_wal_database(entries[0].data),
     )
     try:
         check_limits(len(entries), sum(len(entry.data) for entry in entries))

@@ -17,6 +17,11 @@ def is_database(header: bytes) -> bool:
     return header.startswith(b"SQLite format 3\0")
 
 
+def is_wal_database(header: bytes) -> bool:
+    """Return whether a file that starts with these bytes is a database in WAL mode."""
+    return is_database(header) and header[18:20] == b"\2\2"
+
+
 def strip_journal(path: bytes) -> bytes:
     """Return the path of a journal's database. Any other path is returned as it is."""
     return path.rpartition(b"-")[0] if path.endswith(JOURNALS) else path

@@ -107,8 +107,9 @@ def describe_outdated(node: str) -> str:
 
 def describe_restored(path: str, group: FileGroup) -> str:
     """Return the warning for files that a restore has made differ from the release."""
+    names = _list_names(path, group, NAMES_LIMIT)
     return (
-        f"has restored files that differ from the release: {_list_names(path, group, NAMES_LIMIT)}. To "
+        f"has restored files that differ from the release: {names}. To "
         f"deploy the project's version, add '{_format_flags('--use-local', path, (group,))}'. To "
         f"keep them as data, add '{_format_flags('--use-node', path, (group,))}'"
     )
@@ -119,6 +120,21 @@ SKIPPED = (
     "that Git tracks are compared and deployed"
 )
 """The warning for untracked files that could not even be compared."""
+
+
+def describe_wal_database(*, is_deployed: bool) -> str:
+    """Return the error or the warning for a database that is mounted without its directory."""
+    remedy = "mount the directory that contains it instead"
+    if is_deployed:
+        # The file's own mount would remain inside a mount of its present directory.
+        remedy = (
+            "use 'skep cp' to copy both files to a new directory while the application is idle, "
+            "and mount that directory instead"
+        )
+    return (
+        "is a SQLite database in WAL mode that is mounted on its own, so the commits in its -wal "
+        f"file are lost whenever its task is replaced; {remedy}"
+    )
 
 
 def describe_unseeded(local: LocalPath) -> str:

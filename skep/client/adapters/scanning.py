@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -10,7 +11,7 @@ from pathlib import Path
 
 from skep.client.adapters.git import GitError, list_absent, list_tracked, read_staged
 from skep.client.adapters.project import GIT, Project
-from skep.domain import bundles, shipping
+from skep.domain import bundles, shipping, sqlite
 from skep.domain.base import replace
 from skep.domain.bundles import Entry
 from skep.domain.spec.storage import LocalPath, LocalPathState
@@ -56,6 +57,11 @@ def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
     tracked = {at for name in names or () for at in (name, *shipping.list_parents(name))}
     walker = _Walker(source, directory, excluded, tracked, hides_git=confinement is not None)
     local, entries = walker.pack(local)
+    if local.problem and os.path.isfile(source):
+        # A file that is too large to ship can still be used in place.
+        with contextlib.suppress(OSError), source.open("rb") as file:
+            header = file.read(sqlite.HEADER_BYTES)
+            local = replace(local, is_wal_database=sqlite.is_wal_database(header))
     if names is None:
         return replace(local, has_git_failed=has_failed)
     selected = [entry for entry in entries if entry.is_tracked]

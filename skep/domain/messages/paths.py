@@ -114,6 +114,8 @@ class FileComparison(Struct, frozen=True, kw_only=True):
     """Whether the agent supports `FileQuery.copied_paths`."""
     restored: FileGroup | None = None
     """The kept files that differ from the release because of a restore."""
+    is_wal_database: bool = False
+    """Whether the path is a SQLite database in WAL mode."""
 
     @property
     def is_known(self) -> bool:

@@ -190,6 +190,8 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     """The part of `seed_digest` that also applies to a read-only copy."""
     has_git_failed: bool = False
     """Whether `tracked` is unset although the path is in a checkout."""
+    is_wal_database: bool = False
+    """Whether the path is a SQLite database in WAL mode."""
 
     def __repr__(self) -> str:
         """Return the representation with the content redacted, so that it is safe to log."""

@@ -112,7 +112,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
     "SecretSpec": {B.MEMORY: "data is_template", B.SPEC: "name labels"},
     "LocalPath": {
         B.SPEC: """path state is_file digest seed_digest expanded_bytes problem parts bundle
-            private_digest identity manifest has_git_failed""",
+            private_digest identity manifest has_git_failed is_wal_database""",
         B.PARTS: "tracked",
     },
     "TrackedFiles": {B.SPEC: "digest expanded_bytes problem parts bundle"},

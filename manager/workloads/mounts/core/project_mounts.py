@@ -30,6 +30,7 @@ from skep.domain.secret_variables import mounted_secrets
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, MountKind, ProjectMount
 from skep.domain.storage import normalize_path, storage_of
+from skep.explain.shipping import describe_wal_database
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import is_limited
@@ -123,6 +124,7 @@ class _Resolver:
         self._locals = {local.path: local for local in spec.local_paths}
         self._contents = Contents(view, spec, layout, survey, is_plan=is_plan)
         self._files = VolumeFiles(view, layout, self._contents, survey, request.choices)
+        self._wal_databases = self._check_databases(survey)
         # Ancestors come first, so that their descendants join them.
         for path in sorted(layout.requested, key=lambda path: len(list(lineage(path)))):
             local, source = self._locals[path], layout.requested[path][0].source
@@ -136,6 +138,19 @@ class _Resolver:
                 layout.roots[path] = Root(path, MountKind.VOLUME, name, is_file)
         self._read_only = ReadOnlyPaths(view, spec, layout, survey)
         self.released = layout.released = self._read_only.list_copies()
+
+    def _check_databases(self, survey: PathSurvey) -> set[str]:
+        """Reject new writable mounts of a SQLite file in WAL mode, and return the deployed ones."""
+        layout = self._layout
+        found = {path for (_, _, path), item in survey.comparisons.items() if item.is_wal_database}
+        found |= {path for path in layout.requested if self._locals[path].is_wal_database}
+        found -= {path for path in layout.requested if not layout.is_writable(path)}
+        mounts = (mount for mount in layout.iter_history() if not mount.is_read_only)
+        deployed = {m.project.path for m in mounts if m.project} if found else set()
+        for path in sorted(found & layout.requested.keys() - deployed - layout.roots.keys()):
+            problem = describe_wal_database(is_deployed=False)
+            rejections.reject(self._view, self._contents.error(path, problem))
+        return found
 
     def resolve(self, spec: ServiceSpec) -> ServiceSpec:
         """Return a service's spec with its project mounts resolved."""
@@ -213,6 +228,15 @@ class _Resolver:
     def _annotate(self, outcome: MountOutcome) -> MountOutcome:
         if (selection := self._files.selections.get(outcome.path)) and selection.report.restored:
             outcome = replace(outcome, has_restored_files=True)
+        for path in sorted(self._wal_databases):
+            # An implied mount has no outcome of its own.
+            if outcome.path == next(
+                (at for at in lineage(path) if at in self._layout.requested), ""
+            ):
+                warning = f"{display(path)} {describe_wal_database(is_deployed=True)}"
+                outcome = replace(
+                    outcome, warning="; ".join(filter(None, (warning, outcome.warning)))
+                )
         return self._read_only.warn_of_hidden(self._read_only.annotate(outcome))
 
     def list_deliveries(self) -> dict[tuple[str, str], Delivery]:

@@ -219,6 +219,7 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
         writes_untracked=not all(file.is_tracked for file in written),
         can_copy=True,
         restored=_summarize(FileVerdict.KEPT, restored),
+        is_wal_database=sqlite.is_wal_database(tree.read_header(b"")),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import sqlite3
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import replace
+from skep.domain.bundles import CONTENT_LIMIT_BYTES
 from skep.errors import CallError
 from skep.worker.engine.docker.adapters import shipped, trees
 from tests.unit.manager.api.control.shipping import (
@@ -232,3 +234,31 @@ def test_database_is_replaced_along_with_its_wal(
     site.deploy(use_local=[f"d/{name}"])
     assert select(on_node) == ["seed", "developer"]
     assert [select(copy / name) for copy in list_retained(site)] == [["seed", "app"]]
+
+
+@pytest.mark.parametrize("size_bytes", [8192, 2 * CONTENT_LIMIT_BYTES])
+def test_new_mount_of_a_database_without_its_wal_is_rejected(
+    tmp_path: Path, size_bytes: int
+) -> None:
+    site = Site(tmp_path, is_in_git=False, web=["./d/db:/d/db"])
+    insert(site.checkout / "d/db", "seed")
+    os.truncate(site.checkout / "d/db", size_bytes)
+    with pytest.raises(CallError, match=r"\./d/db is a SQLite .* mount the directory"):
+        site.deploy()
+
+
+def test_database_can_be_mounted_read_only(tmp_path: Path) -> None:
+    site = Site(tmp_path, is_in_git=False, web=["./db:/db:ro"])
+    insert(site.checkout / "db", "seed")
+    assert not site.deploy().mounts[0].warning
+
+
+def test_deployed_mount_of_a_database_without_its_wal_gets_a_warning(tmp_path: Path) -> None:
+    site = Site(tmp_path, is_in_git=True, web=["./d/ignored:/d/ignored"])
+    site.edit({"d/ignored": ""})
+    assert not site.deploy().mounts[0].warning
+    for path in (site.data("d/ignored"), site.checkout / "d"):
+        insert(path / "ignored", "row")
+        assert "./d/ignored is a SQLite" in site.deploy().mounts[0].warning
+    site.services["web"] = ["./d:/d"]
+    assert "./d/ignored is a SQLite" in site.plan().mounts[0].warning

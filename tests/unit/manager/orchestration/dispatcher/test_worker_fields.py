@@ -154,7 +154,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
         NESTED: "statuses volumes comparisons",
     },
     "FileComparison": {
-        SCALAR: "state is_pristine written_at_ns writes_untracked can_copy",
+        SCALAR: "state is_pristine written_at_ns writes_untracked can_copy is_wal_database",
         NESTED: "groups restored",
     },
     "FileGroup": {SCALAR: "verdict count", RELAYED: "names"},
