@@ -115,6 +115,11 @@ NODE_NOT_CONNECTED = "node-not-connected"
 PORT_CLOSED = "port-closed"
 """The error detail that is set when a task refused a forwarded connection."""
 
+NEW_STORAGE = "new-storage"
+"""The error detail of a change that is only made with `accept_new_storage`."""
+NEW_STORAGE_ADVICE = "; if this is intended, confirm it with accept_new_storage"
+"""Ends the message of that error. Front ends that can ask the user omit it."""
+
 DUPLICATE = "duplicate"
 """The error detail indicating that the calling machine is a duplicate of a node. Its value is
 `skep.domain.messages.joining.FORMER_NODE` if the machine previously acted as that node.

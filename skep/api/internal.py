@@ -91,7 +91,10 @@ INTERNAL: Mapping[str, str] = {
         "predecessor is_checked principals undoes released replaces removed is_unfinished skipped "
         "is_from_docker_api file_versions"
     ),
-    "GitSource": "owner_created_at_ns confirmed_commit poll_requested_at_ns release_outcome",
+    "GitSource": (
+        "owner_created_at_ns confirmed_commit poll_requested_at_ns release_outcome "
+        "accepts_new_storage"
+    ),
     # Storage and backups.
     "Volume": (
         "survivors former_locations is_expired is_from_preview partly_restored_on shipments "

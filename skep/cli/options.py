@@ -115,6 +115,7 @@ class RolloutOptions(WaitOptions):
 
     quiet: bool
     ignore_budget: bool = False
+    accept_new_storage: bool = False
 
 
 class InspectOptions(ClusterOptions):

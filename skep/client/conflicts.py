@@ -18,7 +18,6 @@ from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import format_requests
 from skep.domain.spec.service import ServiceSpec
-from skep.explain.abandoned import describe_abandoned_data
 from skep.explain.services import Observation
 from skep.explain.storage import may_have_notes, placement_notes
 from skep.stackfile import ParsedStack
@@ -126,24 +125,12 @@ async def shared_volume_warnings(cluster: Cluster, stack: ParsedStack) -> list[s
     return lines
 
 
-async def storage_notes(
-    cluster: Cluster, changed: Sequence[ServiceSpec], before: Iterable[ServiceSpec] = ()
-) -> list[str]:
-    """Predict the `Service.notes` on how a change to services affects their data.
-
-    Args:
-        cluster: The cluster.
-        changed: The new specs, including their replica counts.
-        before: The specs that they replace, to report the data that is no longer mounted.
-    """
-    old = {spec.name: spec for spec in before}
-    if not any(map(may_have_notes, (*changed, *old.values()))):
+async def storage_notes(cluster: Cluster, changed: Sequence[ServiceSpec]) -> list[str]:
+    """Predict the `Service.notes` on where services with these new specs have their data."""
+    if not any(map(may_have_notes, changed)):
         return []
     specs = {view.service.name: view.service.spec for view in await cluster.services.list()}
     specs |= {spec.name: spec for spec in changed}
     volumes = [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
     nodes = await cluster.nodes.list()
-    notes = placement_notes([s for s in changed if s.replicas], [*specs.values()], volumes, nodes)
-    for spec in (spec for spec in changed if spec.name in old):
-        notes += describe_abandoned_data(old[spec.name], spec, volumes, nodes)
-    return notes
+    return placement_notes([s for s in changed if s.replicas], [*specs.values()], volumes, nodes)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.operations import Operation
-from skep.errors import CallError, Code
+from skep.errors import NEW_STORAGE, CallError, Code
 
 
 class ClientError(Exception):
@@ -53,6 +53,11 @@ class Conflict(ClientError):
 
 class FailedPrecondition(ClientError):
     """The cluster's current state does not allow the request. The message explains why."""
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether the request was rejected because it did not set `accept_new_storage`."""
+        return NEW_STORAGE in self.details
 
 
 class PermissionDenied(ClientError):

@@ -142,13 +142,18 @@ class GitSources(ResourceClient):
         return response
 
     async def follow(
-        self, source: GitSource, *, credentials: GitCredentials | None = None
+        self,
+        source: GitSource,
+        *,
+        credentials: GitCredentials | None = None,
+        accept_new_storage: bool = False,
     ) -> FollowStackResponse:
         """Confirm a plan. The leader then deploys its commit and every later one for the caller.
 
         Args:
             source: The source that `plan` returned.
             credentials: The credentials that were passed to `plan`.
+            accept_new_storage: Let this commit put other storage in place of a service's data.
 
         Returns:
             The stored source, and the URL and secret of its webhook.
@@ -165,15 +170,24 @@ class GitSources(ResourceClient):
             await cluster.stacks.wait("shop", revision=attempt.revision, timeout_s=300)
         """
         commit = source.confirmed_commit
-        return await self._send(source.id, source.spec, credentials, source.is_privileged, commit)
+        return await self._send(
+            source.id,
+            source.spec,
+            credentials,
+            source.is_privileged,
+            commit,
+            accept_new_storage=accept_new_storage,
+        )
 
-    async def _send(
+    async def _send(  # noqa: PLR0913 - the fields of the request
         self,
         name: str,
         spec: GitSpec,
         credentials: GitCredentials | None,
         privileged: bool | None,
         commit: str,
+        *,
+        accept_new_storage: bool = False,
     ) -> FollowStackResponse:
         request = FollowStackRequest(
             request_id=self._caller.ids.new_id(),
@@ -182,6 +196,7 @@ class GitSources(ResourceClient):
             credentials=credentials,
             is_privileged=privileged,
             confirmed_commit=commit,
+            accept_new_storage=accept_new_storage,
         )
         return await self._caller.call_slow(
             "FollowStack", request, FollowStackResponse, deadline_s=DEADLINE_S

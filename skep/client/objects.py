@@ -503,6 +503,7 @@ class Services(ResourceClient):
         *,
         version: int | None = None,
         resolve_image: ResolveImage = ResolveImage.CHANGED,
+        accept_new_storage: bool = False,
     ) -> Service:
         """Replace a service's spec, without waiting for the rollout.
 
@@ -511,6 +512,7 @@ class Services(ResourceClient):
             spec: The new spec. The name and the mode cannot change.
             version: If set, apply the change only if the service is still at this version.
             resolve_image: When to resolve image tags to digests by querying the registry.
+            accept_new_storage: Confirm that other storage takes the place of a service's data.
 
         Returns:
             The updated service.
@@ -531,6 +533,7 @@ class Services(ResourceClient):
             spec=spec,
             version=version,
             resolve_image=resolve_image,
+            accept_new_storage=accept_new_storage,
         )
         return await self._caller.call("UpdateService", request, Service)
 
@@ -540,6 +543,7 @@ class Services(ResourceClient):
         edit: Callable[[ServiceSpec], ServiceSpec | Awaitable[ServiceSpec]],
         *,
         resolve_image: ResolveImage = ResolveImage.CHANGED,
+        accept_new_storage: bool = False,
     ) -> Service:
         """Read, edit and write back a service's spec, retrying on conflicts.
 
@@ -551,6 +555,7 @@ class Services(ResourceClient):
             edit: Receives the current spec and returns the new spec. It can be a coroutine
                 function, and is called again on each retry.
             resolve_image: When to resolve image tags to digests by querying the registry.
+            accept_new_storage: Confirm that other storage takes the place of a service's data.
 
         Returns:
             The updated service.
@@ -578,7 +583,11 @@ class Services(ResourceClient):
                 return service
             try:
                 return await self.update(
-                    service.id, spec, version=service.version, resolve_image=resolve_image
+                    service.id,
+                    spec,
+                    version=service.version,
+                    resolve_image=resolve_image,
+                    accept_new_storage=accept_new_storage,
                 )
             except Conflict:
                 if attempt == CHANGE_ATTEMPTS:
@@ -632,6 +641,7 @@ class Services(ResourceClient):
         revision: int | None = None,
         version: int | None = None,
         choices: FileChoices = NO_CHOICES,
+        accept_new_storage: bool = False,
     ) -> Service:
         """Start rolling a service back to an earlier revision.
 
@@ -642,6 +652,7 @@ class Services(ResourceClient):
             revision: Revision number. Defaults to the revision before the last update.
             version: If set, apply the change only if the service is still at this version.
             choices: Which version wins where project files have also changed on the node.
+            accept_new_storage: Confirm that other storage takes the place of a service's data.
 
         Returns:
             The updated service, which has a new revision number.
@@ -663,6 +674,7 @@ class Services(ResourceClient):
             revision=revision,
             version=version,
             choices=choices,
+            accept_new_storage=accept_new_storage,
         )
         return await self._caller.call("RollbackService", request, Service)
 

@@ -172,6 +172,7 @@ class Stacks(StackLifecycle):
         partial: bool = False,
         all_errors: bool = False,
         choices: FileChoices = NO_CHOICES,
+        accept_new_storage: bool = False,
     ) -> DeployStackResponse:
         """Create or update a stack, without waiting for the rollout.
 
@@ -204,6 +205,8 @@ class Stacks(StackLifecycle):
                 exception as `others`. `plan` always does.
             choices: Which version wins where the files of a writable project mount differ from
                 those on its node. Paths are relative to the project directory.
+            accept_new_storage: Confirm that other storage takes the place of a service's data.
+                Otherwise, such a deploy raises FailedPrecondition with `needs_confirmation`.
 
         Returns:
             The stack, and which services were created, updated, removed or kept. `image_problems`
@@ -235,6 +238,7 @@ class Stacks(StackLifecycle):
             keep_images=keep_images,
             promotion=promotion,
             choices=choices,
+            accept_new_storage=accept_new_storage,
             message=message,
             git_commit=git_commit,
             is_dirty=is_dirty,
@@ -265,6 +269,7 @@ class Stacks(StackLifecycle):
         message: str = "",
         keep_images: bool = False,
         choices: FileChoices = NO_CHOICES,
+        accept_new_storage: bool = False,
     ) -> DeployStackResponse:
         """Deploy a stack from stack files, like `skep stack deploy --detach`.
 
@@ -290,6 +295,7 @@ class Stacks(StackLifecycle):
                 of the first file's directory.
             keep_images: Use the images that the services are running instead of those specified.
             choices: Which version of a file in a writable mount wins; see `deploy`.
+            accept_new_storage: Confirm that other storage takes the place of a service's data.
 
         Returns:
             The stack, and which services were created, updated, removed or kept.
@@ -329,6 +335,7 @@ class Stacks(StackLifecycle):
                 keep_images=keep_images,
                 lifetime_s=lifetime_s if preview else None,
                 choices=choices,
+                accept_new_storage=accept_new_storage,
                 preview=preview_spec,
                 message=message,
                 git_commit=checkout.commit,
@@ -339,7 +346,7 @@ class Stacks(StackLifecycle):
             raise with_file_locations(error, stack) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
-        for note in (*response.image_notes, *response.spec_notes):
+        for note in (*response.data_notes, *response.image_notes, *response.spec_notes):
             log.warning("%s", note)
         for outcome in response.mounts:
             if outcome.warning:
@@ -485,7 +492,12 @@ class Stacks(StackLifecycle):
             raise InvalidArgument(f"{conflict}; choose another name for the preview")
 
     async def release(
-        self, ref: str, spec: ServiceSpec, resolve_image: ResolveImage = ResolveImage.CHANGED
+        self,
+        ref: str,
+        spec: ServiceSpec,
+        resolve_image: ResolveImage = ResolveImage.CHANGED,
+        *,
+        accept_new_storage: bool = False,
     ) -> DeployStackResponse:
         """Deploy a new spec for one service of a stack, after running its `pre_start` steps.
 
@@ -496,6 +508,7 @@ class Stacks(StackLifecycle):
             spec: The service's new spec.
             resolve_image: When to resolve image tags to digests by querying the registry. `ALWAYS`
                 applies to this service and to the jobs that share its image.
+            accept_new_storage: Confirm that other storage takes the place of a service's data.
 
         Returns:
             The stack, and which services were updated.
@@ -516,7 +529,12 @@ class Stacks(StackLifecycle):
         # Deploying the whole stack would start its stopped services.
         partial = is_resolved or any(item.service.is_stopped for item in view.services)
         released = build_release(view, [spec], partial=partial, with_jobs=is_resolved)
-        return await self.deploy(released, resolve_image=resolve_image, partial=partial)
+        return await self.deploy(
+            released,
+            resolve_image=resolve_image,
+            partial=partial,
+            accept_new_storage=accept_new_storage,
+        )
 
     async def plan(  # noqa: PLR0913 - the arguments of `deploy`
         self,
@@ -666,6 +684,7 @@ class Stacks(StackLifecycle):
         message: str = "",
         undo_from: int | None = None,
         choices: FileChoices = NO_CHOICES,
+        accept_new_storage: bool = False,
     ) -> DeployStackResponse:
         """Start rolling a stack back, which also removes the services that it no longer has.
 
@@ -680,6 +699,7 @@ class Stacks(StackLifecycle):
             undo_from: Without `revision`, fail unless this is still the stack's revision.
             choices: Which version wins where the files of a writable project mount differ from
                 those on its node. Paths are relative to the project directory.
+            accept_new_storage: Confirm that other storage takes the place of a service's data.
 
         Returns:
             The stack, which has a new revision number, and which services were changed.
@@ -715,6 +735,7 @@ class Stacks(StackLifecycle):
                     reject_downgrade=not force,
                     rollback_to=revision,
                     choices=choices,
+                    accept_new_storage=accept_new_storage,
                     undo_from=undo_from,
                     message=message,
                 )

@@ -96,9 +96,9 @@ class Storage(Struct, frozen=True):
             return False
         if StorageKind.BIND in (self.kind, other.kind):
             return self.kind is other.kind and are_nested(self.name, other.name)
-        export = _export_of(self.mount)
+        export = export_of(self.mount)
         is_same = self.name == other.name or (
-            export is not None and export == _export_of(other.mount)
+            export is not None and export == export_of(other.mount)
         )
         subpaths = (self.mount.subpath, other.mount.subpath)
         return is_same and (not all(subpaths) or are_nested(*subpaths))
@@ -209,7 +209,7 @@ def _locate(storage: Storage) -> tuple[tuple[object, ...], str]:
     """
     if storage.kind is StorageKind.BIND:
         return (StorageKind.BIND,), f"{normalize_path(storage.name)}/"
-    export, subpath = _export_of(storage.mount), storage.mount.subpath
+    export, subpath = export_of(storage.mount), storage.mount.subpath
     roots = (storage.name,) if export is None else (storage.name, export)
     return roots, f"{normalize_path(subpath)}/" if subpath else ""
 
@@ -341,7 +341,7 @@ def _classify_device(spec: ServiceSpec, mount: Mount) -> Storage | None:
     return None if storage is None else replace(storage, is_behind_volume=True)
 
 
-def _export_of(mount: Mount) -> tuple[str, str] | None:
+def export_of(mount: Mount) -> tuple[str, str] | None:
     """Return the server and path of a volume on a network file system, or None."""
     device = lookup(mount.driver_options, "device")
     if not device or mount.driver not in ("", LOCAL) or is_node_local(mount):

@@ -148,6 +148,10 @@ class Plan:
 
     It is compared instead of `effects` and `details` when the user confirms.
     """
+    apply_with_new_storage: Callable[[], Awaitable[object]] | None = None
+    """For a change that managers cannot plan, replaces `apply` once the user has confirmed the
+    reason for which they have rejected it.
+    """
 
 
 @dataclass(frozen=True)

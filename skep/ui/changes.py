@@ -18,19 +18,21 @@ The types are in `skep.ui.calls`, `skep.ui.forms` and `skep.ui.offers`.
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import importlib
 from collections.abc import Mapping
 
 import msgspec
 
-from skep.client import ClientError, Cluster, PermissionDenied
+from skep.client import ClientError, Cluster, FailedPrecondition, PermissionDenied
 from skep.domain.base import replace
 from skep.domain.options.option import with_value
 from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.git import GitState, GitView
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import StackSpec
+from skep.errors import NEW_STORAGE_ADVICE
 from skep.explain.following import list_messages
 from skep.explain.text import join_names
 from skep.ui.actions import SESSION_ACTIONS, Action
@@ -106,26 +108,40 @@ async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> dict[str
     plan = await CHANGES[name].plan(cluster, params)
     digest = _digest(plan)
     shown = params.get("digest", None if plan.is_dangerous else digest)
+    apply, accepted = plan.apply, f"{digest} with new storage"
+    if plan.apply_with_new_storage and shown == accepted:
+        apply, shown = plan.apply_with_new_storage, digest
     if not params.get("is_confirmed") or shown != digest:
-        return {
-            "effects": (
-                *(await _warn_of_pause(cluster, plan) or await _warn_of_undo(cluster, plan)),
-                *_warn_of_start(plan),
-                *plan.effects,
-            ),
-            "command": plan.command and plan.command + str(params.get("at", "")),
-            "is_dangerous": plan.is_dangerous,
-            "details": plan.details,
-            "confirmation": plan.confirmation,
-            "digest": digest,
-        }
+        return await _describe(cluster, plan, params, digest)
     if plan.confirmation and params.get("confirmation") != plan.confirmation:
         raise BadRequest(f"type {plan.confirmation!r} to confirm; nothing was changed")
-    outcome = await plan.apply()
+    try:
+        outcome = await apply()
+    except FailedPrecondition as error:
+        if not (error.needs_confirmation and plan.apply_with_new_storage):
+            raise
+        effects = (f"warning: {error.message.removesuffix(NEW_STORAGE_ADVICE)}", *plan.effects)
+        warned = dataclasses.replace(plan, effects=effects, is_dangerous=True)
+        return await _describe(cluster, warned, params, accepted)
     result = outcome if isinstance(outcome, Result) else Result()
     # The plan has shown every other effect.
     result = replace(result, notes=(*result.notes, *await _report_pause(cluster, plan)))
     return {**msgspec.structs.asdict(result), "notes": list(result.notes), "is_applied": True}
+
+
+async def _describe(cluster: Cluster, plan: Plan, params: Params, digest: str) -> dict[str, object]:
+    return {
+        "effects": (
+            *(await _warn_of_pause(cluster, plan) or await _warn_of_undo(cluster, plan)),
+            *_warn_of_start(plan),
+            *plan.effects,
+        ),
+        "command": plan.command and plan.command + str(params.get("at", "")),
+        "is_dangerous": plan.is_dangerous,
+        "details": plan.details,
+        "confirmation": plan.confirmation,
+        "digest": digest,
+    }
 
 
 def _digest(plan: Plan) -> str:

@@ -61,9 +61,10 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
         yield "no service will change"
 
 
-def removes_services(plan: PlanStackResponse) -> bool:
-    """Return whether a deploy removes a service."""
-    return any(service.change is PlannedChange.REMOVE for service in plan.services)
+def is_dangerous(plan: PlanStackResponse) -> bool:
+    """Return whether a deploy removes a service, or starts one without its data."""
+    changes = (service.change for service in plan.services)
+    return plan.has_new_storage or PlannedChange.REMOVE in changes
 
 
 async def _read_storage_notes(cluster: Cluster, plan: PlanStackResponse) -> list[str]:

@@ -24,7 +24,7 @@ from skep.ui.calls import (
     Result,
     require_str,
 )
-from skep.ui.deploy_effects import describe_plan, removes_services
+from skep.ui.deploy_effects import describe_plan, is_dangerous
 from skep.ui.forms import Field
 from skep.ui.offers import Offer
 
@@ -140,10 +140,12 @@ async def _plan(
         raise BadRequest(f"commit {commit[:12]} cannot be deployed", problems) from None
     assert planned.plan is not None, name
     source, old = planned.source, await _find_source(cluster, name)
-    is_new_key = has_new_host_key(source, old)
+    is_new_key, has_new_storage = has_new_host_key(source, old), planned.plan.has_new_storage
 
     async def apply() -> Result:
-        response = await cluster.git.follow(source, credentials=credentials)
+        response = await cluster.git.follow(
+            source, credentials=credentials, accept_new_storage=has_new_storage
+        )
         # The webhook's secret does not change while a stack follows a repository.
         return _describe_webhook(response) if privileged is not None else Result()
 
@@ -159,7 +161,7 @@ async def _plan(
         ),
         command=_build_command(source, credentials, has_settings=privileged is not None),
         details={"commit": source.confirmed_commit},
-        is_dangerous=is_new_key or source.is_privileged or removes_services(planned.plan),
+        is_dangerous=is_new_key or source.is_privileged or is_dangerous(planned.plan),
         confirmation=planned.host if is_new_key else "",
         apply=apply,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Iterator
+from functools import partial
 
 from skep.client import Cluster
 from skep.client.conflicts import storage_notes
@@ -83,20 +84,22 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     def restore(listed: ServiceSpec) -> ServiceSpec:
         return replace(restored[0], replicas=listed.replicas) if restored else listed
 
+    send = partial(
+        cluster.services.rollback, service.id, revision=revision, version=service.version
+    )
     option = f" --to {revision}" if revision else ""
     return Plan(
         effects=(
             f"{service.name} will be rolled back to {spec}",
             "tasks of other revisions will be replaced in a rolling update",
-            *await storage_notes(cluster, restored, [service.spec]),
+            *await storage_notes(cluster, restored),
         ),
         command=f"skep service rollback {service.name}{option}",
         redefines=service.stack_id,
         overrides=Override(service.stack_id, service.name, restore),
         starts=[service],
-        apply=lambda: cluster.services.rollback(
-            service.id, revision=revision, version=service.version
-        ),
+        apply=send,
+        apply_with_new_storage=partial(send, accept_new_storage=True),
     )
 
 

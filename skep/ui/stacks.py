@@ -7,6 +7,7 @@ import posixpath
 import re
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -44,7 +45,7 @@ from skep.ui.calls import (
     require_permission,
     require_str,
 )
-from skep.ui.deploy_effects import describe_plan, list_members, removes_services
+from skep.ui.deploy_effects import describe_plan, is_dangerous, list_members
 from skep.ui.uploads import scan_uploads
 
 T = TypeVar("T")
@@ -256,10 +257,10 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
         effects=tuple(await describe_plan(cluster, plan)),
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
         redefines=stack.spec.name,
-        is_dangerous=removes_services(plan),
+        is_dangerous=is_dangerous(plan),
         starts=await list_members(cluster, stack.spec.name, plan.services),
         details={"stack": stack.spec.name, "services": services, "warnings": warnings},
-        apply=lambda: send(cluster.stacks.deploy),
+        apply=lambda: send(partial(cluster.stacks.deploy, accept_new_storage=plan.has_new_storage)),
     )
 
 
@@ -301,11 +302,15 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
         ),
         command=rollback_command(stack.name, target or 0),
         redefines=stack.name,
-        is_dangerous=removes_services(plan) or bool(downgrades),
+        is_dangerous=is_dangerous(plan) or bool(downgrades),
         starts=await list_members(cluster, stack.id, changed),
         # The user has confirmed the effects above, including the warning.
         apply=lambda: cluster.stacks.rollback(
-            stack.id, target, force=bool(downgrades), undo_from=undo_from
+            stack.id,
+            target,
+            force=bool(downgrades),
+            undo_from=undo_from,
+            accept_new_storage=plan.has_new_storage,
         ),
     )
 

@@ -54,13 +54,13 @@ def test_an_anonymous_volume_is_mounted_again_or_deleted(machines: Cluster) -> N
     project.skep("deploy")
     shell(project, "echo saved > /data/file")
     declare(project, "data:/data", volumes={"data": {}})
-    command = find_command(project.skep("deploy"), "volume rm")
+    command = find_command(project.skep("deploy", "--accept-new-storage"), "volume rm")
     declare(project, "old:/data", volumes={"old": {"external": True, "name": command[-1]}})
-    project.skep("deploy")
+    project.skep("deploy", "--accept-new-storage")
     assert shell(project, "cat /data/file") == "saved"
 
     declare(project, "data:/data", volumes={"data": {}})
-    project.skep("deploy")
+    project.skep("deploy", "--accept-new-storage")
     project.skep(*command, "--force")
     path = f"/var/lib/docker/volumes/{command[-1]}"
     assert not any(node.path(path).exists() for node in machines.nodes)
@@ -76,7 +76,7 @@ def test_data_is_carried_to_another_engine(machines: Cluster) -> None:
     project.skep(*find_command(message, "service scale"))
     project.skep(*find_command(message, "volume export"))
     declare(project, "new:/srv/data", volumes={"new": {}}, **process)
-    project.skep("deploy")
+    project.skep("deploy", "--accept-new-storage")
     for replicas in (1, 0):
         project.skep("service", "scale", f"engine_app={replicas}")
     project.skep(*find_command(message, "volume import", VOLUME="engine_new"))

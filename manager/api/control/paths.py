@@ -23,6 +23,7 @@ from skep.domain.messages.paths import (
 )
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import StackSpec
 from skep.errors import Rejected, Retryable
 from skep.explain.recovery import describe_unknown
@@ -30,6 +31,7 @@ from skep.manager.api.control.core.comparisons import list_queries
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import caller_principal, is_limited
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
@@ -77,7 +79,7 @@ class PathProber:
         Raises:
             CallError: The cluster has no quorum, or an unknown node may have a volume.
         """
-        if not _has_storage(request):
+        if not _has_storage(self._store.tables, request):
             is_deploy = isinstance(request, DeployStackRequest)
             return await work, PathSurvey(is_allowed=is_deploy and not is_limited(caller))
         survey = self._env.spawn("paths", self._survey(request, caller))
@@ -224,9 +226,11 @@ class PathProber:
         return responses
 
 
-def _has_storage(request: Struct) -> bool:
-    """Return whether a request may need a probe, regardless of the cluster's state."""
-    specs = specs_of(request)
+def _has_storage(view: View, request: Struct) -> bool:
+    """Return whether a request may need a probe."""
+    specs = [*specs_of(request)]
+    if isinstance(request, DeployStackRequest) and (stack := view.named(Stack, request.spec.name)):
+        specs += stack.spec.services
     has_mounts = any(spec.task.run.mounts or find_path_uses(spec) for spec in specs)
     return has_mounts or isinstance(
         request, CreateVolumeRequest | RenewVolumeRequest | RollbackServiceRequest

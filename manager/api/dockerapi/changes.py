@@ -132,7 +132,10 @@ class WriteHandlers:
                 message = f"service {service.id} does not have a previous spec"
                 raise CallError(Code.FAILED_PRECONDITION, message)
             rollback = control.RollbackServiceRequest(
-                request_id=self._new_id(), ref=service.id, version=service.version
+                request_id=self._new_id(),
+                ref=service.id,
+                version=service.version,
+                accept_new_storage=True,
             )
             return (await self._call(f"{CONTROL}RollbackService", rollback, Service)).notes
         spec = self._parse_spec(request, service)
@@ -151,6 +154,8 @@ class WriteHandlers:
             spec=spec,
             version=service.version,
             stack=current_stack or requests.stack_from_labels(spec.labels),
+            # Docker's clients cannot confirm anything, but they print the warnings.
+            accept_new_storage=True,
         )
         return (await self._call(f"{CONTROL}UpdateService", update, Service)).notes
 

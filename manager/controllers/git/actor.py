@@ -175,7 +175,10 @@ class GitController(Reconciler):
         source = read.source
         stacks = self._connect(source.owner, source.delegation).stacks
         try:
-            await stacks.deploy(**options, message=subject, git_commit=read.head.commit)
+            # The transaction checks the confirmation that is stored in the source instead.
+            await stacks.deploy(
+                **options, message=subject, git_commit=read.head.commit, accept_new_storage=True
+            )
         except ClientError as error:
             return attempts.classify_error(to_call(error), options["spec"])
         return None

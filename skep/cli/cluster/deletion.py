@@ -1,24 +1,28 @@
-"""Removal of volumes and their data across nodes."""
+"""Confirmation of changes that affect data, and removal of volumes across nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 from skep.cli.cluster.session import POLL_INTERVAL_S
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.options import ClusterOptions
+from skep.cli.options import ClusterOptions, RolloutOptions
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
-from skep.client import Cluster, teardown
+from skep.client import Cluster, FailedPrecondition, teardown
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
+from skep.errors import NEW_STORAGE_ADVICE
 from skep.explain.text import short_id
+
+T = TypeVar("T")
 
 
 def confirm(question: str, declined: str = "nothing was deleted", *, flag: str = "--force") -> None:
@@ -33,6 +37,23 @@ def confirm(question: str, declined: str = "nothing was deleted", *, flag: str =
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise Failure(declined, Exit.REFUSED)
+
+
+def confirm_new_storage() -> None:
+    """Ask about the warnings on new storage that have been printed. Raises Failure."""
+    confirm("Continue without this data?", "nothing was changed", flag="--accept-new-storage")
+
+
+async def send_confirmed(send: Callable[..., Awaitable[T]], options: RolloutOptions) -> T:
+    """Call a method that takes `accept_new_storage`, and prompt if the managers require it."""
+    try:
+        return await send(accept_new_storage=options.accept_new_storage)
+    except FailedPrecondition as error:
+        if not error.needs_confirmation:
+            raise
+        output.warn(error.message.removesuffix(NEW_STORAGE_ADVICE))
+    confirm_new_storage()
+    return await send(accept_new_storage=True)
 
 
 def note_kept(selection: teardown.VolumeSelection, options: ClusterOptions) -> None:

@@ -52,7 +52,10 @@ def follow(options: FollowOptions) -> None:
         spec = _build_spec(options, old)
         planned = await _plan(cluster, options, spec, credentials)
         await _confirm(cluster, options, planned, old)
-        following = await cluster.git.follow(planned.source, credentials=credentials)
+        is_accepted = planned.plan is not None and planned.plan.has_new_storage
+        following = await cluster.git.follow(
+            planned.source, credentials=credentials, accept_new_storage=is_accepted
+        )
         source = following.source
         output.note(f"stack {source.id} follows {describe_source(source.spec)}")
         output.note(f"optional webhook: {following.webhook_url}")
@@ -160,6 +163,8 @@ async def _confirm(
     if source.is_privileged:
         output.warn(PRIVILEGED_WARNING)
     await print_plan(cluster, plan, _TABLE)
+    if plan.has_new_storage and not options.accept_new_storage:
+        deletion.confirm_new_storage()
     if (plan.is_changed or not is_trusted) and not options.force:
         question = "Deploy" if is_trusted else "Trust this host key, and deploy"
         deletion.confirm(

@@ -170,6 +170,8 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
     yield from (f"skep: warning: {note}" for note in response.evidence_notes)
     for name in response.retained:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"
+    if response.has_new_storage:
+        yield "the new storage would need a confirmation or --accept-new-storage"
     if not response.is_changed:
         yield "nothing would change"
 

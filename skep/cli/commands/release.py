@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from skep import stackfile
 from skep.cli.cluster import deletion, session
@@ -119,14 +120,16 @@ def rollback(options: RollbackOptions) -> None:
 
 
 async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions) -> None:
+    send = partial(
+        cluster.stacks.rollback,
+        name,
+        options.to,
+        force=options.force,
+        message=options.message,
+        choices=read_choices(options),
+    )
     try:
-        response = await cluster.stacks.rollback(
-            name,
-            options.to,
-            force=options.force,
-            message=options.message,
-            choices=read_choices(options),
-        )
+        response = await deletion.send_confirmed(send, options)
     except FailedPrecondition as error:
         if "downgrades" not in error.details:
             raise
@@ -137,14 +140,8 @@ async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions
         output.note(f"skep: warning: {warning}")
         question = f"Roll back {name} to revision {revision} anyway?"
         deletion.confirm(question, "nothing was rolled back")
-        response = await cluster.stacks.rollback(
-            name,
-            options.to,
-            force=True,
-            message=options.message,
-            undo_from=revisions[0].number,
-            choices=read_choices(options),
-        )
+        send = partial(send, force=True, undo_from=revisions[0].number)
+        response = await deletion.send_confirmed(send, options)
     stack = response.stack
     kept = describe_kept(() if stack.update is None else stack.update.kept)
     output.note(f"rolling back {stack.name} as revision {stack.revision}{kept}")

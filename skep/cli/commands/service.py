@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 
-from skep.cli.cluster import session, short_names
+from skep.cli.cluster import deletion, session, short_names
 from skep.cli.cluster.file_choices import read_choices
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.options import RolloutOptions
@@ -311,7 +312,8 @@ def update(options: ServiceUpdateOptions) -> None:
             return
         resolve_image = _resolve_policy(options)
         with _map_errors_to_flags(is_new=False):
-            service = await cluster.services.change(before.id, edit, resolve_image=resolve_image)
+            send = partial(cluster.services.change, before.id, edit, resolve_image=resolve_image)
+            service = await deletion.send_confirmed(send, options)
         if resolve_image is ResolveImage.ALWAYS:
             _warn_of_image_problems(service)
         is_held = before.canary is not None and before.canary.is_held
@@ -365,7 +367,8 @@ async def _deploy_through_stack(
         )
     from skep.cli.commands.stack import report_and_wait
 
-    response = await cluster.stacks.release(before.stack_id, spec, resolve_image)
+    send = partial(cluster.stacks.release, before.stack_id, spec, resolve_image)
+    response = await deletion.send_confirmed(send, options)
     print(before.name, flush=True)
     await report_and_wait(cluster, response, options)
     return True
@@ -456,7 +459,8 @@ async def roll_back(
 
     before = (await cluster.services.get(ref)).service
     stack = await canary.find_deploying_stack(cluster, before.id) if before.canary else None
-    service = await cluster.services.rollback(before.id, revision=revision, choices=choices)
+    send = partial(cluster.services.rollback, before.id, revision=revision, choices=choices)
+    service = await deletion.send_confirmed(send, options)
     await _override_budget(cluster, service, options)
     print(service.name, flush=True)
     message = service.update.message if service.update else ""

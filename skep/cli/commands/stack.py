@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
+from functools import partial
 
 from skep import client, stackfile
 from skep.cli.cluster import (
@@ -149,25 +150,27 @@ async def deploy_and_wait(
     resolve_image = ResolveImage(options.resolve_image)
     before = await _list_configs_and_secrets(cluster, stack)
     _note(await conflicts.shared_volume_warnings(cluster, stack))
+    send = partial(
+        cluster.stacks.deploy,
+        spec,
+        configs=stack.configs,
+        secrets=stack.secrets,
+        prune=options.prune,
+        resolve_image=resolve_image,
+        keep_on_failure=options.keep,
+        keep_images=options.keep_images,
+        choices=read_choices(options),
+        promotion=promotion,
+        partial=bool(options.services),
+        all_errors=True,
+        message=options.message,
+        git_commit=checkout.commit,
+        is_dirty=checkout.is_dirty,
+        lifetime_s=preview.lifetime_s(options),
+        preview=preview.identify(spec.name, options),
+    )
     try:
-        response = await cluster.stacks.deploy(
-            spec,
-            configs=stack.configs,
-            secrets=stack.secrets,
-            prune=options.prune,
-            resolve_image=resolve_image,
-            keep_on_failure=options.keep,
-            keep_images=options.keep_images,
-            choices=read_choices(options),
-            promotion=promotion,
-            partial=bool(options.services),
-            all_errors=True,
-            message=options.message,
-            git_commit=checkout.commit,
-            is_dirty=checkout.is_dirty,
-            lifetime_s=preview.lifetime_s(options),
-            preview=preview.identify(spec.name, options),
-        )
+        response = await deletion.send_confirmed(send, options)
     except client.ClientError as error:
         raise stack_errors.describe_rejection(error, stack, sources, options) from None
     runs = ((item.name, item.task.run) for item in response.stack.spec.services if reuses_images)

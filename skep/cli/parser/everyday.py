@@ -27,6 +27,7 @@ from skep.cli.parser.options import (
     report,
     seconds,
     stale,
+    storage_confirmation,
     waiting,
 )
 from skep.cli.parser.project import project_flags
@@ -239,5 +240,6 @@ def rollback(command: Parser) -> None:
     command.switch("--force", text)
     add_file_choices(command)
     budget_override(command, has_force=True)
+    storage_confirmation(command)
     waiting(command, for_updates=True).switch("-q --quiet", QUIET)
     project_flags(command)

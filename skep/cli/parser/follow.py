@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, WaitOptions
-from skep.cli.parser.options import Subparsers, command, nonempty, target, waiting
+from skep.cli.parser.options import (
+    Subparsers,
+    command,
+    nonempty,
+    storage_confirmation,
+    target,
+    waiting,
+)
 
 
 class StackNameOptions(ClusterOptions):
@@ -28,6 +35,7 @@ class FollowOptions(StackNameOptions, WaitOptions):
     ca_file: str | None
     privileged: bool
     force: bool
+    accept_new_storage: bool
 
 
 def add_follow_commands(stack: Subparsers) -> None:
@@ -58,6 +66,7 @@ def add_follow_commands(stack: Subparsers) -> None:
     follow.switch("--privileged", text)
     follow.switch("--force -y --yes", "do not prompt for confirmation")
     waiting(follow, for_updates=True)
+    storage_confirmation(follow)
     text = "stop following a repository, and leave the services running"
     unfollow = command(stack, "unfollow", "follow.unfollow", StackNameOptions, text, target)
     unfollow.argument("name", "STACK")

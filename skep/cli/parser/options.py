@@ -238,6 +238,12 @@ def budget_override(command: Parser, *, has_force: bool = False) -> None:
     command.add_argument(*names.split(), action="store_true", dest="ignore_budget", help=text)
 
 
+def storage_confirmation(command: Parser) -> None:
+    """Add --accept-new-storage."""
+    text = "do not prompt before starting a service with other storage in place of its data"
+    command.switch("--accept-new-storage", text)
+
+
 def wait_only_flags(command: Parser) -> Parser:
     """Add the common flags for `wait` commands."""
     text = "how long to wait (default: based on the update policies)"

@@ -31,6 +31,7 @@ from skep.cli.parser.options import (
     seconds,
     service_filter,
     stale,
+    storage_confirmation,
     target,
     task_filter,
     wait_only_flags,
@@ -176,6 +177,7 @@ def _update(update: Parser) -> None:
     text = "replace the tasks even if nothing has changed"
     update.add_argument("--force", action="store_true", default=None, help=text)
     budget_override(update, has_force=True)
+    storage_confirmation(update)
     update.switch("--rollback", "roll back to the previous spec")
     update.epilog = (
         "To replace the command, specify it after '--'. Run without changes to resume a paused "
@@ -216,6 +218,7 @@ def _add_history_commands(service: Subparsers) -> None:
     rollback.switch("-q --quiet", QUIET)
     add_file_choices(rollback)
     budget_override(rollback)
+    storage_confirmation(rollback)
     rollback.argument("ref", "SERVICE")
     text = "revision to roll back to (default: the last released one before the last update)"
     rollback.value("--to", "REVISION", text, type=count)

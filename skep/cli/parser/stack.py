@@ -26,6 +26,7 @@ from skep.cli.parser.options import (
     seconds,
     service_filter,
     stale,
+    storage_confirmation,
     target,
     task_filter,
     waiting,
@@ -181,6 +182,7 @@ def add_deploy_flags(deploy: Parser) -> None:
     text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
     deploy.switch("--keep", text)
     budget_override(deploy)
+    storage_confirmation(deploy)
     deploy.value("-m --message", "TEXT", "description to show in the stack's history", default="")
     _add_preview_options(deploy)
     text = "remove the preview and its volumes this long after its last deploy (default: 3d)"
@@ -213,6 +215,7 @@ def _add_promote_command(stack: Subparsers) -> None:
     promote.value("-m --message", "TEXT", "description to show in the stack's history", default="")
     promote.switch("--prune", "remove services that are no longer in the stack file")
     budget_override(promote)
+    storage_confirmation(promote)
     promote.switch("-q --quiet", "suppress progress output")
 
 

@@ -53,6 +53,7 @@ _NON_SPEC_OPTIONS = frozenset(
         "rollback",
         "no_resolve_image",
         "ignore_budget",
+        "accept_new_storage",
     ]
 )
 # Subfields that are omitted from errors, because the message already identifies them.

@@ -264,6 +264,8 @@ class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
     version: int | None = None
     resolve_image: ResolveImage = ResolveImage.CHANGED
     stack: str = ""
+    accept_new_storage: bool = False
+    """See `DeployStackRequest.accept_new_storage`."""
 
 
 class PromoteServiceRequest(Struct, frozen=True, kw_only=True):
@@ -297,6 +299,8 @@ class RollbackServiceRequest(Struct, frozen=True, kw_only=True):
     version: int | None = None
     choices: FileChoices = FileChoices()
     """Resolves differences between the files to deploy and the files in writable project mounts."""
+    accept_new_storage: bool = False
+    """See `DeployStackRequest.accept_new_storage`."""
 
 
 class ListRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -639,6 +643,10 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """`spec` contains only the services to deploy. The stack's other services are not changed."""
     choices: FileChoices = FileChoices()
     """Resolves differences between the files to deploy and the files in writable project mounts."""
+    accept_new_storage: bool = False
+    """Confirm that services start with other storage in place of their data. Otherwise, such a
+    change fails with FAILED_PRECONDITION and the detail "new-storage".
+    """
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -734,6 +742,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about automatic releases that will pause because they can have no evidence."""
     spec_notes: tuple[str, ...] = ()
     """Warnings and notes about settings that work differently than on a single machine."""
+    has_new_storage: bool = False
+    """Whether the deploy needed `accept_new_storage`."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

@@ -26,6 +26,8 @@ class FollowStackRequest(Struct, frozen=True, kw_only=True):
     """See `GitSource.is_privileged`. By default, admins keep an earlier grant for the same URL."""
     confirmed_commit: str = ""
     """The commit of a plan. If it is empty, the response has a plan, and nothing is stored."""
+    accept_new_storage: bool = False
+    """See `DeployStackRequest.accept_new_storage`. It applies only to `confirmed_commit`."""
 
 
 class FollowStackResponse(Struct, frozen=True, kw_only=True):

@@ -101,3 +101,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Warnings about newer images that would not be deployed."""
     errors: tuple[PlanError, ...] = ()
     """With `all_errors`, the errors in the order of the checks. Only `spec_notes` is then set."""
+    has_new_storage: bool = False
+    """Whether the deploy needs `accept_new_storage`. The warnings have the reason."""

@@ -105,6 +105,8 @@ class GitSource(Object, frozen=True, kw_only=True):
     """The last attempt that the stack has accepted. Its revision may have failed since."""
     release_outcome: RevisionOutcome | None = None
     """The outcome of `release`, saved before later revisions push it out of the history."""
+    accepts_new_storage: bool = False
+    """Whether `confirmed_commit` may put new storage in place of a service's data."""
 
     @property
     def delegation(self) -> Delegation:

@@ -22,6 +22,8 @@ from tests.support.local_cluster import eventually
 
 __all__ = ["site"]
 
+ACCEPT = "--accept-new-storage"
+
 
 def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
     file = "services: {NAME: {COMMON, volumes: [/extra], environment: [V=1], deploy: {QUICK}}}"
@@ -57,7 +59,7 @@ def test_remedies_for_a_second_writer_keep_the_data(site: Site) -> None:
         placement = "placement: {constraints: ['node.hostname == w1']}"
         settings = f"volumes: ['{mount}'], deploy: {{replicas: {replicas}, {placement}, QUICK}}"
         volumes = f"volumes: {{data: {{name: '{name}'}}}}"
-        return site.deployed("one", f"services: {{db: {{COMMON, {settings}}}}}\n{volumes}")
+        return site.deployed("one", f"services: {{db: {{COMMON, {settings}}}}}\n{volumes}", ACCEPT)
 
     deploy("data:/data", 1)
     site.inside("one_db.1", "echo kept >/data/file")
@@ -74,8 +76,11 @@ def test_remedies_for_a_second_writer_keep_the_data(site: Site) -> None:
     deploy("data:/data", 1)
     site.skep("service", "update", "--update-order", "start-first", "--replicas", "2", "one_db")
     assert site.inside("one_db.2", "cat /data/file") == "kept\n"
-    updated = site.cluster.run("service", "update", "--detach", "--mount-rm", "/data", "one_db")
-    assert "stays in volume one_data on w1" in updated.stderr
+    unmount = ("service", "update", "--detach", "--mount-rm", "/data", "one_db")
+    for flags, status in (((), 2), ((ACCEPT,), 0)):
+        updated = site.cluster.run(*unmount, *flags)
+        assert "stays in volume one_data on w1" in updated.stderr
+        assert updated.returncode == status
     site.remove("one")
 
 
@@ -87,7 +92,9 @@ def test_remedies_for_an_anonymous_volume_keep_the_data(site: Site) -> None:
     rejected = site.deploy("two", file.replace("KEYS, ", "").replace("COUNT", "2"))
     assert "set 'x-scratch-volumes: true'" in rejected.stderr
     scratch = file.replace("KEYS", "x-scratch-volumes: true").replace("COUNT", "2")
-    assert f"stays in volume {volume}" in site.deployed("two", scratch)
+    assert ACCEPT in site.deploy("two", scratch).stderr
+    assert site.inside("two_db.1", "cat /data/file") == "kept\n"
+    assert f"stays in volume {volume}" in site.deployed("two", scratch, ACCEPT)
     named = file.replace("KEYS", f"volumes: ['{volume}:/data']").replace("COUNT", "1")
     site.deployed("two", f"{named}\nvolumes: {{{volume}: {{external: true}}}}")
     [task] = site.cluster.running("two_db")
@@ -111,7 +118,9 @@ def test_scratch_volumes_are_retained_once_a_single_replica_is_left(site: Site) 
     assert site.inside("cache_kv.1", "cat /data/file") == "kept\n"
     assert site.skep("volume", "ls", "-q").split() == site.engine_volumes()
 
-    notes = site.deployed("cache", "services: {kv: {COMMON, tmpfs: /data, deploy: {QUICK}}}")
+    notes = site.deployed(
+        "cache", "services: {kv: {COMMON, tmpfs: /data, deploy: {QUICK}}}", ACCEPT
+    )
     assert "still contains data from cache_kv at /data, but no task mounts it" in notes
     site.remove("cache")
 

@@ -24,6 +24,7 @@ from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core import storage as placement
 from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.orchestration.volumes import copies, writers
+from skep.manager.workloads.mounts.core import plan
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import losses
 from skep.manager.workloads.stacks.core.handover import storage as renames
@@ -141,6 +142,9 @@ DATA = {
     ),
     "a single writer is not scaled up": _during_replacement(
         "scaling up a single writer", SECOND_WRITER, _stub(services, "check_writers", None)
+    ),
+    "new storage needs a confirmation": _during_replacement(
+        "mistyped source", EMPTY_STORAGE, _stub(plan, "require_confirmation", None)
     ),
     "default fencing": _during_replacement("node loss", SECOND_WRITER, _skip_default_fencing),
     "default fencing of network mounts": _during_replacement(

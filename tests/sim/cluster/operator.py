@@ -264,6 +264,7 @@ class Operator:
             ref=spec.name,
             spec=spec,
             version=version,
+            accept_new_storage=True,
         )
         try:
             service = await self._call_until_definite(caller, "UpdateService", request, Service)
@@ -286,6 +287,7 @@ class Operator:
             revision=number,
             # The rollback must apply to the version that was just read.
             version=view.service.version,
+            accept_new_storage=True,
         )
         try:
             service = await self._call_until_definite(caller, "RollbackService", request, Service)
@@ -411,6 +413,7 @@ class Operator:
             request_id=caller.ids.new_id(),
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             prune=True,
+            accept_new_storage=True,
         )
         with _unless_second_writer(*services):
             response = await self._call_until_definite(

@@ -130,7 +130,9 @@ class DataOperator:
 
     async def _deploy(self, file: _StackFile) -> None:
         spec = file.to_spec()
-        await self._client.stacks.deploy(spec, prune=True, resolve_image=ResolveImage.NEVER)
+        await self._client.stacks.deploy(
+            spec, prune=True, resolve_image=ResolveImage.NEVER, accept_new_storage=True
+        )
 
     async def _release(self, file: _StackFile) -> None:
         bad = self._rng.choice(BAD_RELEASES)
@@ -179,7 +181,7 @@ class DataOperator:
 
     async def _roll_back(self, file: _StackFile) -> None:
         if self._rng.random() < 0.5:
-            await self._client.stacks.rollback(file.name, force=True)
+            await self._client.stacks.rollback(file.name, force=True, accept_new_storage=True)
         else:
             await self._client.services.rollback(file.database.name)
 

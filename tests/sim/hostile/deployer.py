@@ -248,6 +248,7 @@ class HostileDeployer:
         if stored and rng.random() < 0.15:
             spec = rng.choice(stored)
         request = DeployStackRequest(
+            accept_new_storage=True,
             request_id=self._env.ids.new_id(),
             spec=spec,
             prune=rng.random() < 0.7,

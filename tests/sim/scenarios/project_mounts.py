@@ -57,7 +57,7 @@ async def _deploy(cluster: SimCluster, client: Cluster, text: bytes, data: str) 
     task, update = TaskSpec(run=run, engine=DOCKER), UpdatePolicy(monitor_ns=SECOND_NS)
     app = ServiceSpec(name="shop_app", task=task, update=update)
     response = await client.stacks.deploy(
-        StackSpec(name="shop", services=(app,), local_paths=paths)
+        StackSpec(name="shop", services=(app,), local_paths=paths), accept_new_storage=True
     )
     await wait_for_services(cluster)
     return {mount.target: mount.source for mount in response.stack.spec.services[0].task.run.mounts}

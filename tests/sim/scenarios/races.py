@@ -9,6 +9,7 @@ from functools import partial
 
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import replace
+from skep.domain.options.option import with_value
 from skep.domain.spec.service import Fencing, Placement, ServiceSpec
 from tests.sim.cluster.database_stacks import IMMEDIATE_S, Databases
 from tests.sim.cluster.databases import Kind
@@ -146,6 +147,19 @@ async def _scale_up_single_writer(databases: Databases) -> None:
     await databases.scale(1)
 
 
+async def _mistype_source(databases: Databases) -> None:
+    """Give each mount another source, without confirming it."""
+    databases.keep_only(Kind.LOCAL, Kind.BIND, Kind.SHARED)
+    await databases.create()
+    for spec in databases.specs.values():
+        mounts = tuple(replace(mount, source=f"{mount.source}x") for mount in spec.task.run.mounts)
+        with contextlib.suppress(FailedPrecondition):
+            await databases.client.services.update(
+                spec.name, with_value(spec, "task.run.mounts", mounts)
+            )
+    await databases.for_each(databases.client.services.restart)
+
+
 RACES: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "drain of a stuck writer": _drain_stuck_writer,
     "drain with few network mounts": _drain_with_few_network_mounts,
@@ -158,4 +172,5 @@ RACES: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "creation after a removal on a lost node": _create_after_removal_on_lost_node,
     "scaling while replicas stop": _scale_to_one_while_replicas_stop,
     "scaling up a single writer": _scale_up_single_writer,
+    "mistyped source": _mistype_source,
 }

@@ -230,18 +230,28 @@ class Stage:
 
     # User actions
 
+    accepts_new_storage = True
+    """Whether the user confirms the changes that start a service without its data."""
+
     def create(self, service_spec: ServiceSpec, stack: str = "") -> Service:
         request = CreateServiceRequest(request_id="r", spec=service_spec, stack=stack)
         new_id = self.env.ids.new_id
         return self.store.commit(lambda tx: services.create_service(tx, request, new_id))
 
     def update(self, service_spec: ServiceSpec) -> Service:
-        request = UpdateServiceRequest(request_id="r", ref=service_spec.name, spec=service_spec)
+        request = UpdateServiceRequest(
+            request_id="r",
+            ref=service_spec.name,
+            spec=service_spec,
+            accept_new_storage=self.accepts_new_storage,
+        )
         new_id = self.env.ids.new_id
         return self.store.commit(lambda tx: services.update_service(tx, request, new_id))
 
     def deploy(self, stack_spec: StackSpec, **options: Any) -> Stack:
-        request = DeployStackRequest(request_id="r", spec=stack_spec, **options)
+        request = DeployStackRequest(
+            request_id="r", spec=stack_spec, accept_new_storage=self.accepts_new_storage, **options
+        )
         new_id = self.env.ids.new_id
 
         def write(tx: Transaction) -> Stack:
@@ -264,7 +274,9 @@ class Stage:
         return cast("Stack", self.store.tables.named(Stack, name))
 
     def roll_back(self, ref: str, revision: int | None = None) -> Service:
-        request = RollbackServiceRequest(request_id="r", ref=ref, revision=revision)
+        request = RollbackServiceRequest(
+            request_id="r", ref=ref, revision=revision, accept_new_storage=self.accepts_new_storage
+        )
         return self.store.commit(lambda tx: services.rollback_service(tx, request))
 
     def run_job(self, ref: str = "web") -> int:

@@ -415,3 +415,16 @@ def test_previews_neither_follow_nor_have_keys(shell: Shell, git: GitServer) -> 
         assert shell.skep(line) == 5
         assert "is a preview" in shell.err
     assert not git.remotes
+
+
+@pytest.mark.slow
+def test_yes_does_not_confirm_new_storage(shell: Shell, git: GitServer) -> None:
+    file = "services: {db: {image: db, volumes: ['old:/data']}}\nvolumes: {old: {}}"
+    git.commit(file)
+    assert shell.skep(f"{FOLLOW} -y") == 0, shell.err
+    git.commit(file.replace("old", "new"))
+    assert shell.skep("stack follow shop -y") != 0
+    assert "use --accept-new-storage" in shell.err
+    assert shell.skep("stack follow shop -y --accept-new-storage") == 0, shell.err
+    (service,) = shell.cluster.all(Service)
+    assert service.spec.task.run.mounts[0].source == "shop_new"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 import sys
 
@@ -63,6 +64,33 @@ def test_up_waits_for_the_verdict(
     assert project.skep(line) == 0
     assert "updated shop_web" in project.err
     assert "is rolling out" not in project.err
+
+
+@pytest.mark.parametrize(
+    "line", ["up", "stack deploy", "service update --force --mount-rm /data shop_db"]
+)
+def test_new_storage_needs_its_own_flag(project: Shell, line: str) -> None:
+    project.file(FILE.replace("data:", "typo:"), "compose.yaml")
+    assert project.skep("plan") == Exit.CHANGES
+    assert "--accept-new-storage" in project.err
+    before = [row.spec for row in project.cluster.all(Service)]
+    assert project.skep(line) == Exit.USAGE
+    assert re.search("stays in volume shop_data.*use --accept-new-storage", project.err, re.S)
+    assert [row.spec for row in project.cluster.all(Service)] == before
+    assert project.skep(f"{line} --accept-new-storage") == 0, project.err
+
+
+@pytest.mark.parametrize(
+    "line", ["rollback --force", "rollback db", "service update --rollback shop_db"]
+)
+def test_new_storage_is_confirmed_at_a_prompt(
+    project: Shell, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    deploy(project, FILE.replace("data:", "typo:"), "--accept-new-storage")
+    terminal = io.StringIO("n\ny\n")
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr("sys.stdin", terminal)
+    assert [project.skep(line) for _ in range(2)] == [Exit.REFUSED, 0], project.err
 
 
 def test_services_of_inactive_profiles_are_not_orphans(project: Shell) -> None:
@@ -198,7 +226,7 @@ def test_volume_that_has_left_the_file_is_kept(project: Shell, text: str) -> Non
 
 
 def test_volume_of_a_pruned_service_is_kept_even_if_its_copy_is_missing(project: Shell) -> None:
-    deploy(project, "name: shop\nservices: {web: {image: web}}", "--remove-orphans")
+    deploy(project, "name: shop\nservices: {web: {image: web}}", "--prune --accept-new-storage")
     volume = next(row for row in project.cluster.all(Volume) if row.name == "shop_data")
     lost = LostVolume(service_name="shop_db", slot=1, node_name="w1")
     project.cluster.put(volume, locations=(), lost=(lost,))

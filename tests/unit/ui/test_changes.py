@@ -159,6 +159,23 @@ def test_drain_plan_lists_running_jobs_and_can_stop_them(cluster: InProcessClust
     asyncio.run(script())
 
 
+def test_new_storage_is_applied_only_after_its_warning(cluster: InProcessCluster) -> None:
+    file = "name: a\nservices: {db: {image: db, volumes: ['X:/data']}}\nvolumes: {X: {}}"
+
+    async def script(sdk: Cluster) -> None:
+        for volume in ("old", "new"):
+            plan = await plan_and_apply(sdk, "deploy", file=file.replace("X", volume))
+            assert plan["is_dangerous"] is ("without its data" in str(plan)) is (volume == "new")
+            await sdk.stacks.wait("a", timeout_s=60)
+        params = {"ref": "a_db", "is_confirmed": True}
+        warned = await plan_or_apply(sdk, "rollback", params)
+        assert "stays in volume a_new" in str(warned["effects"])
+        await plan_or_apply(sdk, "rollback", {**params, "digest": warned["digest"]})
+        assert (await sdk.services.get("a_db")).service.spec.task.run.mounts[0].source == "a_old"
+
+    run(cluster, script)
+
+
 def test_rollback_plan_names_target_revision(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         await plan_and_apply(sdk, "edit", ref="web", image="shop:2", env="")

@@ -101,6 +101,7 @@ def plan_stack(
         path_notes=response.path_notes,
         backup_notes=response.backup_notes,
         data_notes=response.data_notes,
+        has_new_storage=response.has_new_storage,
         spec_notes=response.spec_notes,
         evidence_notes=response.evidence_notes,
         mounts=response.mounts,

@@ -51,8 +51,13 @@ from skep.manager.orchestration.services.runs import (
 from skep.manager.orchestration.services.scaling import with_count_of
 from skep.manager.orchestration.services.stopped import start_owners
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
-from skep.manager.workloads.mounts.core import adoption, file_reports
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.mounts.core.plan import (
+    StorageChange,
+    StorageResult,
+    apply_storage,
+    plan_storage,
+)
 from skep.manager.workloads.resources.core import groups
 from skep.manager.workloads.resources.core.canary import check_not_withdrawn, check_release
 from skep.manager.workloads.resources.core.checks import (
@@ -65,7 +70,6 @@ from skep.manager.workloads.resources.core.files import check_files, with_ids
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
-from skep.manager.workloads.resources.core.other_writers import check_other_writers
 from skep.manager.workloads.resources.core.stack_revisions import (
     resolve_number,
     warn_of_waiting_change,
@@ -103,10 +107,15 @@ def create_service(
         spec = groups.with_group_count(tx, joining, unspecified=1)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
-    stack_id, release = write_spec(tx, request.stack, spec, new_id) if request.stack else (None, 0)
-    created = add_service(tx, spec, new_id, stack_id, "spec", release=release)
-    created = _check_neighbors(tx, created, None)
-    return with_storage_notes(tx, _adopt_volumes(tx, created, survey, new_id))
+    # A new service has no data to replace, so the data of a removed namesake is only a warning.
+    change = StorageChange(stack=stack, specs={"spec": spec}, survey=survey, is_confirmed=True)
+    with apply_storage(tx, plan_storage(tx, change), new_id) as storage:
+        stack_id, release = (
+            write_spec(tx, request.stack, spec, new_id) if request.stack else (None, 0)
+        )
+        created = add_service(tx, spec, new_id, stack_id, "spec", release=release)
+        created = _check_neighbors(tx, created, None)
+    return _with_notes(tx, created, storage)
 
 
 def update_service(
@@ -138,41 +147,42 @@ def update_service(
     spec = _with_fencing(tx, spec, service.spec)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
-    release = 0
-    if request.stack:
-        _, release = write_spec(tx, request.stack, spec, new_id)
-        service = find(tx, Service, service.id)
-    changed = change_service(tx, service, spec, release=release)
-    # A deploy does not resume a release, because it may be meant for another service.
-    if changed.spec == service.spec and changed.canary is not None and changed.canary.is_held:
-        changed = resume(tx, changed)
-    check_not_withdrawn(tx, service, changed)
-    restart_dependents(tx, service)
-    changed = _check_neighbors(tx, warn_of_waiting_change(tx, service, changed), service.spec)
-    return with_storage_notes(tx, _adopt_volumes(tx, changed, survey, new_id), service.spec)
+    change = StorageChange(
+        stack=request.stack or stack,
+        specs={"spec": spec},
+        survey=survey,
+        is_confirmed=request.accept_new_storage,
+    )
+    with apply_storage(tx, plan_storage(tx, change), new_id) as storage:
+        release = 0
+        if request.stack:
+            _, release = write_spec(tx, request.stack, spec, new_id)
+            service = find(tx, Service, service.id)
+        changed = change_service(tx, service, spec, release=release)
+        # A deploy does not resume a release, because it may be meant for another service.
+        if changed.spec == service.spec and changed.canary is not None and changed.canary.is_held:
+            changed = resume(tx, changed)
+        check_not_withdrawn(tx, service, changed)
+        restart_dependents(tx, service)
+        changed = _check_neighbors(tx, warn_of_waiting_change(tx, service, changed), service.spec)
+    return _with_notes(tx, changed, storage)
 
 
-def _check_neighbors(
-    tx: Transaction, service: Service, old: ServiceSpec | None, *, is_rollback: bool = False
-) -> Service:
+def _with_notes(tx: Transaction, service: Service, storage: StorageResult) -> Service:
+    notes = (*service.notes, *mount_notes(storage.outcomes), *storage.list_notes())
+    return with_storage_notes(tx, replace(service, notes=notes))
+
+
+def _check_neighbors(tx: Transaction, service: Service, old: ServiceSpec | None) -> Service:
     """Check a written service against others, update its group, and return it with all notes."""
     auto_updates.check_in_stack(service)
-    notes = check_other_writers(
-        tx, {service.name: old}, adoption.authorize, is_rollback=is_rollback
-    )
+    notes: tuple[str, ...] = ()
     if old is None or replace(old, replicas=service.spec.replicas) != service.spec:
         notes += list_consequences(tx, {service.name: old})
         notes += auto_updates.list_notes(tx, service.stack_id, {service.name: old})
     if scaled := groups.scale_partners(tx, service):
         notes += (f"note: also scaled the rest of its group: {join_names(scaled)}",)
     start_owners(tx, service)
-    return replace(service, notes=(*service.notes, *notes)) if notes else service
-
-
-def _adopt_volumes(tx: Transaction, service: Service, survey: PathSurvey, new_id: NewId) -> Service:
-    """Adopt the volumes of a service that has been written, and return it with the notes."""
-    change = adoption.Change(revisions.stack_name(tx, service), {"spec": service.spec})
-    notes = adoption.adopt_volumes(tx, change, survey, new_id)
     return replace(service, notes=(*service.notes, *notes)) if notes else service
 
 
@@ -366,6 +376,41 @@ def rollback_service(
     if is_to_stable and service.canary is not None and service.canary.phase.keeps_stable:
         # Otherwise, a stack update would go on to release the services that depend on this one.
         return abort_for_user(tx, service, find_rollback_denial)
+    row = _find_rollback_target(tx, service, number)
+    if is_same_release(row.spec, service.spec):
+        raise failed_precondition(
+            f"revision {request.revision or row.number} of service {service.name!r} is identical "
+            "to the current spec"
+        )
+    check_network_refs(tx, {"revision": row.spec})
+    check_files(tx, {"revision": row.spec})
+    check_published(tx, {"revision": row.spec})
+    restored = with_count_of(tx, row.spec, service.spec)
+    check_writers(tx, service, restored, "revision")
+    change = StorageChange(
+        stack=revisions.stack_name(tx, service),
+        specs={"revision": restored},
+        survey=survey,
+        is_confirmed=request.accept_new_storage,
+        shipping=(restored,),
+        choices=request.choices,
+        is_rollback=True,
+    )
+    check_members(tx, change.stack, change.specs, is_rollback=True)
+    copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
+    with apply_storage(tx, plan_storage(tx, change), lambda: copy_id) as storage:
+        rolled_back = revisions.roll_back(
+            tx, service, row, "manually requested rollback", automatic=False
+        )
+        check_not_withdrawn(tx, service, rolled_back)
+        restart_dependents(tx, service)
+        rolled_back = warn_of_waiting_change(tx, service, rolled_back)
+        rolled_back = _check_neighbors(tx, rolled_back, service.spec)
+        start_owners(tx, find(tx, Service, service.id))
+    return _with_notes(tx, rolled_back, storage)
+
+
+def _find_rollback_target(tx: Transaction, service: Service, number: int | None) -> Revision:
     if number is None:
         number = service.previous_revision
     if number is None:
@@ -382,46 +427,7 @@ def rollback_service(
             f"{', '.join(map(str, available))}",
             {"field": "revision"},
         )
-    if is_same_release(row.spec, service.spec):
-        raise failed_precondition(
-            f"revision {request.revision or number} of service {service.name!r} is identical to "
-            "the current spec"
-        )
-    check_network_refs(tx, {"revision": row.spec})
-    check_files(tx, {"revision": row.spec})
-    check_published(tx, {"revision": row.spec})
-    restored = with_count_of(tx, row.spec, service.spec)
-    check_writers(tx, service, restored, "revision")
-    check_members(tx, revisions.stack_name(tx, service), {"revision": restored}, is_rollback=True)
-    notes = _ship_restored_files(tx, service, restored, request, survey)
-    rolled_back = revisions.roll_back(
-        tx, service, row, "manually requested rollback", automatic=False
-    )
-    check_not_withdrawn(tx, service, rolled_back)
-    restart_dependents(tx, service)
-    rolled_back = warn_of_waiting_change(tx, service, rolled_back)
-    rolled_back = _check_neighbors(tx, rolled_back, service.spec, is_rollback=True)
-    rolled_back = replace(rolled_back, notes=(*rolled_back.notes, *notes))
-    start_owners(tx, find(tx, Service, service.id))
-    return with_storage_notes(tx, rolled_back, service.spec)
-
-
-def _ship_restored_files(
-    tx: Transaction,
-    service: Service,
-    restored: ServiceSpec,
-    request: RollbackServiceRequest,
-    survey: PathSurvey,
-) -> tuple[str, ...]:
-    """Roll back a service's project files, and return what becomes of them."""
-    file_reports.check_chosen_paths(request.choices, (restored,))
-    deliveries = file_reports.check_rollback(tx, (restored,), request.choices, survey)
-    copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
-    retained_ids = file_reports.deliver(tx, (restored,), deliveries, lambda: copy_id)
-    outcomes = file_reports.describe_rollback((restored,), deliveries)
-    return tuple(
-        mount_notes(file_reports.with_retained_notes(outcomes, retained_ids, is_plan=False))
-    )
+    return row
 
 
 def check_published(

@@ -12,7 +12,6 @@ from skep.domain.fencing import with_default_fencing
 from skep.domain.messages.control import (
     DeployStackRequest,
     DeployStackResponse,
-    MountOutcome,
     RemoveRequest,
     RemoveResponse,
     ScaledDown,
@@ -46,11 +45,15 @@ from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.orchestration.services.stopped import start_owners
-from skep.manager.workloads.mounts.core import adoption, file_reports, project_mounts
-from skep.manager.workloads.mounts.core.abandoned import list_abandoned_data
-from skep.manager.workloads.mounts.core.emptied import reject_emptied
-from skep.manager.workloads.mounts.core.host_paths import HostPathChecker
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.mounts.core.plan import (
+    Project,
+    StorageChange,
+    Topic,
+    apply_storage,
+    plan_storage,
+    resolve_project,
+)
 from skep.manager.workloads.resources.core import groups
 from skep.manager.workloads.resources.core.checks import check_in_stack
 from skep.manager.workloads.resources.core.consequences import list_consequences
@@ -62,7 +65,6 @@ from skep.manager.workloads.resources.core.networks import (
     check_network_refs,
     deploy_networks,
 )
-from skep.manager.workloads.resources.core.other_writers import check_other_writers
 from skep.manager.workloads.resources.core.stack_revisions import (
     Lineage,
     add_revision,
@@ -123,131 +125,180 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
     *,
     is_plan: bool,
 ) -> DeployStackResponse:
-    paths = request.spec.local_paths
     request = replace(request, spec=scope.spec)
     check_stack(request.spec)
-    host_paths = HostPathChecker(tx, request, survey)
-    external = frozenset(() if request.rollback else request.spec.external_volumes)
-    request = replace(request, spec=replace(request.spec, created_paths=(), implied=()))
     check_git_commit(request.git_commit)
-    files = project_mounts.resolve_mounts(
-        tx, request, survey, in_place=host_paths.in_place, is_plan=is_plan
-    )
-    request, preview_notes = previews.isolate(tx, replace(request, spec=files.spec))
-    old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
-    previews.check(tx, old, request)
-    if request.reject_downgrade:
-        partial_rollback.reject_downgrades(tx, old, request.spec, scope.written)
-    project_mounts.record_roots(tx, request.spec, new_id)
-    request = replace(request, spec=_complete_spec(tx, request, scope))
-    specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
-    names = tuple(sorted(service.name for service in _find_orphans(tx, request.spec)))
-    pending = provenance.read_pending(tx, old)
-    pruned = scope.list_pruned(names, pending, prune=request.prune)
-    # Pruned services release their ports, for example to a renamed service.
-    check_published(tx, specs, ignored=pruned, has_files=not request.rollback, is_deploy=True)
-    removal.check_finished(old)
-    removed = pruned if request.prune else tuple(sorted({*pruned, *_list_steps(old, names)}))
-    written = {at: spec for at, spec in specs.items() if scope.is_written(spec.name)}
-    applied = {spec.name for spec in written.values()}
-    reject_emptied(tx, None if request.rollback else old, written, paths)
-    check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.rollback)
-    backup_notes = check_backups(tx, request.spec.name, written, is_preview=bool(request.preview))
-    lineage = provenance.find_lineage(tx, old, pending, request.spec, applied)
-    handovers = _plan_handovers(tx, old, request, removed)
-    own = tuple(name for name in removed if not pending.is_pruning(name))
-    stack = _write_stack(tx, old, request, new_id, scope=scope, removed=own, lineage=lineage)
-    is_changed = stack is not old
-    _mark_abandoned_images(tx, old if request.rollback else None, request.spec, scope)
-    stack = previews.extend_lifetime(tx, stack, request)
-    created = [] if is_image_update(tx.caller) else deploy_networks(tx, request.spec, stack, new_id)
-    check_network_refs(tx, specs, {network.name for network in request.spec.networks})
-    data_notes = list_abandoned_data(tx, written.values(), removed, files.released)
-    mounts = _ship_files(tx, request, files, scope, survey, new_id, is_plan=is_plan)
-    writer = _ServiceWriter(tx, stack, request, new_id)
-    # Later checks rely on the rows, for example to authorize the caller.
-    written = {field: spec for field, spec in written.items() if writer.try_write(spec, field)}
-    writer.update_partners(skipped={*applied, *removed})
-    project_mounts.check_read_only_paths(tx, stack, written.values(), paths)
-    evidence_notes = warn_of_missing_evidence(tx, writer.updated)
-    if len(written) == len(applied) and (
-        is_changed or writer.before or removed or _is_unfinished(stack)
-    ):
-        update = stack_updates.start_update(
-            tx, stack, writer.before, removed, request, pending=pending, written=applied
-        )
-        stack = replace(stack, update=replace(update, kept=scope.kept), suspended_update=None)
-        tx.update(stack)
-    data_notes += check_other_writers(
-        tx, writer.old, adoption.authorize, removed=removed, is_rollback=request.rollback
-    )
-    volume_notes = adoption.adopt_volumes(
-        tx, adoption.Change(stack.name, written, external, request.rollback), survey, new_id
-    )
-    stack, path_notes = host_paths.apply(stack)
-    return DeployStackResponse(
-        stack=stack,
-        path_notes=(*volume_notes, *path_notes),
-        backup_notes=backup_notes,
-        evidence_notes=evidence_notes,
-        data_notes=data_notes,
-        spec_notes=list_consequences(tx, writer.old)
-        + auto_updates.list_notes(tx, stack.id, writer.old),
-        created=tuple(writer.created),
-        updated=tuple(writer.updated),
-        unchanged=tuple(writer.unchanged),
-        removed=removed,
-        retained=tuple(sorted({*names} - {*removed, *request.spec.omitted})),
-        networks_created=tuple(created),
-        scaled_down=tuple(writer.scaled_down),
-        retained_jobs=tuple(writer.retained_jobs),
-        preview_notes=preview_notes,
-        mounts=mounts,
+    project = resolve_project(tx, request, survey, is_plan=is_plan)
+    request, preview_notes = previews.isolate(tx, replace(request, spec=project.files.spec))
+    deploy = _Deploy(tx, request, scope, new_id)
+    backup_notes = deploy.check()
+    handovers = deploy.plan_handovers()
+    plan = plan_storage(tx, deploy.describe_storage(project, survey, is_plan=is_plan))
+    stack = deploy.write_stack()
+    networks = deploy.write_networks(stack)
+    with apply_storage(tx, plan, new_id) as storage:
+        response = deploy.release(stack)
+    return replace(
+        response,
+        stack=find(tx, Stack, stack.id),
+        networks_created=networks,
         handovers=handovers,
+        preview_notes=preview_notes,
+        backup_notes=backup_notes,
+        mounts=storage.outcomes,
+        path_notes=storage.list_notes(Topic.PATH),
+        data_notes=storage.list_notes(Topic.DATA),
+        has_new_storage=storage.needs_confirmation,
     )
 
 
-def _ship_files(  # noqa: PLR0913 - independent inputs
-    tx: Transaction,
-    request: DeployStackRequest,
-    files: project_mounts.Resolution,
-    scope: DeployScope,
-    survey: PathSurvey,
-    new_id: NewId,
-    *,
-    is_plan: bool,
-) -> tuple[MountOutcome, ...]:
-    """Record the files that the volumes should have, and return the outcome for each path."""
-    outcomes, deliveries = files.outcomes, files.deliveries
-    specs = scope.list_shipping(request.spec)
-    if request.rollback and not deliveries:
-        deliveries = file_reports.check_rollback(tx, specs, request.choices, survey)
-        outcomes += file_reports.describe_rollback(specs, deliveries)
-    retained_ids = file_reports.deliver(tx, specs, deliveries, new_id)
-    return file_reports.with_retained_notes(outcomes, retained_ids, is_plan=is_plan)
+class _Deploy:
+    """The steps of a deploy whose mounts have been resolved, in the order in which they run."""
 
+    def __init__(
+        self, tx: Transaction, request: DeployStackRequest, scope: DeployScope, new_id: NewId
+    ) -> None:
+        self._tx, self._scope, self._new_id = tx, scope, new_id
+        self._old = old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
+        previews.check(tx, old, request)
+        if request.reject_downgrade:
+            partial_rollback.reject_downgrades(tx, old, request.spec, scope.written)
+        spec = _complete_spec(tx, request, scope)
+        self._request = replace(request, spec=spec)
+        self._specs = {f"spec.services[{index}]": item for index, item in enumerate(spec.services)}
+        self._written = {at: s for at, s in self._specs.items() if scope.is_written(s.name)}
+        self._applied = {item.name for item in self._written.values()}
+        self._orphans = sorted(service.name for service in _find_orphans(tx, spec))
+        self._pending = provenance.read_pending(tx, old)
+        self._pruned = scope.list_pruned(self._orphans, self._pending, prune=request.prune)
+        steps = () if request.prune else _list_steps(old, self._orphans)
+        self._removed = tuple(sorted({*self._pruned, *steps}))
+        self._lineage = provenance.find_lineage(tx, old, self._pending, spec, self._applied)
 
-def _plan_handovers(
-    tx: Transaction, old: Stack | None, request: DeployStackRequest, removed: tuple[str, ...]
-) -> tuple[PlannedHandover, ...]:
-    handovers: tuple[PlannedHandover, ...] = ()
-    with rejections.attempt(tx):
-        if not request.rollback:
-            reject_circular_handovers(tx, request.spec)
-        handovers = plan_deploy(tx, old, request.spec, removed)
-        if request.rollback:
-            reclaim_volumes(tx, request.spec)
+    def check(self) -> tuple[str, ...]:
+        """Check the specs against the cluster, and return the warnings about their backups."""
+        tx, request, name = self._tx, self._request, self._request.spec.name
+        # Pruned services release their ports, for example to a renamed service.
+        check_published(
+            tx, self._specs, self._pruned, has_files=not request.rollback, is_deploy=True
+        )
+        removal.check_finished(self._old)
+        check_members(tx, name, self._written, removed=self._removed, is_rollback=request.rollback)
+        return check_backups(tx, name, self._written, is_preview=bool(request.preview))
+
+    def plan_handovers(self) -> tuple[PlannedHandover, ...]:
+        """Record what services take over from others."""
+        tx, request = self._tx, self._request
+        handovers: tuple[PlannedHandover, ...] = ()
+        with rejections.attempt(tx):
+            if not request.rollback:
+                reject_circular_handovers(tx, request.spec)
+            handovers = plan_deploy(tx, self._old, request.spec, self._removed)
+            if request.rollback:
+                reclaim_volumes(tx, request.spec)
+            else:
+                reject_unprovable(tx, self._old, request.spec)
+        return handovers
+
+    def describe_storage(
+        self, project: Project, survey: PathSurvey, *, is_plan: bool
+    ) -> StorageChange:
+        """Return the input of the storage plan."""
+        request, old = self._request, self._old
+        others = {*(s.name for s in request.spec.services), *request.spec.omitted, *self._orphans}
+        down = (spec.name for spec in (old.spec.services if old else ()) if spec.name not in others)
+        return StorageChange(
+            stack=request.spec.name,
+            specs=self._written,
+            survey=survey,
+            is_confirmed=request.accept_new_storage,
+            removed=(*self._removed, *down),
+            shipping=self._scope.list_shipping(request.spec),
+            choices=request.choices,
+            project=project,
+            is_rollback=request.rollback,
+            is_dry_run=is_plan,
+        )
+
+    def write_stack(self) -> Stack:
+        """Store the stack, with a new revision if anything changes."""
+        tx, request, old = self._tx, self._request, self._old
+        if old is None:
+            stack = Stack(id=StackId(self._new_id()), name=request.spec.name, spec=request.spec)
+            tx.create(stack)
+            add_revision(tx, stack, is_checked=self._scope.is_checked, request=request)
         else:
-            reject_unprovable(tx, old, request.spec)
-    return handovers
+            stack = self._revise(old)
+            if request.rollback:
+                _mark_abandoned_images(tx, old, request.spec, self._scope)
+        return previews.extend_lifetime(tx, stack, request)
+
+    def _revise(self, old: Stack) -> Stack:
+        tx, request, scope = self._tx, self._request, self._scope
+        removed = tuple(name for name in self._removed if not self._pending.is_pruning(name))
+        if (
+            _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec)
+            and set(removed) <= set(list_pending(tx, old))
+            and not _has_diverged(tx, old, self._written.values(), is_rollback=request.rollback)
+        ):
+            return old
+        old, restored = docker_stacks.with_completion(tx, old), scope.restored
+        stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old), watch=None)
+        tx.update(stack)
+        add_revision(
+            tx,
+            stack,
+            "" if restored is None else f"rollback to {restored.number}{describe_kept(scope.kept)}",
+            is_checked=scope.is_checked,
+            restored=restored,
+            request=request,
+            removed=removed,
+            lineage=Lineage(undoes=scope.undoes) if scope.undoes else self._lineage,
+        )
+        return stack
+
+    def write_networks(self, stack: Stack) -> tuple[str, ...]:
+        """Store the stack's networks, and return the names of the new ones."""
+        tx, spec = self._tx, self._request.spec
+        created = (
+            () if is_image_update(tx.caller) else deploy_networks(tx, spec, stack, self._new_id)
+        )
+        check_network_refs(tx, self._specs, {network.name for network in spec.networks})
+        return tuple(created)
+
+    def release(self, stack: Stack) -> DeployStackResponse:
+        """Write the services, start the stack's update, and return what becomes of each service."""
+        tx, request, removed, applied = self._tx, self._request, self._removed, self._applied
+        writer = _ServiceWriter(tx, stack, request, self._new_id)
+        results = [writer.try_write(spec, field) for field, spec in self._written.items()]
+        writer.update_partners(skipped={*applied, *removed})
+        evidence_notes = warn_of_missing_evidence(tx, writer.updated)
+        is_revised = self._old is None or self._old.revision != stack.revision
+        if all(results) and (is_revised or writer.before or removed or _is_unfinished(stack)):
+            update = stack_updates.start_update(
+                tx, stack, writer.before, removed, request, pending=self._pending, written=applied
+            )
+            update = replace(update, kept=self._scope.kept)
+            tx.update(stack := replace(stack, update=update, suspended_update=None))
+        return DeployStackResponse(
+            stack=stack,
+            evidence_notes=evidence_notes,
+            spec_notes=list_consequences(tx, writer.old)
+            + auto_updates.list_notes(tx, stack.id, writer.old),
+            created=tuple(writer.created),
+            updated=tuple(writer.updated),
+            unchanged=tuple(writer.unchanged),
+            removed=removed,
+            retained=tuple(sorted({*self._orphans} - {*removed, *request.spec.omitted})),
+            scaled_down=tuple(writer.scaled_down),
+            retained_jobs=tuple(writer.retained_jobs),
+        )
 
 
 def _mark_abandoned_images(
-    tx: Transaction, old: Stack | None, restored: StackSpec, scope: DeployScope
+    tx: Transaction, old: Stack, restored: StackSpec, scope: DeployScope
 ) -> None:
     """Mark the images that a rollback of `old` replaces as failed."""
-    if old is None:
-        return
     kept = {spec.name for spec in restored.services if not scope.is_written(spec.name)}
     live = (tx.named(Service, spec.name) for spec in old.spec.services if spec.name not in kept)
     abandoned = (*old.spec.services, *(service.spec for service in live if service))
@@ -472,44 +523,3 @@ def _has_diverged(
         not (is_same_release(row.spec, spec) if row else is_rollback and spec.runs_on_deploy)
         for spec, row in services
     )
-
-
-def _write_stack(  # noqa: PLR0913 - independent inputs
-    tx: Transaction,
-    old: Stack | None,
-    request: DeployStackRequest,
-    new_id: NewId,
-    *,
-    scope: DeployScope,
-    removed: tuple[str, ...],
-    lineage: Lineage,
-) -> Stack:
-    is_checked, restored = scope.is_checked, scope.restored
-    written = (spec for spec in request.spec.services if scope.is_written(spec.name))
-    if old is None:
-        stack = Stack(id=StackId(new_id()), name=request.spec.name, spec=request.spec)
-        tx.create(stack)
-        add_revision(tx, stack, is_checked=is_checked, request=request)
-        return stack
-    is_same = _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec)
-    is_pruning = not set(removed) <= set(list_pending(tx, old))
-    if is_same and not (
-        is_pruning or _has_diverged(tx, old, written, is_rollback=request.rollback)
-    ):
-        return old
-    old = docker_stacks.with_completion(tx, old)
-    stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old), watch=None)
-    tx.update(stack)
-    note = "" if restored is None else f"rollback to {restored.number}{describe_kept(scope.kept)}"
-    lineage = Lineage(undoes=scope.undoes) if scope.undoes else lineage
-    add_revision(
-        tx,
-        stack,
-        note,
-        is_checked=is_checked,
-        restored=restored,
-        request=request,
-        removed=removed,
-        lineage=lineage,
-    )
-    return stack

@@ -81,6 +81,7 @@ def write_source(
         is_privileged=is_privileged,
         generation=source.generation + 1,
         confirmed_commit=request.confirmed_commit,
+        accepts_new_storage=request.accept_new_storage,
         paused_by="",
         poll_error="",
     )

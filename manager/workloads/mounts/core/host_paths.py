@@ -6,6 +6,7 @@ The scheduler reads the nodes from it, and workers read which paths they may cre
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator, Mapping
 
 from skep.domain.base import NodeId, replace
@@ -25,7 +26,6 @@ from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import needs_new_tasks, spec_of
 from skep.manager.workloads.mounts.core.in_place import describe_copies, find_in_place
-from skep.manager.workloads.mounts.core.path_changes import check_creation
 from skep.manager.workloads.mounts.core.path_rules import Nodes, PathDecision, PathFacts, decide
 from skep.manager.workloads.mounts.core.path_survey import (
     PathSurvey,
@@ -55,8 +55,8 @@ class HostPathChecker:
         services = (tx.named(Service, spec.name) for spec in request.spec.services)
         self._before = {service.name: service.spec for service in services if service is not None}
 
-    def apply(self, stack: Stack) -> tuple[Stack, tuple[str, ...]]:
-        """Store the outcome in the stack's row, and return the row with notes for the user.
+    def apply(self, stack: Stack) -> tuple[str, ...]:
+        """Store the outcome in the stack's row, and return notes for the user.
 
         Raises:
             CallError: A new or changed service cannot run because of a path.
@@ -89,7 +89,7 @@ class HostPathChecker:
             self._tx.update(stack)
         if count:
             notes += self._check_common_nodes(stack, uses)
-        return stack, tuple(notes)
+        return tuple(notes)
 
     def _check_subpaths(self, stack: Stack) -> Iterator[str]:
         """Check that services that mount a subpath have a node with a suitable engine."""
@@ -126,8 +126,8 @@ class HostPathChecker:
         if use.path not in self._probed or not facts.eligible:
             return PathDecision(is_uncertain=True)
         decision = decide(facts)
-        if decision.may_create and not (was_used or self._is_rollback):
-            decision = check_creation(decision, facts, old, self._survey, self._tx.all(Volume))
+        if decision.may_create and old is None and use.is_writable and not self._is_rollback:
+            decision = self._warn_of_recreation(decision, facts)
         if decision.is_uncertain and was_used:
             return PathDecision(is_uncertain=True)
         if decision.nodes and earlier is not None and not facts.home:
@@ -136,6 +136,18 @@ class HostPathChecker:
                 decision.nodes | unknown, note=decision.note, is_warning=decision.is_warning
             )
         return decision
+
+    def _warn_of_recreation(self, decision: PathDecision, facts: PathFacts) -> PathDecision:
+        row = self._tx.named(Volume, facts.use.path)
+        places = (at for at in (row.locations if row else ()) if at.service_name == facts.spec.name)
+        if not (used := facts.where(HostPathState.MISSING) & {at.node_id for at in places}):
+            return decision
+        # The earlier task may never have started, so this cannot be an error.
+        note = (
+            f"{facts.use.path} will be created on {facts.names(used)}, where an earlier service "
+            "with this name mounted it; if it held data, check for an unmounted disk"
+        )
+        return dataclasses.replace(decision, note=note, is_warning=True)
 
     def _report(self, spec: ServiceSpec, index: int, problem: str) -> str:
         """Reject a problem, or return a warning if the deploy leaves the service's tasks alone."""

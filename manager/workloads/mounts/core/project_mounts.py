@@ -67,8 +67,6 @@ class Resolution(NamedTuple):
     outcomes: tuple[MountOutcome, ...]
     deliveries: Mapping[tuple[str, str], Delivery]
     """The files to ship, by volume and subpath."""
-    released: Collection[str] = ()
-    """The paths that become read-only copies, and leave no data behind in their volumes."""
 
 
 def resolve_mounts(
@@ -104,7 +102,7 @@ def resolve_mounts(
     check_support(view, spec)
     check_chosen_paths(request.choices, spec.services)
     outcomes = () if rejections.count(view) else resolver.describe()
-    return Resolution(spec, outcomes, resolver.list_deliveries(), resolver.released)
+    return Resolution(spec, outcomes, resolver.list_deliveries())
 
 
 class _Resolver:
@@ -137,7 +135,7 @@ class _Resolver:
                 is_file = local.is_file if is_read else self._contents.is_file(path)
                 layout.roots[path] = Root(path, MountKind.VOLUME, name, is_file)
         self._read_only = ReadOnlyPaths(view, spec, layout, survey)
-        self.released = layout.released = self._read_only.list_copies()
+        layout.released = self._read_only.list_copies()
 
     def _check_databases(self, survey: PathSurvey) -> set[str]:
         """Reject new writable mounts of a SQLite file in WAL mode, and return the deployed ones."""

@@ -266,9 +266,9 @@ def _has_same_target(first: Storage, second: Storage) -> bool:
 def _has_same_program(first: ServiceSpec, second: ServiceSpec) -> bool:
     if first.mode.is_job is not second.mode.is_job:
         # A job often uses the tools in the image of a server.
-        return _command_of(first) == _command_of(second) and _has_same_image(first, second)
+        return _command_of(first) == _command_of(second) and has_same_image(first, second)
     is_same_command = bool(_command_of(first)) and _command_of(first) == _command_of(second)
-    return is_same_command or _has_same_image(first, second)
+    return is_same_command or has_same_image(first, second)
 
 
 def _are_twins(first: ServiceSpec, second: ServiceSpec) -> bool:
@@ -282,7 +282,8 @@ def _command_of(spec: ServiceSpec) -> tuple[str, ...]:
     return (*spec.task.run.command, *spec.task.run.args)
 
 
-def _has_same_image(first: ServiceSpec, second: ServiceSpec) -> bool:
+def has_same_image(first: ServiceSpec, second: ServiceSpec) -> bool:
+    """Return whether services have the same image repository or, without images, command."""
     images = first.task.run.image, second.task.run.image
     if first.task.engine == second.task.engine == DOCKER and all(images):
         return parse_image(images[0]).name == parse_image(images[1]).name

@@ -152,8 +152,8 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
             f"{field}.source: volume {row.name!r} was created by engine {min(engines)!r} and "
             f"cannot be mounted by engine {spec.task.engine!r}; to keep the data, run 'skep "
             f"service scale {spec.name}=0' and 'skep volume export {row.name} FILE --raw', "
-            "deploy the service with another volume, scale it to 1 and back to 0 to create that "
-            "volume, and run 'skep volume import VOLUME FILE'",
+            "deploy the service with another volume and --accept-new-storage, scale it to 1 and "
+            "back to 0 to create that volume, and run 'skep volume import VOLUME FILE'",
             f"{field}.source",
         )
 

@@ -17,7 +17,6 @@ from skep.domain.writers import (
     list_common_storage,
     record_writers,
 )
-from skep.explain.abandoned import describe_abandoned_data
 from skep.explain.storage import may_have_notes, placement_notes
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
@@ -68,10 +67,10 @@ def find_writer_problem(view: View, service: Service, spec: ServiceSpec) -> str:
     return describe_contention(spec, storage, had_members=had_members)
 
 
-def with_storage_notes(view: View, service: Service, old: ServiceSpec | None = None) -> Service:
-    """Return the response to a change, with notes on how it affects the service's data."""
+def with_storage_notes(view: View, service: Service) -> Service:
+    """Return the response to a change, with notes on where the service's data is placed."""
     spec = service.spec
-    if not may_have_notes(spec) and not (old and may_have_notes(old)):
+    if not may_have_notes(spec):
         return service
     others = (row for row in view.all(Service) if row.id != service.id and not row.is_removing)
     peers = [row.spec for row in others if row.stack_id == service.stack_id]
@@ -81,7 +80,6 @@ def with_storage_notes(view: View, service: Service, old: ServiceSpec | None = N
     used = (v for v in view.all(Volume) if any(at.service_name in names for at in v.locations))
     volumes, nodes = list(islice(used, _VOLUMES_LIMIT)), tuple(view.all(Node))
     notes = placement_notes([spec] if spec.replicas else [], [spec, *peers], volumes, nodes)
-    notes += describe_abandoned_data(old, spec, volumes, nodes)
     return replace(service, notes=(*service.notes, *notes))
 
 

@@ -33,7 +33,14 @@ def check_deploy(
     for mount in response.mounts:
         if mount.kind is MountKind.BIND and mount.warning:
             raise _error(REJECT, mount.warning)
-    if source.current_release is not None or pending.commit != source.confirmed_commit:
+    is_confirmed = source.current_release is None and pending.commit == source.confirmed_commit
+    if response.has_new_storage and not (is_confirmed and source.accepts_new_storage):
+        raise _error(
+            REJECT,
+            "its mounts would start a service without its data; to review and confirm it: "
+            f"{follow_command(source)} --accept-new-storage",
+        )
+    if not is_confirmed:
         _check_unconfirmed(tx, source, pending, response)
     problems = dict(response.image_problems)
     for spec in (spec for spec in response.stack.spec.services if spec.name in problems):
@@ -53,7 +60,7 @@ def _check_unconfirmed(
             f"version may have changed; {confirm}",
         )
     if response.data_notes:
-        raise _error(REJECT, f"its mounts would start a service without its data; {confirm}")
+        raise _error(REJECT, f"it would leave data behind, or give it another writer; {confirm}")
     for old, new in tx.rows():
         if isinstance(new, Volume) and _is_adopted(old if isinstance(old, Volume) else None, new):
             raise _error(REJECT, f"it would adopt the existing volume {new.name}; {confirm}")

@@ -103,3 +103,15 @@ def test_volume_that_hides_a_local_file_is_named(tmp_path: Path, mount: str, tex
     site.services["web"] = [mount, "./conf/a:/x/a"]
     site.deploy(use_local=["conf/a"])
     assert read_files(site.data("conf/a")) == {"a": "two"}
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_renaming_a_path_needs_a_confirmation_only_if_it_has_data(
+    tmp_path: Path, has_data: bool
+) -> None:
+    site = Site(tmp_path, is_in_git=True, web=["./conf:/x"])
+    site.edit({"conf/a": "one", "etc/a": "one"})
+    site.deploy()
+    write_files(site.data("conf"), {"state": "1"} if has_data else {})
+    site.services = {"web": ["./etc:/x"]}
+    assert site.plan().has_new_storage is has_data

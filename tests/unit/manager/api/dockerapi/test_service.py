@@ -283,6 +283,25 @@ def test_second_writer_is_rejected_or_gets_a_warning() -> None:
     with_harness(body)
 
 
+def test_new_storage_only_gets_a_warning() -> None:
+    def mounting(source: str) -> dict[str, object]:
+        options = {"DriverConfig": {"Name": "shared"}}
+        mount = {"Type": "volume", "Source": source, "Target": "/data", "VolumeOptions": options}
+        container = {"Image": "db", "Command": ["db"], "Mounts": [mount]}
+        return {"Name": "db", "TaskTemplate": {"ContainerSpec": container}}
+
+    async def body(bench: Harness) -> None:
+        await bench.request("POST", "/services/create", mounting("old"))
+        for rollback, left in (("", "old"), ("previous", "new")):
+            version = str((await bench.request("GET", "/services/db"))[1]["Version"]["Index"])
+            _, response = await bench.request(
+                "POST", "/services/db/update", mounting("new"), version=version, rollback=rollback
+            )
+            assert f"stays in volume {left}" in str(response["Warnings"])
+
+    with_harness(body)
+
+
 def test_waiting_for_removal_times_out() -> None:
     async def body(bench: Harness) -> None:
         await bench.request("POST", "/services/create", WEB)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.rows.git import GitAttempt, GitSource, GitStatus
 from skep.domain.rows.objects import Config, Secret
 from skep.domain.tasktext import reveal
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.following.status import evaluate_source
 from tests.sim.environment.world import Violation
 from tests.support.fake_repositories import FakeRepositories, request_poll
@@ -35,9 +37,15 @@ class Following:
         self.wait_for("following")
         return commit
 
-    def follow(self, owner: str = "admin admin") -> None:
+    def follow(self, owner: str = "admin admin", *, accept_new_storage: bool = False) -> None:
         """Start, resume or retry following."""
-        self.cluster.write(lambda tx: self.git.follow(tx, owner=owner))
+
+        def write(tx: Transaction) -> None:
+            self.git.follow(tx, owner=owner)
+            (source,) = tx.all(GitSource)
+            tx.update(replace(source, accepts_new_storage=accept_new_storage))
+
+        self.cluster.write(write)
         self.cluster.advance(1.5)
 
     def push(self, text: str, **files: str) -> str:

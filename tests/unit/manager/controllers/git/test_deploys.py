@@ -227,6 +227,8 @@ def test_leaving_data_behind_needs_a_confirmation(shop: Following, mounts: str) 
     shop.push(compose("v2", f"image: db, volumes: {mounts}", volumes))
     assert "would start a service without its data" in shop.wait_for("rejected")
     shop.follow()
+    assert "--accept-new-storage" in shop.wait_for("rejected")
+    shop.follow(accept_new_storage=True)
     assert shop.version == "v2"
 
 

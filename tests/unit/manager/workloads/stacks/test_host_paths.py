@@ -362,9 +362,8 @@ def test_home_directory_of_another_user_does_not_replace_data(is_removed: bool) 
     assert cluster.start() == "n2"
     if is_removed:
         cluster.forget("db")
-    assert "take the place of /home/anna/db on node n2" in cluster.reject(deployed_by("bob"))
-    cluster.files["n2:/home/bob/db"] = EMPTY
-    cluster.apply(deployed_by("bob"))
+    assert "in /home/anna/db on n2" in cluster.reject(deployed_by("bob"))
+    cluster.submit(replace(cluster.request(deployed_by("bob")), accept_new_storage=True))
 
 
 def test_source_without_data_can_be_replaced() -> None:

@@ -199,7 +199,7 @@ def test_numbered_service_without_members_is_not_guarded(world: World) -> None:
     world.deploy(parse(HOSTNAME, volume=PER_SLOT))
     world.write("shop_data-1", 1)
     world.deploy(parse("deploy: {replicas: 5}", HOSTNAME, volume=PER_SLOT))
-    world.deploy(parse("hostname: other"))
+    world.deploy(parse("hostname: other"), accept_new_storage=True)
     assert world.db.spec.task.placement.max_replicas_per_node is None
 
 
