@@ -172,6 +172,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ListImages": Method(images.ListImagesRequest, images.ListImagesResponse),
         "GetVolume": Method(control.GetRequest, files.VolumeView),
         "ListVolumes": Method(files.ListVolumesRequest, files.ListVolumesResponse),
+        "PlanTeardown": Method(planning.PlanTeardownRequest, planning.PlanTeardownResponse),
         "RestoreBackup": Method(restores.RestoreBackupRequest, operations.Operation),
         "PlanRecovery": Method(control.GetRequest, restores.RecoveryPlan),
         "RecoverService": Method(restores.RecoverServiceRequest, operations.Operation),

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from skep.client.calls import ResourceClient
 from skep.domain.messages.control import StackServicesRequest, StackServicesResponse
+from skep.domain.messages.planning import DownSelection, PlanTeardownRequest, PlanTeardownResponse
 
 
 class StackLifecycle(ResourceClient):
@@ -100,6 +101,24 @@ class StackLifecycle(ResourceClient):
             await cluster.wait_removed(response.changed, timeout_s=60)
         """
         return await self._change_services("TakeDownStack", ref, services)
+
+    async def plan_teardown(
+        self, names: Sequence[str], down: DownSelection | None = None
+    ) -> PlanTeardownResponse:
+        """Find out which volumes to delete with some stacks, without changing anything.
+
+        Args:
+            names: The exact names of the stacks.
+            down: The services to take down. By default, the stacks are removed for good.
+
+        Returns:
+            The volumes to remove once the services are gone, and why the others are kept.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
+        request = PlanTeardownRequest(stacks=tuple(names), down=down)
+        return await self._caller.call("PlanTeardown", request, PlanTeardownResponse)
 
     async def _change_services(
         self, method: str, ref: str, services: Sequence[str], excluded: Sequence[str] = ()

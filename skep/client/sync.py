@@ -328,6 +328,7 @@ class Stacks(Blocking[stacks.Stacks]):
     start = blocking(stacks.Stacks.start)
     restart = blocking(stacks.Stacks.restart)
     down = blocking(stacks.Stacks.down)
+    plan_teardown = blocking(stacks.Stacks.plan_teardown)
 
 
 class GitSources(Blocking[git_sources.GitSources]):

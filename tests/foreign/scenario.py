@@ -228,6 +228,7 @@ def jobs_and_stacks() -> list[dict[str, Any]]:
         write("StartStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
         write("OverrideBudget", {"ref": "shop_api"}, {}),
         write("RestartStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
+        read("PlanTeardown", {"stacks": ["shop"]}, {}),
         write("TakeDownStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
         write("RemoveStack", {"ref": "shop"}, {"name": "shop"}),
     ]

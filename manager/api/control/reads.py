@@ -15,6 +15,7 @@ from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
 from skep.domain.messages.git import ListGitSourcesRequest, ListGitSourcesResponse
 from skep.domain.messages.images import ListImagesRequest, ListImagesResponse
 from skep.domain.messages.oneoffs import ListOneOffsRequest, ListOneOffsResponse, OneOffView
+from skep.domain.messages.planning import PlanTeardownRequest, PlanTeardownResponse
 from skep.domain.rows import users as people
 from skep.domain.rows.git import GitSource
 from skep.domain.rows.images import Image
@@ -36,6 +37,7 @@ from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from skep.manager.workloads.images.core import registry
 from skep.manager.workloads.images.core.cached import list_cache_statuses
 from skep.manager.workloads.images.core.checks import get_image_status
+from skep.manager.workloads.mounts.core.teardown import plan_teardown
 from skep.manager.workloads.resources.core import (
     autolock,
     files,
@@ -115,6 +117,7 @@ class Reads:
                 self._list_images,
                 self._get_volume,
                 self._list_volumes,
+                self._plan_teardown,
                 self._get_unlock_key,
                 self._get_storage,
             ),
@@ -370,6 +373,9 @@ class Reads:
     def _get_volume(self, request: control.GetRequest) -> filecalls.VolumeView:
         [view] = volumes.volume_views(self._tables, [find(self._tables, Volume, request.ref)])
         return view
+
+    def _plan_teardown(self, request: PlanTeardownRequest) -> PlanTeardownResponse:
+        return self._meter.run_limited(lambda: plan_teardown(self._tables, request))
 
     async def _list_volumes(
         self, request: filecalls.ListVolumesRequest

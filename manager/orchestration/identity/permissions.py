@@ -45,6 +45,8 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         ),
         # A reconnecting client sends its position in each task's logs.
         (READERS, LARGE, "ReadLogs"),
+        # The request lists the volumes in the stack files.
+        (READERS, LARGE, "PlanTeardown"),
         # Each call on this stream is authorized separately.
         (READERS, BATCH, "StreamCalls"),
         (

@@ -52,6 +52,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
         ),
         # The database has a single thread, which users take in turns.
         (ResponseBound(Shape.COMPUTED, "history queries", 1), "GetHistory"),
+        (ResponseBound(Shape.COMPUTED, "teardown plans"), "PlanTeardown"),
         (ResponseBound(Shape.COMPUTED, "tables"), "GetTable"),
         (ResponseBound(Shape.COMPUTED, "network diagnoses"), "DiagnoseNetwork"),
         (ResponseBound(Shape.FIXED, "image checks"), "CheckImages"),

@@ -13,8 +13,9 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions, RolloutOptions
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
-from skep.client import Cluster, FailedPrecondition, teardown
+from skep.client import Cluster, FailedPrecondition
 from skep.domain.base import NodeId, replace
+from skep.domain.messages.planning import PlanTeardownResponse
 from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
@@ -56,10 +57,10 @@ async def send_confirmed(send: Callable[..., Awaitable[T]], options: RolloutOpti
     return await send(accept_new_storage=True)
 
 
-def note_kept(selection: teardown.VolumeSelection, options: ClusterOptions) -> None:
+def note_kept(selection: PlanTeardownResponse, options: ClusterOptions) -> None:
     """Print why each volume is kept, and how to delete it."""
     for item in selection.kept:
-        name = item.volume.name
+        name = item.name
         remedy = f"; to delete it: skep volume rm {name}{contextfile.cluster_flags(options)}"
         output.note(f"kept volume {name}, {item.reason}{remedy if item.is_removable else ''}")
 

@@ -17,9 +17,11 @@ from skep.cli.files.project import (
 from skep.cli.parser.options import TIMEOUT_S
 from skep.cli.parser.updown import DownOptions
 from skep.cli.terminal import output
-from skep.client import Cluster, NotFound, teardown
+from skep.client import Cluster, NotFound
 from skep.domain.base import SECOND_NS, StackId
+from skep.domain.groups import find_groups
 from skep.domain.messages.control import StackStatus, StackVerdict, StackView
+from skep.domain.messages.planning import DownSelection, SelectedService
 from skep.domain.releases import step_jobs
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
@@ -40,14 +42,14 @@ def down(options: DownOptions) -> None:
 async def _take_down(cluster: Cluster, project: Project, options: DownOptions) -> None:
     view = await _read_stack(cluster, project.name)
     selected = _select_services(project, view, options)
-    names = set() if selected == () else teardown.list_names(view, selected or ())
-    names = teardown.with_dependents(view, names)
+    names = set() if selected == () else _list_names(view, selected or ())
+    names = _with_dependents(view, names)
     live = [item.service for item in view.services if item.service.name in names]
     tasks = [task for row in live for task in await cluster.tasks.list(service=row.id, all=True)]
     volumes: Sequence[Volume] = ()
     if options.volumes:
-        mounts = _list_mounts(project, view, tasks, options)
-        selection = teardown.select_volumes(await cluster.volumes.list(), [view], names, mounts)
+        down = _describe_selection(project, view, names, options)
+        selection = await cluster.stacks.plan_teardown([project.name], down)
         deletion.note_kept(selection, options)
         volumes = selection.deleted
     is_all = len(live) == len(view.services) and not options.services
@@ -90,7 +92,7 @@ def _select_services(
     project: Project, view: StackView, options: DownOptions
 ) -> tuple[str, ...] | None:
     """Return the full names of the stack's services to remove, or None for all. Raises Failure."""
-    known, prefix = teardown.list_names(view), f"{project.name}_"
+    known, prefix = _list_names(view), f"{project.name}_"
     words = options.services
     keys = {name.removeprefix(prefix): name for name in known}
     for word in words:
@@ -107,8 +109,8 @@ def _select_services(
     ]
     steps = {job.name for spec in view.stack.spec.services for job in step_jobs(spec)}
     enabled = [key for key in enabled if keys[key] not in steps]
-    selected = teardown.list_names(view, enabled) if enabled else set()
-    removed = teardown.with_dependents(view, selected)
+    selected = _list_names(view, enabled) if enabled else set()
+    removed = _with_dependents(view, selected)
     for name in sorted({item.service.name for item in view.services} - removed - steps):
         key = name.removeprefix(prefix)
         if key in project.services:
@@ -120,22 +122,39 @@ def _select_services(
     return None if selected == known else tuple(sorted(selected))
 
 
-def _list_mounts(
-    project: Project, view: StackView, tasks: Sequence[Task], options: DownOptions
-) -> teardown.Mounts:
-    """Return the volumes of the selected services in the files, or else as deployed."""
-    if project.sources is None:
-        names = teardown.list_names(view, options.services)
-        specs = (*view.stack.spec.services, *(item.service.spec for item in view.services))
-        named = teardown.list_named_mounts(spec for spec in specs if spec.name in names)
-    else:
+def _list_names(view: StackView, services: Sequence[str] = ()) -> set[str]:
+    """Return the full names of some or all services of a stack, including those that are down."""
+    specs = (*view.stack.spec.services, *(item.service.spec for item in view.services))
+    known = {spec.name for spec in specs}
+    if not services:
+        return known
+    names = {full if (full := f"{view.stack.name}_{name}") in known else name for name in services}
+    return names | {job.name for spec in specs if spec.name in names for job in step_jobs(spec)}
+
+
+def _with_dependents(view: StackView, names: Collection[str]) -> set[str]:
+    """Return the names, and the services that go down with them because of shared namespaces."""
+    groups = find_groups(item.service.spec for item in view.services)
+    members = ((name, group.find_owners(name)) for group in groups for name in group.members)
+    return {*names, *(name for name, owners in members if any(o in names for o in owners))}
+
+
+def _describe_selection(
+    project: Project, view: StackView, removed: Collection[str], options: DownOptions
+) -> DownSelection:
+    """Return the selected services, with the volumes that they have in the files."""
+    names, mounts = _list_names(view, options.services), set[tuple[str, str]]()
+    if project.sources is not None:
         keys = options.services or list(filter(project.is_enabled, project.services))
         names = {f"{project.name}_{key}" for key in keys if key in project.services}
-        named = read_named_volumes(project.sources, keys)
-    return {
-        *named,
-        *teardown.list_anonymous_mounts(task for task in tasks if task.service_name in names),
-    }
+        mounts = read_named_volumes(project.sources, keys)
+    selected = tuple(
+        SelectedService(name=name, volumes=tuple(source for user, source in mounts if user == name))
+        for name in names
+    )
+    return DownSelection(
+        removed=tuple(removed), selected=selected, has_files=project.sources is not None
+    )
 
 
 def _warn_of_dependents(view: StackView, removed: Collection[str]) -> None:

@@ -41,7 +41,7 @@ from skep.cli.parser.stack import (
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.cli.views.deploy import Changes, list_failing_routes, url_lines
-from skep.client import Cluster, conflicts, teardown
+from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, read_checkout
 from skep.domain.base import replace
 from skep.domain.messages.control import (
@@ -353,12 +353,11 @@ async def _volumes_to_remove(cluster: Cluster, options: StackRemoveOptions) -> t
     stacks = []
     for name in options.names:
         try:
-            stacks.append(await cluster.stacks.status(name))
+            stacks.append((await cluster.stacks.get(name)).name)
         except client.NotFound:
             if not await cluster.git.status(name):
                 raise
-    names = {name for view in stacks for name in teardown.list_names(view)}
-    selection = teardown.select_volumes(await cluster.volumes.list(), stacks, names)
+    selection = await cluster.stacks.plan_teardown(stacks)
     deletion.note_kept(selection, options)
     volumes = selection.deleted
     files = await deletion.describe_volume_data(cluster, volumes)

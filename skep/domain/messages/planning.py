@@ -1,4 +1,4 @@
-"""Messages for planning a stack deploy without applying it."""
+"""Messages for planning a stack's deploy or teardown without applying it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import enum
 from skep.domain.base import Pairs, Struct
 from skep.domain.messages.control import DeployStackRequest, MountOutcome
 from skep.domain.rows.handovers import PlannedHandover
+from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
@@ -103,3 +104,48 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """With `all_errors`, the errors in the order of the checks. Only `spec_notes` is then set."""
     has_new_storage: bool = False
     """Whether the deploy needs `accept_new_storage`. The warnings have the reason."""
+
+
+class SelectedService(Struct, frozen=True, kw_only=True):
+    """A service by its full name, with the volumes that the stack files create for it."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+
+
+class DownSelection(Struct, frozen=True, kw_only=True):
+    """The services that are taken down, as by `docker compose down --volumes`."""
+
+    removed: tuple[str, ...] = ()
+    """The full names of all services that go down, including orphans and dependents."""
+    selected: tuple[SelectedService, ...] = ()
+    """The services whose volumes may be deleted."""
+    has_files: bool = False
+    """Whether their `volumes` are known. Otherwise, the volumes of their deployed specs apply."""
+
+
+class PlanTeardownRequest(Struct, frozen=True, kw_only=True):
+    """Requests the volumes that are deleted with some stacks. Nothing is changed."""
+
+    stacks: tuple[str, ...] = ()
+    """The exact names. A stack that has been removed may still have volumes."""
+    down: DownSelection | None = None
+    """Unless this is set, the stacks are removed for good."""
+
+
+class KeptVolume(Struct, frozen=True, kw_only=True):
+    """A volume that outlives the services that are removed."""
+
+    name: str
+    reason: str
+    """A clause that follows the volume's name, such as "which is external"."""
+    is_removable: bool = False
+    """Whether it is unused afterward, and does not belong to another stack."""
+
+
+class PlanTeardownResponse(Struct, frozen=True, kw_only=True):
+    """The volumes of services that are removed."""
+
+    deleted: tuple[Volume, ...] = ()
+    """Pass their IDs to RemoveVolume once the services are gone."""
+    kept: tuple[KeptVolume, ...] = ()

@@ -26,7 +26,7 @@ from skep.domain.messages.execution import ExecMessage, VolumeAction, VolumeRequ
 from skep.domain.messages.files import CreateSecretRequest, SetRegistryRequest
 from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryScope
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
-from skep.domain.messages.planning import PlanStackRequest
+from skep.domain.messages.planning import PlanStackRequest, PlanTeardownRequest
 from skep.domain.messages.tables import GetTableRequest
 from skep.domain.rows.objects import Cluster, Object, Service, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState
@@ -70,6 +70,7 @@ READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
     ListServicesRequest: {"include_stacks": True},
     ListStackRevisionsRequest: {"stack": "bank"},
     ListTasksRequest: {"all": True},
+    PlanTeardownRequest: {"stacks": ("bank",)},
     GetHistoryRequest: {"scope": HistoryScope.SERVICES},
     GetPermissionsRequest: {"service": "bank_web"},
     PlanStackRequest: {"deploy": DeployStackRequest(request_id="", spec=BANK)},
