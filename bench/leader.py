@@ -28,6 +28,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, Placement, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.manager.api.control.core.services import add_service, create_service
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.members import sorted_members
 from skep.manager.database.raft.core.model import Settings
 from skep.manager.database.reconciler.loop import key_queue
@@ -123,7 +124,7 @@ async def _stop(actors: list[asyncio.Task[None]]) -> None:
 
 def _create_cluster(tx: Any) -> None:
     if tx.get(Cluster, "bench") is None:
-        tx.create(Cluster(id=ClusterId("bench"), block=64))
+        tx.create(Cluster(id=ClusterId("bench"), block=64, feature_level=FEATURE_LEVEL))
 
 
 def _all_decided(store: Any, count: int, is_waiting: bool) -> asyncio.Event:

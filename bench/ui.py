@@ -35,6 +35,7 @@ from skep.domain.rows.objects import Cluster, Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Service as Served
 from skep.runtime.env import Stream
@@ -100,7 +101,7 @@ class LoadGenerator:
         response: Struct
         match method:
             case "GetCluster":
-                cluster = Cluster(id=ClusterId("c1"), block=32)
+                cluster = Cluster(id=ClusterId("c1"), block=32, feature_level=FEATURE_LEVEL)
                 response = control.GetClusterResponse(
                     cluster=cluster, leader_id=leader_id, version=version, managers=(self.address,)
                 )

@@ -40,7 +40,7 @@ _BACKUP_FILTERS: RowFilters = {
     Service: lambda service: service.spec.backup and service.spec.backup.policy.schedule,
 }
 _RETENTION_FILTERS: RowFilters = {
-    Volume: lambda volume: volume.retained_copies,
+    Volume: lambda volume: volume.ledger.retained,
     BackupSettings: lambda settings: settings.restored_at_ns,
 }
 _GROUP_FILTERS: RowFilters = {

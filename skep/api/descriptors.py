@@ -30,7 +30,11 @@ from skep.domain.base import Pairs, Struct
 
 PACKAGE = "skep.v1"
 
-REMOVED: Mapping[str, tuple[int, ...]] = {"Shipment": (9,), "CheckBusyResponse": (2,)}
+REMOVED: Mapping[str, tuple[int, ...]] = {
+    "CheckBusyResponse": (2,),
+    "Shipment": (9,),
+    "Volume": (7, 12, 13, 15, 19, 27, 28, 29),
+}
 """Numbers of removed fields and enum values, by type name. They must never be reused."""
 
 SCALARS = {int: "int64", bool: "bool", float: "double", str: "string", bytes: "bytes"}

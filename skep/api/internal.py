@@ -96,15 +96,12 @@ INTERNAL: Mapping[str, str] = {
         "accepts_new_storage"
     ),
     # Storage and backups.
-    "Volume": (
-        "survivors former_locations is_expired is_from_preview partly_restored_on shipments "
-        "last_writer writers images lock copies abandoned_copy_ids is_moved"
-    ),
+    "Volume": "is_expired is_from_preview shipments last_writer writers images lock is_moved",
     "AnonymousMount": "former_services",
     "RemovedVolume": "principal engine requested_at_ns spares_retained requires_empty copy",
-    "LostVolume": (
-        "copy_id location is_adopted starts handover engine saved_at_ns uses_survivor "
-        "prefers_backup"
+    "Copy": (
+        "id is_adopted starts handover directory live_directory is_live_empty decision evidence "
+        "policy"
     ),
     "RetainedCopy": "remaining_ns",
     "StoragePool": "serial applied round new",

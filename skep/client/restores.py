@@ -35,7 +35,7 @@ class Restores(ResourceClient):
         Args:
             volume: Name of the volume that was backed up.
             backup: ID or unique ID prefix of the backup.
-            retained: Restore this entry of `Volume.retained_copies` instead of a backup. It is
+            retained: Restore this entry of `Ledger.retained` instead of a backup. It is
                 identified by its ID or, if it has none, by its node.
             at_ns: Select the latest backup at or before this Unix time, in nanoseconds.
             slot: Select the backups of this replica, if replicas have separate copies.

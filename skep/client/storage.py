@@ -481,7 +481,7 @@ class Volumes(ResourceClient):
 
         Args:
             ref: Name, ID, or unique ID prefix of the volume.
-            copy: The ID of an entry of `Volume.retained_copies` or, if it has none, its node.
+            copy: The ID of an entry of `Ledger.retained` or, if it has none, its node.
 
         Returns:
             The ID and name of the volume, and the node that has yet to delete the files.

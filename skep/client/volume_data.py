@@ -42,5 +42,5 @@ async def measure_copies(cluster: Cluster, volume: Volume) -> int:
         NotFound: The volume no longer exists.
         FailedPrecondition: One of the nodes is down, or the volume is a bind mount.
     """
-    nodes = dict.fromkeys(str(location.node_id) for location in volume.locations) or {"": None}
+    nodes = dict.fromkeys(str(location.node_id) for location in volume.ledger.usable) or {"": None}
     return sum([await cluster.volumes.measure(volume.id, node=node) for node in nodes])

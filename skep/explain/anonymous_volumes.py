@@ -81,7 +81,7 @@ def unmounted_volume_notes(
         for volume in volumes
         if (mount := volume.anonymous) is not None
         and volume.name not in mounted
-        and not (volume.lost or stopped.intersection(mount.services))
+        and not (volume.ledger.losses or stopped.intersection(mount.services))
         and not any(retained_targets(spec, [volume]) for spec in sleeping)
     ]
 

@@ -6,8 +6,8 @@ import posixpath
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from skep.domain.rows.copies import LossCause, RecordedCopy
-from skep.domain.rows.objects import LostVolume, Volume
+from skep.domain.rows.ledger import Copy, CopyCondition
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.restores import RestoreTarget
 from skep.explain.operations import display_id
@@ -22,24 +22,24 @@ def describe_state(volume: Volume, names: Mapping[str, str]) -> str:
     """Return what is unusual about a volume, or "". `names` maps node IDs to names."""
     if volume.lock:
         return f"being {volume.lock.activity}"
-    nodes = ", ".join(names.get(node, node) for node in volume.partly_restored_on)
+    nodes = ", ".join(names.get(node, node) for node in volume.ledger.partial_nodes)
     states = [f"partly restored on {nodes}"] if nodes else []
-    diverged = (copy.node_id for copy in volume.copies if copy.is_undecided)
+    diverged = (copy.node_id for copy in volume.ledger.diverged)
     states += (f"directory changed on {names.get(node, node)}" for node in diverged)
-    states += (f"unknown copy on {names.get(c.node_id, c.node_id)}" for c in volume.unknown_copies)
+    states += (f"unknown copy on {names.get(c.node_id, c.node_id)}" for c in volume.ledger.unknown)
     return ", ".join(states)
 
 
-def describe_lost(name: str, lost: LostVolume) -> str:
+def describe_lost(name: str, lost: Copy) -> str:
     """State what has happened to a slot's copy of a volume or host path."""
     subject, node = name_storage(name), lost.node_name
-    if lost.cause is LossCause.MISSING:
+    if lost.condition is CopyCondition.MISSING:
         return f"{subject} is missing on node {node}"
-    if lost.cause is LossCause.REPLACED:
+    if lost.condition is CopyCondition.REPLACED:
         return f"{subject} on node {node} was replaced, and is not the copy that had the data"
-    if lost.cause is LossCause.OUTDATED:
+    if lost.condition is CopyCondition.OUTDATED:
         return f"{subject} on node {node} was reverted, and is missing its latest writes"
-    if lost.cause is LossCause.MOVED:
+    if lost.condition is CopyCondition.MOVED:
         return (
             f"{subject} was moved from node {node} to node {lost.moved_to}, which the managers "
             "have no record of"
@@ -47,20 +47,20 @@ def describe_lost(name: str, lost: LostVolume) -> str:
     return f"{subject} was lost with node {node}" if node else f"{subject} awaits its recovery"
 
 
-def advise_lost(name: str, lost: LostVolume, *, has_service: bool = True) -> str:
+def advise_lost(name: str, lost: Copy, *, has_service: bool = True) -> str:
     """Explain how to continue after a node has reported the loss of a copy."""
     wait = "if its disk is not mounted, mount it, and the data is used again automatically"
-    if lost.cause is LossCause.OUTDATED:
+    if lost.condition is CopyCondition.OUTDATED:
         wait = "if you can undo the revert, do so, and the data is used again automatically"
-    elif lost.cause is LossCause.MOVED:
+    elif lost.condition is CopyCondition.MOVED:
         wait = (
             f"start node {lost.moved_to} and run 'skep cluster resume', and if the task still "
             f"waits, 'skep volume recover {shlex.quote(name)} --existing --node {lost.moved_to}'"
         )
     if has_service:
-        return f"{wait}; otherwise, run 'skep service recover {lost.service_name}'"
+        return f"{wait}; otherwise, run 'skep service recover {lost.owner.service_name}'"
     return (
-        f"{wait}; otherwise, deploy {lost.service_name} again and recover it, or discard the "
+        f"{wait}; otherwise, deploy {lost.owner.service_name} again and recover it, or discard the "
         f"record with 'skep volume rm {name}'"
     )
 
@@ -98,7 +98,7 @@ def may_restore_lost_data(operation: Operation) -> bool:
     return is_restore or operation.recovery is not None
 
 
-def advise_pending(operations: Iterable[Operation], name: str, lost: LostVolume) -> str:
+def advise_pending(operations: Iterable[Operation], name: str, lost: Copy) -> str:
     """Explain how to follow the unfinished restore of a lost copy, or return "" if it has none."""
     for row in operations:
         if row.is_finished or not may_restore_lost_data(row):
@@ -112,9 +112,7 @@ def advise_pending(operations: Iterable[Operation], name: str, lost: LostVolume)
     return ""
 
 
-def advise_losses(
-    operations: Collection[Operation], name: str, losses: Sequence[LostVolume]
-) -> str:
+def advise_losses(operations: Collection[Operation], name: str, losses: Sequence[Copy]) -> str:
     """Explain how to recover lost copies of a volume, or how to follow their pending restore.
 
     One pending restore replaces all commands, because `--empty` gives up every lost copy.
@@ -124,7 +122,7 @@ def advise_losses(
     return next(filter(None, pending), commands)
 
 
-def describe_diverged(volume: Volume, copy: RecordedCopy, node_name: str) -> str:
+def describe_diverged(volume: Volume, copy: Copy, node_name: str) -> str:
     """State where the live and the stale files of a diverged copy are."""
     subject = f"{name_storage(volume.name)} on node {node_name}"
     if copy.live_directory == copy.directory:
@@ -144,7 +142,7 @@ def advise_diverged(name: str, node_name: str) -> str:
 
 
 def list_diverged_steps(
-    volume: Volume, copy: RecordedCopy, node_name: str, *, is_stopped: bool = False
+    volume: Volume, copy: Copy, node_name: str, *, is_stopped: bool = False
 ) -> list[str]:
     """Return the instructions for a diverged copy. The commands are the indented lines."""
     stop, accept = (
@@ -160,7 +158,7 @@ def list_diverged_steps(
                 "where PID is a process of the task. Then stop the tasks:",
                 stop,
             ]
-        users = (at.service_name for at in volume.locations if at.node_id == copy.node_id)
+        users = (at.service_name for at in copy.bindings)
         recover = f"skep service recover {next(users, 'SERVICE')}"
         return [*lines, f"Put the data back, or recover it with '{recover}'."]
     if not is_stopped:
@@ -169,7 +167,7 @@ def list_diverged_steps(
     return [*lines, *_advise_copying(copy, node_name), *start]
 
 
-def _advise_copying(copy: RecordedCopy, node_name: str) -> list[str]:
+def _advise_copying(copy: Copy, node_name: str) -> list[str]:
     if copy.is_live_empty:
         return [
             f"There are no files in {copy.live_directory}, so do not copy from it.",

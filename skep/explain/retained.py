@@ -11,8 +11,8 @@ def list_retained(volume: Volume) -> list[RetainedCopy]:
     """Return the retained copies that users can select, oldest first."""
     return [
         copy
-        for copy in sorted(volume.retained_copies, key=lambda copy: copy.retained_at_ns)
-        if copy.is_available and (copy.id or not volume.is_located_on(copy.node_id))
+        for copy in sorted(volume.ledger.retained, key=lambda copy: copy.retained_at_ns)
+        if copy.is_available and (copy.id or not volume.ledger.is_usable_on(copy.node_id))
     ]
 
 

@@ -12,8 +12,9 @@ from skep.domain.members import SLOT
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.project import display
+from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Node, has_engine
-from skep.domain.rows.objects import Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.spec.service import (
     Fencing,
@@ -117,13 +118,13 @@ def sleeper_drain_note(
     return ""
 
 
-def _pins(spec: ServiceSpec, volumes: Iterable[Volume]) -> Iterator[tuple[Volume, VolumeLocation]]:
+def _pins(spec: ServiceSpec, volumes: Iterable[Volume]) -> Iterator[tuple[Volume, Location]]:
     """Yield the volumes that pin a service's slots to nodes, with their locations."""
     local = [storage for storage in storage_of(spec) if storage.is_local]
     for volume in volumes:
         is_retained = volume.anonymous is not None and may_retain_anonymous_volumes(spec)
         if is_retained or any(storage.may_be(volume.name) for storage in local):
-            locations = (place for place in volume.locations if place.service_name == spec.name)
+            locations = (place for place in volume.ledger.usable if place.service_name == spec.name)
             yield from ((volume, place) for place in locations if not place.is_network)
 
 
@@ -149,7 +150,7 @@ def loss_notes(
         f"warning: {volume.name} was lost with {node_name}, so tasks that mount it cannot start: "
         f"{advise_losses(operations, volume.name, losses)}"
         for volume in volumes
-        if (losses := [lost for lost in volume.lost if lost.node_name == node_name])
+        if (losses := volume.ledger.lost_on(node_name))
     ]
 
 

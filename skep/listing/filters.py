@@ -102,7 +102,7 @@ def volumes(
             nodes is None
             or any(
                 node_names.get(location.node_id, location.node_id) in nodes
-                for location in view.volume.locations
+                for location in view.volume.ledger.bound
             )
         )
         and (dangling is None or str(not view.services).lower() in dangling)

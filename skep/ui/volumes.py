@@ -106,7 +106,7 @@ def _build_volume(
     view: VolumeView, nodes: Nodes, catalog: ListBackupsResponse
 ) -> dict[str, object]:
     row, names = view.volume, {id_: node.name for id_, node in nodes.items()}
-    located = sorted({names.get(at.node_id, at.node_id) for at in row.locations})
+    located = sorted({names.get(at.node_id, at.node_id) for at in row.ledger.usable})
     offers = []
     if _list_stranded(view, nodes):
         path = get_volume_path(row.name)
@@ -131,9 +131,11 @@ def _rate_volume(row: Volume, nodes: Nodes, names: Mapping[str, str]) -> tuple[s
     state = copies.describe_state(row, names)
     if row.lock:
         return "busy", state
-    down = (node.name for at in row.locations if _is_down(node := nodes.get(at.node_id)) and node)
+    down = (
+        node.name for at in row.ledger.usable if _is_down(node := nodes.get(at.node_id)) and node
+    )
     problems = (
-        *(copies.describe_lost(row.name, lost) for lost in row.lost),
+        *(copies.describe_lost(row.name, lost) for lost in row.ledger.losses),
         *(f"node {name} is down" for name in down),
         state,
     )
@@ -142,17 +144,19 @@ def _rate_volume(row: Volume, nodes: Nodes, names: Mapping[str, str]) -> tuple[s
 
 
 def _has_pending_restore(row: Volume, operations: Sequence[Operation]) -> bool:
-    return any(copies.advise_pending(operations, row.name, lost) for lost in row.lost)
+    return any(copies.advise_pending(operations, row.name, lost) for lost in row.ledger.losses)
 
 
 def _list_advice(view: VolumeView, nodes: Nodes, operations: Sequence[Operation]) -> list[str]:
     """Explain how to resolve the states for which the page has no recovery choices."""
     row = view.volume
-    diverged = (nodes.get(copy.node_id) for copy in row.copies if copy.is_undecided)
+    diverged = (nodes.get(copy.node_id) for copy in row.ledger.diverged)
     advice = [copies.advise_diverged(row.name, node.name) for node in diverged if node]
-    if row.lost and (_has_pending_restore(row, operations) or not _list_stranded(view, nodes)):
-        advice.append(copies.advise_losses(operations, row.name, row.lost))
-    if row.partly_restored_on and not row.lock:
+    if row.ledger.losses and (
+        _has_pending_restore(row, operations) or not _list_stranded(view, nodes)
+    ):
+        advice.append(copies.advise_losses(operations, row.name, row.ledger.losses))
+    if row.ledger.partial_nodes and not row.lock:
         advice.append("no task can use this volume until you restore a backup or a retained copy")
     return advice
 
@@ -215,9 +219,9 @@ def _build_copy(row: Volume, copy: RetainedCopy, nodes: Nodes) -> dict[str, obje
 
 def _list_stranded(view: VolumeView, nodes: Nodes) -> list[str]:
     """Return the services whose copy of a volume is lost, or is on a node that is down."""
-    names = {at.service_name for at in view.volume.locations if _is_down(nodes.get(at.node_id))}
-    names |= {lost.service_name for lost in view.volume.lost}
-    is_shared_loss = any(not lost.service_name for lost in view.volume.lost)
+    names = {at.service_name for at in view.volume.ledger.usable if _is_down(nodes.get(at.node_id))}
+    names |= {at.service_name for at in view.volume.ledger.waiting}
+    is_shared_loss = view.volume.ledger.is_lost_entirely
     return [name for name in view.services if name in names or is_shared_loss]
 
 

@@ -201,7 +201,7 @@ def test_failed_recovery_leaves_the_other_choices(
     shop.save("saved")
     old_node, recover = shop.kill_node(), ("service", "recover", "shop_db", "-y")
     assert "exited with code 5" in shop.fail(*recover, "--latest", "--allow-empty")
-    assert shop.cluster.sdk.volumes.get(shop.volume).volume.lost
+    assert shop.cluster.sdk.volumes.get(shop.volume).volume.ledger.losses
     assert not shop.cluster.running("shop_db")
 
     shop.cluster.start(old_node)

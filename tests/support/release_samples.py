@@ -46,6 +46,13 @@ GONE = "a removed field"
 
 CHANGED: dict[str, str] = {
     "Shipment.untracked_version": "Untracked files are no longer rolled back.",
+    **{
+        f"Volume.{name}": "converted to Volume.ledger, which test_conversions.py checks"
+        for name in (
+            *("locations", "former_locations", "lost", "survivors", "copies", "retained_copies"),
+            *("abandoned_copy_ids", "partly_restored_on"),
+        )
+    },
 }
 """Fields, as "Type.field", that are no longer read as they were written, and why that is safe."""
 

@@ -25,7 +25,7 @@ def add_backup(
     """Add a backup, taken now, of the volume's location with the index `copy`."""
     ensure_recovery_key(tx, bytes(RECOVERY_KEY_BYTES))
     volume = find(tx, Volume, name)
-    place = volume.locations[copy]
+    place = volume.ledger.usable[copy]
     series = BackupSeries(
         id=f"{name}.{copy}",
         volume=name,

@@ -9,7 +9,8 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.messages.sleep import ServiceActivity, TaskActivity
-from skep.domain.rows.copies import CopyDecision, LocalCopy
+from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.ledger import CopyDecision
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.sleep import SleepStatus, SleepStep
@@ -163,5 +164,5 @@ def test_a_decision_outlasts_the_removal_of_the_live_files(stage: Stage) -> None
     decide(stage, stop=True)
     for is_live_empty in (True, False):
         report(stage, replace(DIVERGED, is_live_empty=is_live_empty))
-        (record,) = (copy for row in stage.store.tables.all(Volume) for copy in row.copies)
+        (record,) = (copy for row in stage.store.tables.all(Volume) for copy in row.ledger.copies)
         assert (record.is_live_empty, record.decision) == (is_live_empty, CopyDecision.STOP)

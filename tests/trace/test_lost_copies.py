@@ -13,7 +13,8 @@ from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.messages.paths import HostPathState
 from skep.domain.messages.restores import RecoverServiceRequest
-from skep.domain.rows.copies import CopyState, ExpectedCopy, LossCause
+from skep.domain.rows.copies import ExpectedCopy
+from skep.domain.rows.ledger import CopyCondition, CopyRole
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.states import TaskState
@@ -114,8 +115,8 @@ def test_a_task_waits_until_the_same_copy_returns(
     remove_task(stage)
     run(stage, 4)
     report(stage, *[copy("y")][:is_replaced])
-    [lost] = volume(stage).lost
-    assert (lost.copy_id, lost.cause is LossCause.REPLACED) == ("x", is_replaced)
+    [lost] = volume(stage).ledger.losses
+    assert (lost.id, lost.condition is CopyCondition.REPLACED) == ("x", is_replaced)
     assert len(list(observe_copies(stage.store.tables))) == 1
     deploy(stage, db(1))
     assert not nodes(stage)
@@ -213,14 +214,14 @@ def test_storage_that_starts_empty_by_design_is_never_lost(
     stage: Stage, changes: dict[str, Any]
 ) -> None:
     stop_and_prune(stage, **changes)
-    assert not volume(stage).lost
+    assert not volume(stage).ledger.losses
     assert start(stage)
 
 
 def test_a_volume_that_was_never_created_is_not_lost(stage: Stage) -> None:
     deploy(stage, db(1))
     report(stage)
-    assert not volume(stage).lost
+    assert not volume(stage).ledger.losses
 
 
 def test_a_report_affects_only_its_own_node(stage: Stage) -> None:
@@ -228,11 +229,14 @@ def test_a_report_affects_only_its_own_node(stage: Stage) -> None:
     report(stage, copy())
     report(stage, node="n2")
     report(stage, copy(live_directory="/old"), node="n2")
-    states = {row.node_id: row.state for row in volume(stage).copies}
-    assert states == {"n1": CopyState.PRESENT, "n2": CopyState.UNKNOWN}
+    states = {row.node_id: (row.role, row.condition) for row in volume(stage).ledger.copies}
+    assert states == {
+        "n1": (CopyRole.CURRENT, CopyCondition.PRESENT),
+        "n2": (CopyRole.UNKNOWN, CopyCondition.PRESENT),
+    }
     report(stage)
     report(stage, copy(), node="n2")
-    assert not volume(stage).locations
+    assert not volume(stage).ledger.usable
 
 
 def test_a_move_expects_the_copy_on_its_target(stage: Stage) -> None:
@@ -246,7 +250,7 @@ def test_a_move_expects_the_copy_on_its_target(stage: Stage) -> None:
     assert Dependencies(stage.store.tables).copies(task) == (ExpectedCopy(name="data"),)
     report(stage, copy("y"), node="n2")
     assert Dependencies(stage.store.tables).copies(task) == (ExpectedCopy(name="data", id="y"),)
-    assert not volume(stage).lost
+    assert not volume(stage).ledger.losses
 
 
 def test_removing_a_lost_volume_deletes_no_other_files(stage: Stage) -> None:
@@ -264,8 +268,8 @@ def test_removing_a_lost_volume_deletes_no_other_files(stage: Stage) -> None:
 def test_a_loss_passes_to_the_removed_node(stage: Stage) -> None:
     stop_and_prune(stage)
     stage.store.commit(lambda tx: delete_node(tx, stage.node("n1"), "was removed"))
-    [lost] = volume(stage).lost
-    assert (lost.cause, lost.copy_id, lost.location) == (LossCause.NODE, "x", None)
+    [lost] = volume(stage).ledger.losses
+    assert (lost.condition, lost.id, lost.node_id) == (CopyCondition.NODE_GONE, "x", "")
 
 
 @pytest.mark.parametrize(
@@ -294,7 +298,7 @@ def test_accepted_files_become_the_recorded_copy(stage: Stage) -> None:
     report(stage, copy("y"))
     assert start(stage) == {"n1"}
     report(stage, copy("x"))
-    assert [lost.copy_id for lost in volume(stage).lost] == ["y"]
+    assert [lost.id for lost in volume(stage).ledger.losses] == ["y"]
 
 
 def test_an_empty_start_sets_other_files_aside(stage: Stage) -> None:

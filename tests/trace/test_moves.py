@@ -149,7 +149,7 @@ def test_a_volume_that_moved_while_stopped_is_lost_with_its_new_node(stage: Stag
     run_until(stage)
     assert not nodes(stage)
     stage.store.commit(lambda tx: delete_node(tx, stage.node("n2"), "was removed"))
-    assert find(stage.store.tables, Volume, "data").lost
+    assert find(stage.store.tables, Volume, "data").ledger.losses
 
 
 def test_a_drain_warns_about_data_and_constraints(stage: Stage) -> None:

@@ -99,5 +99,5 @@ def test_a_successor_of_two_services_inherits_the_slots_of_both(stage: Stage) ->
     volumes = list(stage.store.tables.all(Volume))
     assert volumes
     for volume in volumes:
-        old = {item.slot for item in volume.locations if item.service_name != "x"}
-        assert {item.slot for item in volume.locations if item.service_name == "x"} == old
+        old = {item.slot for item in volume.ledger.usable if item.service_name != "x"}
+        assert {item.slot for item in volume.ledger.usable if item.service_name == "x"} == old

@@ -11,6 +11,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.fencing import DEFAULT_STOP_AFTER_NS
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
 from skep.domain.messages.oneoffs import StartOneOffRequest
+from skep.domain.rows.ledger import Binding
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
@@ -32,6 +33,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
+from tests.support.ledger import build_ledger
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     CRASHING,
@@ -221,7 +223,7 @@ def test_an_abandoned_successor_never_starts(stage: Stage, prune: bool) -> None:
 
 def test_a_deploy_during_a_rename_keeps_the_locations_of_additional_slots(stage: Stage) -> None:
     def list_slots() -> list[int]:
-        places = (at for row in stage.store.tables.all(Volume) for at in row.locations)
+        places = (at for row in stage.store.tables.all(Volume) for at in row.ledger.usable)
         return sorted(at.slot for at in places if at.service_name == "postgres")
 
     deploy(stage, db(1, update=START_FIRST))
@@ -237,7 +239,7 @@ def test_a_deploy_during_a_rename_keeps_the_locations_of_additional_slots(stage:
 def test_an_heir_is_not_started_without_its_other_volume(stage: Stage, is_deleted: bool) -> None:
     def locate(name: str) -> set[str]:
         (volume,) = (row for row in stage.store.tables.all(Volume) if row.name == name)
-        return {at.node_id for at in volume.locations if at.service_name == "wiki"}
+        return {at.node_id for at in volume.ledger.usable if at.service_name == "wiki"}
 
     first, second = (Mount(kind=MountKind.VOLUME, source=n, target=f"/{n}") for n in "ab")
     deploy(stage, db(1, mounts=(first,)), db(1, "wiki", mounts=(second,)))
@@ -255,7 +257,7 @@ def test_an_heir_is_not_started_without_its_other_volume(stage: Stage, is_delete
 
 def test_an_existing_heir_keeps_the_locations_of_additional_slots(stage: Stage) -> None:
     def list_slots() -> list[int]:
-        places = (at for row in stage.store.tables.all(Volume) for at in row.locations)
+        places = (at for row in stage.store.tables.all(Volume) for at in row.ledger.usable)
         return sorted(at.slot for at in places if at.service_name == "wiki")
 
     first, second = (
@@ -293,15 +295,15 @@ def test_the_rollback_of_a_rename_follows_a_slot_that_only_the_heir_has_located(
     volume = stage.store.tables.named(Volume, "data")
     assert volume is not None
     # Slot 2 has lost its data, and the heir has started again next to slot 1.
-    first = tuple(at for at in volume.locations if at.slot == 1)
-    locations = (*first, replace(first[0], service_name="postgres", slot=2))
-    stage.store.commit(lambda tx: tx.update(replace(volume, locations=locations)))
+    [first] = {at.copy for at in volume.ledger.usable if at.slot == 1}
+    locations = first, replace(first, bindings=(Binding(service_name="postgres", slot=2),))
+    stage.store.commit(lambda tx: tx.update(replace(volume, ledger=build_ledger(*locations))))
     while exists(stage, "db"):
         stage.work()
         stage.settle()
     run(stage, 400)
     assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert [task.node_id for task in running(stage, "db")] == [first[0].node_id] * 2
+    assert [task.node_id for task in running(stage, "db")] == [first.node_id] * 2
 
 
 def test_a_successor_follows_a_host_path_into_a_subdirectory(stage: Stage) -> None:

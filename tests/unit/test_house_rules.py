@@ -278,3 +278,12 @@ def test_public_methods_have_docstrings() -> None:
         for path, method in all_methods
         if not method.name.startswith("_") and method.name not in described
     ] == []
+
+
+LEDGER_STATE = re.compile(r"\bledger\.copies\b|\bledger=")
+LEDGER_OWNERS = ("manager/orchestration/ledger/", "skep/domain/rows/ledger.py")
+
+
+def test_only_the_ledger_accesses_its_state() -> None:
+    others = (path for path in sources(*OURS) if not str(path).startswith(LEDGER_OWNERS))
+    assert [path for path in others if LEDGER_STATE.search((ROOT / path).read_text())] == []

@@ -381,7 +381,9 @@ class Reads:
         self, request: filecalls.ListVolumesRequest
     ) -> filecalls.ListVolumesResponse:
         rows = (
-            r for r in self._rows(Volume) if request.include_bind_mounts or r.lost or not r.is_bind
+            r
+            for r in self._rows(Volume)
+            if request.include_bind_mounts or r.ledger.losses or not r.is_bind
         )
         version, views = self._version, volumes.iterate_volume_views(self._tables, rows)
         listed = [view async for view in with_pauses(self._env, views)]

@@ -15,9 +15,10 @@ from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
 from skep.errors import CallError, Retryable
 from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.features import FEATURE_LEVEL, is_upgraded, mark_upgraded
+from skep.manager.database.store.core.features import is_upgraded, mark_upgraded
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.orchestration.endpoints.service import EndpointServer
 from skep.runtime.actor import Actor
@@ -91,7 +92,7 @@ class StatusReporter(Actor[Hashable]):
         self._endpoints.set_suspects(decided.suspects)
 
     async def _raise_feature_level(self) -> None:
-        """Enable new tables once all managers support them. The next report retries a failure."""
+        """Raise the level once all managers support it. The next report retries a failure."""
         levels = (self._feature_levels.get(node_id, 0) for node_id in self._leader.manager_ids)
         if not is_upgraded(self._store.tables) and min(levels, default=0) >= FEATURE_LEVEL:
             with suppress(Retryable, OutcomeUnknown):

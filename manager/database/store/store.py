@@ -24,6 +24,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.rows.objects import Object, Task
 from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, Fatal, Rejected, Retryable
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.model import NotLeader, ProposalUnknown
 from skep.manager.database.raft.node import RaftNode
 from skep.manager.database.store.core.command import (
@@ -34,7 +35,7 @@ from skep.manager.database.store.core.command import (
     is_too_big,
     wire_size,
 )
-from skep.manager.database.store.core.features import check_compatible, is_upgraded
+from skep.manager.database.store.core.features import check_compatible, get_level
 from skep.manager.database.store.core.history import CommitHistory
 from skep.manager.database.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.database.store.core.system import check_system_writes
@@ -337,7 +338,7 @@ class Store:
             self._unsettled_term = None
             return
         try:
-            empty = encode_command(self._next_stamp(), [])
+            empty = encode_command(self._next_stamp(), [], get_level(self.tables))
             await self._raft.propose(empty, term=term, deadline_s=COMMIT_DEADLINE_S)
         except Retryable as error:
             self._fail_waiting(Unsettled(f"an earlier write is still in progress: {error}"))
@@ -358,7 +359,7 @@ class Store:
         now_ns = self._next_stamp()
         outer = Transaction(self._database.tables, now_ns)
         terms = (None, term) if self._raft.is_leader else ()
-        until, is_mixed = self._env.now() + RUN_LIMIT_S, not is_upgraded(self.tables)
+        until, level = self._env.now() + RUN_LIMIT_S, get_level(self.tables)
         while self._waiting and (self._env.now() < until or not batch):
             write = (self._urgent or self._deferred)[0]
             if write.term not in terms:
@@ -371,9 +372,9 @@ class Store:
                 write.result = write.fn(inner)
                 if write.term is not None:
                     check_system_writes(inner)
-                if is_mixed:
+                elif level < FEATURE_LEVEL:
                     check_compatible(inner)
-                added = inner.changes()
+                added = inner.changes(level)
                 added_size = sum(map(wire_size, added))
                 if is_too_big(len(added), added_size):
                     raise Rejected(
@@ -396,7 +397,8 @@ class Store:
         if changes:
             changes = self._run_triggers(outer, changes, term)
         if batch:
-            await self._commit(batch, encode_command(now_ns, changes) if changes else None, term)
+            command = encode_command(now_ns, changes, level) if changes else None
+            await self._commit(batch, command, term)
 
     def _run_triggers(
         self, outer: Transaction, changes: list[WireChange], term: int
@@ -417,7 +419,7 @@ class Store:
                 triggered.merge(inner)
         if triggered.is_empty:
             return changes
-        extended = _with_later(changes, triggered.changes())
+        extended = _with_later(changes, triggered.changes(get_level(self.tables)))
         size = sum(map(wire_size, extended))
         return changes if is_too_big(len(extended), size) else extended
 

@@ -47,10 +47,11 @@ def _may_have_newer_backups(view: View, series: BackupSeries) -> bool:
     """Return whether a series may have backups that the catalog has lost in a revert."""
     ahead = {node.id for node in view.all(Node) if node.is_ahead}
     volume = view.named(Volume, series.volume)
-    node_ids = {place.node_id for place in volume.locations} if volume else set()
+    node_ids = {place.node_id for place in volume.ledger.usable} if volume else set()
     node_ids.update(filter(None, (entry.repository.node_id for entry in series.garbage)))
     # The cluster's own backups, and those of shared volumes, belong to no node.
-    return bool(ahead & node_ids if volume and volume.locations else ahead)
+    is_located = volume and volume.ledger.usable and not volume.ledger.losses
+    return bool(ahead & node_ids if is_located else ahead)
 
 
 async def clean_up(context: BackupContext, series_id: str) -> bool:

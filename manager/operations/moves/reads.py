@@ -37,7 +37,7 @@ def predict_drain(
     for move in () if move_volumes else shipped.plan_moves(view, nodes):
         moved.update(move.names)
         rows = list_volumes(view, move)
-        services = join_names(sorted({at.service_name for row in rows for at in row.locations}))
+        services = join_names(sorted({at.service_name for row in rows for at in row.ledger.usable}))
         paths = join_names([display(row.project_path) for row in rows])
         notes.append(
             f"{services} can leave {find(view, Node, move.source_id).name} only if the application "

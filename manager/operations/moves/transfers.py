@@ -33,7 +33,6 @@ from skep.manager.operations.backups.jobs import run_job
 from skep.manager.operations.driver import Job
 from skep.manager.operations.moves.core.planning import list_volumes
 from skep.manager.operations.moves.core.steps import record_replaced
-from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
 from skep.runtime.actor import run_concurrently
 
@@ -80,7 +79,7 @@ class Transfer:
             measure = VolumeTransfer(step=TransferStep.MEASURE)
             total_bytes += await self._run(move.source_id, volume.name, measure)
             # An evacuation chooses its targets, so it may replace only the copies that are listed.
-            is_listed = volume.old_copy_on(move.target_id) is not None
+            is_listed = volume.ledger.old_copy_on(move.target_id) is not None
             check = VolumeTransfer(
                 step=TransferStep.CHECK,
                 size_bytes=max(total_bytes - (sum(replaced.values()) if move.no_retain else 0), 0),
@@ -179,7 +178,7 @@ class Transfer:
         if sessions is None or sessions.session_of(node_id) is None:
             raise CallError(Code.UNAVAILABLE, f"{subject} is not connected")
         volume = execs.store.tables.named(Volume, name)
-        copy = None if volume is None else expect_copy(volume, node_id, engine)
+        copy = None if volume is None else volume.expect_copy(node_id, engine)
         job = VolumeJob(
             action=VolumeAction.MEASURE, name=name, engine=engine, copy=copy, transfer=transfer
         )

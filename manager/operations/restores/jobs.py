@@ -32,7 +32,6 @@ from skep.manager.operations.restores.core.retained import is_renamed
 from skep.manager.operations.restores.core.steps import JobResult
 from skep.manager.operations.restores.pipe import run_pipe
 from skep.manager.orchestration.services.principals import revision_principal
-from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import require_holder
 from skep.restic.errors import Failure
@@ -131,7 +130,7 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         driver=volume.driver,
         driver_options=volume.driver_options,
         engine=part.engine,
-        copy=expect_copy(volume, restore.node_id, part.engine),
+        copy=volume.expect_copy(restore.node_id, part.engine),
         is_dump=part.is_dump,
         size_bytes=part.size_bytes,
         discard_previous=part.discards_previous,

@@ -30,7 +30,7 @@ CHECKS_LIMIT = 4
 
 
 class RetainedCopyReaper(Reconciler):
-    """Maintains `Volume.retained_copies` while no operation has locked the volume."""
+    """Maintains `Ledger.retained` while no operation has locked the volume."""
 
     kinds = frozenset((Volume,))
 
@@ -79,7 +79,7 @@ class RetainedCopyReaper(Reconciler):
             await asyncio.wait(tasks)
 
     def _has_work(self, volume: Volume) -> bool:
-        return bool(volume.retained_copies or self._list_unsearched(volume))
+        return bool(volume.ledger.retained or self._list_unsearched(volume))
 
     def _list_unsearched(self, volume: Volume) -> list[retention.Store]:
         stores = retention.list_unrecorded_stores(self.store.tables, volume)
@@ -90,7 +90,7 @@ class RetainedCopyReaper(Reconciler):
         is_suspended = retention.is_at_risk(self.store.tables, volume)
         previous = {} if is_suspended else self._counted_at.get(volume.id, {})
         counted_at = self._counted_at[volume.id] = {}
-        for copy in volume.retained_copies:
+        for copy in volume.ledger.retained:
             if copy.remaining_ns is not None and copy.is_available:
                 counted_at[copy.id] = previous.get(copy.id, now)
                 age_ns = int((now - counted_at[copy.id]) * SECOND_NS)
@@ -150,5 +150,6 @@ class RetainedCopyReaper(Reconciler):
 
 
 def _summarize(volume: Volume) -> object:
-    copies = {(copy.node_id, copy.id, copy.is_deleting) for copy in volume.retained_copies}
-    return volume.lock is None, volume.lost, volume.locations, copies
+    copies = {(copy.node_id, copy.id, copy.is_deleting) for copy in volume.ledger.retained}
+    current = {(copy.node_id, copy.engine, copy.is_lost) for copy in volume.ledger.current}
+    return volume.lock is None, current, copies

@@ -501,11 +501,11 @@ class Dispatcher(Actor[Tick]):
             self._send_directive(node_id)
 
     def _volume_changed(self, volume: Volume, old: Object | None) -> None:
-        before = old.copies if isinstance(old, Volume) else ()
-        changed = set(volume.copies).symmetric_difference(before)
+        before = old.ledger.held if isinstance(old, Volume) else ()
+        changed = set(volume.ledger.held).symmetric_difference(before)
         nodes = {copy.node_id for copy in changed}
         if isinstance(old, Volume) and old.shipments != volume.shipments:
-            nodes |= {place.node_id for place in volume.locations}
+            nodes |= {place.node_id for place in volume.ledger.usable}
         for node_id in sorted(nodes & self._sessions.keys()):
             self._sessions[node_id].copies_changed()
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import NodeId, encode
 from skep.domain.rows.copies import CopyReport, LocalCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task, Volume
@@ -17,6 +17,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.copies import (
     Disk,
     compare,
@@ -35,7 +36,7 @@ CONCURRENT_WRITES = 50
 # A node has at most the Docker and the process engine, unless it has custom engines.
 ENGINES_LIMIT = 8
 # These keep a command of statuses small. Other volumes are written separately.
-ATTACHED_VOLUMES_LIMIT, ATTACHED_ENTRIES_LIMIT = 20, 8
+ATTACHED_VOLUMES_LIMIT, ATTACHED_LEDGER_LIMIT_BYTES = 20, 1024
 
 
 class CopyTracker:
@@ -68,7 +69,7 @@ class CopyTracker:
             return
         disk = disks[report.engine] = read_report(node_id, report)
         for volume in self._store.tables.all(Volume):
-            if volume.name in disk.copies or volume.copy_on(node_id) or volume.lost:
+            if volume.name in disk.copies or node_id in volume.ledger.nodes:
                 self._due.setdefault(volume.name, {}).setdefault(node_id, set()).add(report.engine)
         self.write_due()
 
@@ -90,16 +91,12 @@ class CopyTracker:
             item for old in previous for item in _list_started(tx, old, tx.get(Task, old.id))
         ]
         for node_id, volume in started[:ATTACHED_VOLUMES_LIMIT]:
-            volume = tx.get(Volume, volume.id) or volume
-            entries = (*volume.locations, *volume.copies, *volume.retained_copies, *volume.lost)
-            copies = []
-            for copy in volume.copies:
-                found = self.find(node_id, copy.engine, volume.name)
-                is_reported = copy.node_id == node_id and found and found.id == copy.id
-                starts = found.starts or 0 if found and is_reported else 0
-                copies.append(replace(copy, starts=max(copy.starts, starts)))
-            if tuple(copies) != volume.copies and len(entries) <= ATTACHED_ENTRIES_LIMIT:
-                tx.update(replace(volume, copies=tuple(copies)))
+            changed = volume = tx.get(Volume, volume.id) or volume
+            for disk in self._disks.get(node_id, {}).values():
+                if found := disk.copies.get(volume.name):
+                    changed = ledger.observe_start(changed, node_id, found)
+            if changed != volume and len(encode(changed.ledger)) <= ATTACHED_LEDGER_LIMIT_BYTES:
+                tx.update(changed)
 
     def changed(self, changes: Iterable[Change]) -> None:
         """Take note of committed changes."""
@@ -122,8 +119,7 @@ class CopyTracker:
 
     def _compare_volume(self, volume: Volume) -> None:
         """Compare a volume with the nodes that have it, or should have it."""
-        recorded = {copy.node_id for copy in volume.copies}
-        recorded.update(lost.location.node_id for lost in volume.lost if lost.location)
+        recorded = volume.ledger.nodes
         for node_id, disks in self._disks.items():
             if node_id in recorded or any(volume.name in disk.copies for disk in disks.values()):
                 self._due.setdefault(volume.name, {}).setdefault(node_id, set())

@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Hashable, Iterable, Mapping
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, TaskId, VolumeId, replace
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
@@ -40,7 +40,7 @@ from skep.manager.orchestration.scheduler.core.place import (
 )
 from skep.manager.orchestration.scheduler.core.released_devices import add_released_devices
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
-from skep.manager.orchestration.scheduler.core.storage import write_locations
+from skep.manager.orchestration.scheduler.core.storage import store_bindings
 from skep.manager.orchestration.scheduler.core.usage import (
     Usage,
     equivalence_key,
@@ -167,7 +167,7 @@ def place_pending(
         [task for task in pending if task.id not in unschedulable] if unschedulable else pending
     )
     written: list[Placement] = []
-    volumes: dict[str, tuple[VolumeLocation, ...]] = {}
+    volumes: dict[str, Volume] = {}
     changes = message_updates = 0
     rejected: set[tuple[ServiceId, int]] = set()
     slot_of = functools.cache(lambda service_id: _by_slot(tx.tasks_of_service(service_id)))
@@ -209,7 +209,7 @@ def place_pending(
             break
     usage.requeue(budget.postponed)
     _delay_retries(usage, written, tx.now_ns)
-    write_locations(tx, volumes, new_id)
+    store_bindings(tx, volumes, new_id)
     return _restart_deadlines(tx, written)
 
 
@@ -241,7 +241,7 @@ def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
     """
     if not placement.volumes:
         return 0
-    added = (places for name, places in placement.volumes.items() if name not in written)
+    added = (row for name, row in placement.volumes.items() if name not in written)
     return len(placement.volumes) + sum(map(encoded_size, added)) // _ROW_BYTES
 
 

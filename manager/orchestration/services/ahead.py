@@ -84,8 +84,8 @@ def is_superseded(view: View, service: Service, node: Node, held: HeldTask) -> b
     return (latest is not None and latest.created_at_ns > held.created_at_ns) or any(
         old.node_id == node.id and old.retained_at_ns > held.created_at_ns
         for volume in view.all(Volume)
-        if any(place.service_name == service.name for place in volume.locations)
-        for old in volume.old_copies
+        if service.name in volume.ledger.services
+        for old in volume.ledger.old_copies
     )
 
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from skep.domain.base import VolumeId, pairs, replace
-from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.ledger import Binding
+from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import (
@@ -23,6 +24,7 @@ from skep.domain.storage import (
 )
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
 
 
@@ -95,19 +97,22 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
         if task.retains_volumes and task.healthy_at_ns is None:
             tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
         return
-    place = VolumeLocation(
-        service_name=service.name, slot=task.slot, node_id=task.node_id, engine=DOCKER
-    )
     for target, name in new.items():
         if target not in existing:
-            mount = AnonymousMount(target=target, services=(service.name,), slot=task.slot)
-            row = Volume(id=VolumeId(new_id()), name=name, locations=(place,), anonymous=mount)
-            tx.create(replace(row, stack=stack_name(tx, service), owner=service.owner))
+            create_volume(tx, service, task, target, Volume(id=VolumeId(new_id()), name=name))
     volumes = pairs((*task.volumes, *new.items()))
     tx.update(replace(task, retains_volumes=True, volumes=volumes))
     for other in tuple(tx.tasks_of_service(service.id)):
         if other.slot == task.slot and _would_start_empty(other):
             tx.update(replace(other, desired_state=DesiredState.SHUTDOWN))
+
+
+def create_volume(tx: Transaction, service: Service, task: Task, target: str, row: Volume) -> None:
+    """Store a new row as the anonymous volume that a task has at `target` on its node."""
+    assert task.node_id is not None, task.id
+    mount = AnonymousMount(target=target, services=(service.name,), slot=task.slot)
+    row = ledger.bind(row, Binding(service_name=service.name, slot=task.slot), task.node_id, DOCKER)
+    tx.create(replace(row, anonymous=mount, stack=stack_name(tx, service), owner=service.owner))
 
 
 def _would_start_empty(task: Task) -> bool:
@@ -118,8 +123,7 @@ def _would_start_empty(task: Task) -> bool:
 
 def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume | None) -> bool:
     if existing is not None:
-        is_local = any(place.node_id == task.node_id for place in existing.locations)
-        return existing.name == name and is_local
+        return existing.name == name and existing.ledger.is_usable_on(task.node_id)
     # The name comes from a worker, which must not be able to claim any other volume.
     is_valid = is_engine_generated(name) or name == anonymous_volume_name(task, target)
     return is_valid and view.named(Volume, name) is None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.base import NodeId
-from skep.domain.rows.copies import CopyDecision, RecordedCopy
+from skep.domain.rows.ledger import Copy, CopyDecision
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import TaskState, order
@@ -18,11 +18,9 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.volumes.copies import list_task_copies
 
 
-def list_diverged(volume: Volume, node_id: NodeId | None = None) -> Iterator[RecordedCopy]:
+def list_diverged(volume: Volume, node_id: NodeId | None = None) -> Iterator[Copy]:
     """Yield a volume's diverged copies that await a decision, optionally only on one node."""
-    for copy in volume.copies:
-        if copy.is_undecided and node_id in (None, copy.node_id):
-            yield copy
+    return (copy for copy in volume.ledger.diverged if node_id in (None, copy.node_id))
 
 
 def diverged_reason(view: View, volume: Volume, node_id: NodeId | None = None) -> str:

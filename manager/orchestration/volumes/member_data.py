@@ -46,8 +46,7 @@ def may_mount(storage: Storage, name: str) -> bool:
 
 def list_written_slots(volume: Volume, service_name: str | None = None) -> list[int]:
     """Return the slots that have written to a local volume, including those that have lost it."""
-    slots = {(at.service_name, at.slot) for at in volume.locations if not at.is_read_only}
-    slots.update((at.service_name, at.slot) for at in volume.lost)
+    slots = {(at.service_name, at.slot) for at in volume.ledger.bound if not at.is_read_only}
     return sorted({slot for name, slot in slots if service_name in (None, name)})
 
 
@@ -86,7 +85,7 @@ def record_writer(tx: Transaction, service: Service) -> None:
         volume
         for volume in tx.all(Volume)
         if volume.last_writer != writer
-        and len(volume.locations) <= _RECORDS_LIMIT
+        and len(volume.ledger.bound) <= _RECORDS_LIMIT
         and not _belongs_to_other_members(volume, spec)
     )
     names = dict.fromkeys(data.name for data in find_data(tx, service, stale) if data.volume)
@@ -105,7 +104,7 @@ def _record_writer_counts(tx: Transaction, service: Service) -> None:
         for volume in volumes:
             others = [old for old in volume.writers if old.service_name != service.name]
             writers = (*others[-_WRITERS_LIMIT:], record)
-            if writers != volume.writers and len(volume.locations) <= _RECORDS_LIMIT:
+            if writers != volume.writers and len(volume.ledger.bound) <= _RECORDS_LIMIT:
                 tx.update(replace(volume, writers=writers))
 
 

@@ -112,7 +112,7 @@ class DataGuard:
             if not _keeps(spec, data):
                 if added or _is_anonymous(data):
                     yield self._describe_switch(spec, data, added)
-            elif old.task.engine != spec.task.engine and data.volume and data.volume.locations:
+            elif old.task.engine != spec.task.engine and data.volume and data.volume.ledger.bound:
                 yield (
                     f"has data in volume {data.name}, which engine {spec.task.engine!r} cannot "
                     f"mount; keep 'x-engine: {old.task.engine}'"
@@ -236,8 +236,7 @@ class DataGuard:
         ]
         names = {data.name for data in unclaimed}
         for volume in (volume for volume in self._volumes if volume.name not in names):
-            users = {place.service_name for place in volume.locations if not place.is_read_only}
-            users.update(place.service_name for place in volume.lost)
+            users = {place.service_name for place in volume.ledger.bound if not place.is_read_only}
             writers = {name: VolumeWriter(service_name=name) for name in sorted(users)}
             if volume.last_writer is not None:
                 writers[volume.last_writer.service_name] = volume.last_writer

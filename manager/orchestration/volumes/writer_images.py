@@ -64,7 +64,7 @@ def record_image(tx: Transaction, service: Service) -> None:
     written = (
         volume
         for volume in tx.all(Volume)
-        if len(volume.locations) <= _LOCATIONS_LIMIT
+        if len(volume.ledger.bound) <= _LOCATIONS_LIMIT
         and (
             any(item.may_be(volume.name) for item in storage if item.name)
             or (volume.anonymous is not None and spec.name in volume.anonymous.services)

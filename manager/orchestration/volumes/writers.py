@@ -118,8 +118,8 @@ def _find_data_nodes(view: View, service: Service) -> set[NodeId]:
         volumes += (
             r for r in view.all(Volume) if r.anonymous and service.name in r.anonymous.services
         )
-    places = (place for row in volumes if row is not None for place in row.locations)
-    return {place.node_id for place in places if not place.is_network}
+    places = (place for row in volumes if row is not None for place in row.ledger.bound)
+    return {place.node_id for place in places if place.node_id and not place.is_network}
 
 
 def _excluding_tasks(view: View, service: Service, homes: Container[NodeId] = ()) -> list[Task]:

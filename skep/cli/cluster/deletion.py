@@ -14,9 +14,8 @@ from skep.cli.options import ClusterOptions, RolloutOptions
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.client import Cluster, FailedPrecondition
-from skep.domain.base import NodeId, replace
+from skep.domain.base import NodeId
 from skep.domain.messages.planning import PlanTeardownResponse
-from skep.domain.rows.copies import CopyState
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
@@ -75,9 +74,10 @@ async def describe_volume_data(
     names = {node.id: node.name for node in await cluster.nodes.list()}
     descriptions = []
     for volume in volumes:
-        node_ids = {location.node_id for location in (*volume.locations, *volume.former_locations)}
-        node_ids |= {copy.node_id for copy in volume.retained_copies if volume.is_per_node}
+        node_ids = {copy.node_id for copy in volume.ledger.held}
+        node_ids |= {copy.node_id for copy in volume.ledger.retained if volume.is_per_node}
         nodes = sorted(names[node_id] for node_id in node_ids if node_id in names)
+        nodes += sorted({f"{at.copy.node_name} (lost)" for at in volume.ledger.waiting})
         if nodes and not volume.is_bind:
             descriptions.append(f"{volume.name} on {', '.join(nodes)}")
         elif volume.driver == SHARED:
@@ -98,7 +98,7 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
     removed = await cluster.volumes.remove(volume.id)
     if timeout_s is not None and removed.nodes:
         await _wait_until_deleted(cluster, volume, removed.nodes, timeout_s)
-    for copy in volume.unknown_copies:
+    for copy in volume.ledger.unknown:
         node = await cluster.nodes.get(copy.node_id)
         output.note(f"{volume.name}: the unknown copy on {node.name} was not deleted")
     if volume.is_bind:
@@ -108,7 +108,7 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
         )
     elif volume.driver not in ("", LOCAL, SHARED):
         output.note(f"{volume.name}: its files remain in the storage of driver '{volume.driver}'")
-    if volume.driver_options and any(copy.id for copy in volume.retained_copies):
+    if volume.driver_options and any(copy.id for copy in volume.ledger.retained):
         output.note(
             f"{volume.name}: its retained copies remain with its files, in a directory whose name "
             "starts with .skep-restore"
@@ -121,9 +121,9 @@ async def remove_retained(
 ) -> None:
     """Delete one of a volume's retained copies. For `timeout_s`, see `remove_volume`."""
     removed = await cluster.volumes.remove_retained(volume.id, ref)
-    copy = next((row for row in volume.retained_copies if ref in (row.id, short_id(row.id))), None)
+    copy = next((row for row in volume.ledger.retained if ref in (row.id, short_id(row.id))), None)
     if timeout_s is not None and copy is None:
-        old_copy = replace(volume, name=f"{volume.name} (old copy)", locations=())
+        old_copy = Volume(id=volume.id, name=f"{volume.name} (old copy)")
         await _wait_until_deleted(cluster, old_copy, removed.nodes, timeout_s)
     elif timeout_s is not None and copy is not None:
         node = await cluster.nodes.get(removed.nodes[0])
@@ -140,7 +140,7 @@ async def _wait_until_dropped(
     try:
         async with asyncio.timeout(timeout_s):
             while True:
-                copies = (await cluster.volumes.get(volume.id)).volume.retained_copies
+                copies = (await cluster.volumes.get(volume.id)).volume.ledger.retained
                 if all(copy.id != copy_id for copy in copies):
                     return
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -176,9 +176,7 @@ async def _wait_until_deleted(
     finally:
         progress.done()
     # A node deletes files that it has never reported only if they turn out to be Skep's.
-    unconfirmed = {at.node_id for at in volume.locations}.difference(
-        copy.node_id for copy in volume.copies if copy.state is not CopyState.UNKNOWN
-    )
+    unconfirmed = {at.node_id for at in volume.ledger.usable if not at.copy.is_confirmed}
     finished = [node for node in members if node not in pending]
     if names := sorted(node.name for node in finished if node.id not in unconfirmed):
         output.note(f"{volume.name}: files deleted on {', '.join(names)}")

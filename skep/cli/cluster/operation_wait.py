@@ -75,8 +75,8 @@ async def _note_retained(cluster: Cluster, operation: Operation) -> None:
             volume = (await cluster.volumes.get(name)).volume
         except (NotFound, PermissionDenied):
             continue
-        copies = [copy for copy in volume.retained_copies if copy.id == operation.id]
-        copies += filter(None, [volume.old_copy_on(move.source_id)] if move else ())
+        copies = [copy for copy in volume.ledger.retained if copy.id == operation.id]
+        copies += filter(None, [volume.ledger.old_copy_on(move.source_id)] if move else ())
         nodes = {node.id: node.name for node in await cluster.nodes.list()} if copies else {}
         for copy in copies:
             node = nodes.get(copy.node_id, copy.node_id)

@@ -117,10 +117,10 @@ def _restore_local(options: ClusterRestoreOptions, backup: ClusterBackup) -> Non
             return
         disaster_recovery.print_notices(is_paused=(await cluster.info()).is_paused)
         await _restore_node_settings(cluster, database.tables.all(Node))
-        lost = [view for view in await cluster.volumes.list() if view.volume.lost]
+        lost = [view for view in await cluster.volumes.list() if view.volume.ledger.losses]
         _print_lost(view.volume for view in lost)
         blocked = {name for view in lost for name in view.services}
-        blocked.update(place.service_name for view in lost for place in view.volume.lost)
+        blocked.update(place.service_name for view in lost for place in view.volume.ledger.waiting)
         services = [view.service for view in await cluster.services.list()]
         # Other services may depend on the services that are waiting for their data.
         is_blocked = any(service.name in blocked for service in services)
@@ -189,11 +189,11 @@ def _restore_first_manager(path: str, backup: ClusterBackup) -> None:
 
 def _print_lost(volumes: Iterable[Volume]) -> None:
     for volume in volumes:
-        if not volume.lost:
+        if not volume.ledger.losses:
             continue
-        nodes = sorted({place.node_name for place in volume.lost} - {""})
+        nodes = sorted({place.node_name for place in volume.ledger.losses} - {""})
         where = f"was on {', '.join(nodes)}" if nodes else "is shared"
-        services = sorted({place.service_name for place in volume.lost} - {""})
+        services = sorted({place.service_name for place in volume.ledger.waiting} - {""})
         tasks = ", ".join(services) if services else "tasks that mount it"
         print(
             f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; {tasks} "

@@ -67,15 +67,15 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         "agent.w1".
         """
         entries = []
-        for location in view.volume.locations:
+        for location in view.volume.ledger.usable:
             node, service = names.get(location.node_id, location.node_id), location.service_name
             name = service and f"{service}.{node if service in on_each_node else location.slot}"
             entries.append({"node": node, "service": service, "slot": location.slot, "name": name})
-        for lost in view.volume.lost:
-            node, service = lost.node_name, lost.service_name
-            name = f"{service}.{lost.slot}"
-            entry = {"node": node, "service": service, "slot": lost.slot, "name": name}
-            entries.append({**entry, "is_lost": True, "cause": lost.cause.value})
+        for lost in view.volume.ledger.losses:
+            for at in lost.bindings or (lost.owner,):
+                service, name = at.service_name, f"{at.service_name}.{at.slot}"
+                entry = {"node": lost.node_name, "service": service, "slot": at.slot, "name": name}
+                entries.append({**entry, "is_lost": True, "cause": lost.condition.value})
         # The old name of a renamed service keeps its entry for rollbacks, but the new name owns the
         # data.
         active_nodes = {location["node"] for location in entries if location["service"] in existing}
@@ -192,8 +192,8 @@ def note_lost(view: VolumeView) -> None:
     """Print the response's notes, and name the slots that still wait for a lost copy."""
     for note in view.notes:
         output.note(f"skep: {note}")
-    for place in view.volume.lost:
+    for place in view.volume.ledger.waiting:
         output.note(
             f"{place.service_name}.{place.slot} is still waiting for its copy of "
-            f"{view.volume.name} from {place.node_name}; recover that copy too"
+            f"{view.volume.name} from {place.copy.node_name}; recover that copy too"
         )

@@ -11,7 +11,7 @@ from skep.cli.parser.storage import VolumeRecoverOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.domain.messages.files import VolumeView
-from skep.domain.rows.copies import RecordedCopy
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import NodeState
 from skep.explain import copies
 from skep.explain.retained import advise_deletion
@@ -23,7 +23,7 @@ async def recover(cluster: Cluster, options: VolumeRecoverOptions) -> None:
     choices = options.empty + options.existing + options.stop
     view = await cluster.volumes.get(options.name)
     node_id = (await cluster.nodes.get(options.node)).id if options.node else None
-    diverged = [c for c in view.volume.copies if c.is_undecided and node_id in (None, c.node_id)]
+    diverged = [c for c in view.volume.ledger.diverged if node_id in (None, c.node_id)]
     if len(diverged) == 1 and choices <= 1 and not options.empty:
         await _recover_diverged(cluster, view, diverged[0], options)
     elif choices != 1:
@@ -38,21 +38,21 @@ async def recover(cluster: Cluster, options: VolumeRecoverOptions) -> None:
 
 async def _recover_lost(cluster: Cluster, view: VolumeView, options: VolumeRecoverOptions) -> None:
     volume, node = view.volume, options.node or ""
-    if options.existing and not node and any(lost.service_name for lost in volume.lost):
+    if options.existing and not node and volume.ledger.waiting:
         raise Failure(
             f"--existing requires --node, to identify the node that has {volume.name}", Exit.USAGE
         )
-    may_conflict = options.empty and node and volume.old_copies
-    if may_conflict and volume.old_copy_on((await cluster.nodes.get(node)).id):
+    may_conflict = options.empty and node and volume.ledger.old_copies
+    if may_conflict and volume.ledger.old_copy_on((await cluster.nodes.get(node)).id):
         raise Failure(
             f"node {node} has an old copy of {volume.name}; use it with --existing, or, "
             f"{advise_deletion(volume.name, node)}",
             Exit.REFUSED,
         )
-    if options.existing and volume.lost and not volume.is_bind:
+    if options.existing and volume.ledger.losses and not volume.is_bind:
         # This fails if the node has no files for the volume.
         await cluster.volumes.measure(volume.id, node=node)
-    accept_partial = options.existing and bool(volume.partly_restored_on)
+    accept_partial = options.existing and bool(volume.ledger.partial_nodes)
     note_lost(
         await cluster.volumes.renew(
             options.name,
@@ -65,7 +65,7 @@ async def _recover_lost(cluster: Cluster, view: VolumeView, options: VolumeRecov
 
 
 async def _recover_diverged(
-    cluster: Cluster, view: VolumeView, copy: RecordedCopy, options: VolumeRecoverOptions
+    cluster: Cluster, view: VolumeView, copy: Copy, options: VolumeRecoverOptions
 ) -> None:
     name, node = view.volume.name, (await cluster.nodes.get(copy.node_id)).name
     if not (options.stop or options.existing):
@@ -83,9 +83,9 @@ async def _recover_diverged(
     print("\n".join(copies.list_diverged_steps(view.volume, copy, node, is_stopped=True)))
 
 
-async def _wait_until_stopped(cluster: Cluster, view: VolumeView, copy: RecordedCopy) -> None:
+async def _wait_until_stopped(cluster: Cluster, view: VolumeView, copy: Copy) -> None:
     """Return only when the live files no longer change, because the user copies them next."""
-    services = {at.service_name for at in view.volume.locations if at.node_id == copy.node_id}
+    services = {at.service_name for at in copy.bindings}
     while any(
         task.as_origin().service_name in services and not (task.is_wanted or task.is_terminal)
         for task in await cluster.tasks.list(node=copy.node_id, all=True)

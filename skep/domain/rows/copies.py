@@ -7,8 +7,6 @@ reboots and in-place restores. It does not survive deleting and recreating the v
 
 from __future__ import annotations
 
-import enum
-
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct
 from skep.domain.principal import DataRestriction
 
@@ -101,91 +99,6 @@ class CopyReport(Struct, frozen=True, kw_only=True):
     copies: tuple[LocalCopy, ...] = ()
 
 
-class CopyState(enum.Enum):
-    """How a node's disk compares with the cluster's record."""
-
-    PRESENT = "present"
-    DIVERGED = "diverged"
-    """A task has been writing to another directory than the one that the engine now uses."""
-    UNKNOWN = "unknown"
-    """The node has files under the volume's name that no slot has been assigned to."""
-
-
-class CopyDecision(enum.Enum):
-    """What an administrator has decided about a diverged copy."""
-
-    NONE = "none"
-    STOP = "stop"
-    """Its tasks may stop, so that the live files can be copied. No task starts yet."""
-    ACCEPT = "accept"
-    """Tasks may start with the files that are in the new directory."""
-
-
-class LossCause(enum.Enum):
-    """Why a slot has lost its copy."""
-
-    NODE = "node"
-    """The node was removed or given up, or the cluster was restored."""
-    MISSING = "missing"
-    """The node no longer has the copy, as after a prune or while a disk is not mounted."""
-    REPLACED = "replaced"
-    """The node has another copy under the same name."""
-    OUTDATED = "outdated"
-    """The node has an earlier state of the copy, as after a revert to a snapshot."""
-    MOVED = "moved"
-    """The copy was the source of a move that reverted managers do not know."""
-
-
-class RecordedCopy(Struct, frozen=True, kw_only=True):
-    """The cluster's record of a copy. A copy that is missing or replaced becomes a `LostVolume`."""
-
-    node_id: NodeId
-    engine: str
-    id: str = ""
-    """Empty for an adopted or unknown copy that Skep has not used yet. It must still exist."""
-    state: CopyState = CopyState.PRESENT
-    is_adopted: bool = False
-    """Whether the files existed before Skep used them."""
-    is_unconfirmed: bool = False
-    """For an unknown copy, whether it merely may exist, because the node did not respond to a
-    deploy's probe. The node's next report replaces the record.
-    """
-    directory: str = ""
-    """For a diverged copy, `LocalCopy.directory`."""
-    live_directory: str = ""
-    """For a diverged copy, `LocalCopy.live_directory`."""
-    is_live_empty: bool = False
-    """For a diverged copy, `LocalCopy.is_live_empty`."""
-    decision: CopyDecision = CopyDecision.NONE
-    starts: int = 0
-    """The highest `LocalCopy.starts` that has been stored."""
-    handover: Handover | None = None
-    """The latest handover that does not keep slots from using the copy, because the managers know
-    its outcome or a user has chosen the copy since. For an unknown copy, `LocalCopy.handover`.
-    """
-
-    @property
-    def is_undecided(self) -> bool:
-        """Whether the copy has diverged, and its new directory has not been accepted."""
-        return self.state is CopyState.DIVERGED and self.decision is not CopyDecision.ACCEPT
-
-
-class Survivor(Struct, frozen=True, kw_only=True):
-    """Files that a node has under the name of a volume that was lost with a node or a cluster.
-
-    The fields are those of `LocalCopy`.
-    """
-
-    node_id: NodeId
-    engine: str
-    id: str = ""
-    foreign_user: str = ""
-    last_writer: CopyWriter | None = None
-    backup_ids: tuple[str, ...] = ()
-    starts: int | None = None
-    handover: Handover | None = None
-
-
 class ExpectedCopy(Struct, frozen=True, kw_only=True):
     """The copy that a task or a job may use, which its node compares with the disk.
 
@@ -201,9 +114,9 @@ class ExpectedCopy(Struct, frozen=True, kw_only=True):
     The node reports the copy as diverged until a task starts there.
     """
     starts: int = 0
-    """See `RecordedCopy.starts`."""
+    """See `Copy.starts`."""
     handover: Handover | None = None
-    """See `RecordedCopy.handover`. The source of a move stores it before the final pass."""
+    """See `Copy.handover`. The source of a move stores it before the final pass."""
 
 
 class RetainedCopy(Struct, frozen=True, kw_only=True):

@@ -34,18 +34,12 @@ from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.busy_stops import BusyStops
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.copies import (
-    CopyState,
-    Handover,
-    LossCause,
-    RecordedCopy,
-    RetainedCopy,
-    Survivor,
-)
+from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.devices import DeviceGrant
 from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.holds import ServiceHold, VolumeLock
 from skep.domain.rows.instances import InstanceStatus
+from skep.domain.rows.ledger import Ledger
 from skep.domain.rows.listening import Listening, ListenRecord
 from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.positions import Epoch, UnknownNode
@@ -107,7 +101,7 @@ class Cluster(Object, frozen=True, kw_only=True):
     block: int = 0
     """The cluster's loopback address block B: nodes use 127.B.0.k and tasks use 127.B.16-255.x."""
     feature_level: int = 1
-    """The set of tables that all managers support. It never decreases."""
+    """The stored form that all managers support. It never decreases."""
     task_history_limit: int = 5
     address_pools: tuple[str, ...] = ()
     """The pools for networks that specify no subnet. Empty selects the default pools."""
@@ -812,57 +806,6 @@ class Secret(Object, frozen=True, kw_only=True):
     owner: str = ""
 
 
-class VolumeLocation(Struct, frozen=True, kw_only=True):
-    """A volume's location: the node, and the slot and engine if known."""
-
-    service_name: str
-    slot: int
-    node_id: NodeId
-    engine: str = ""
-    is_network: bool = False
-    """For a bind mount, whether the path is on a network file system. If so, the slot may move to
-    any node that has a network mount at that path.
-    """
-    is_read_only: bool = False
-    """Whether the slot has only mounted the volume read-only on this node. If so, this copy may be
-    empty.
-    """
-
-
-class LostVolume(Struct, frozen=True, kw_only=True):
-    """A service slot that lost its volume.
-
-    The slot's task remains pending until an operator restores the files or accepts an empty volume.
-    A shared volume is lost as a whole, and has one entry without a service or node.
-    """
-
-    service_name: str
-    slot: int
-    node_name: str
-    copy_id: str = ""
-    """The ID of the copy that the slot had, if known."""
-    cause: LossCause = LossCause.NODE
-    location: VolumeLocation | None = None
-    """Where the slot continues if the copy returns. Set only if the node has reported the loss."""
-    is_adopted: bool = False
-    """The lost copy's `RecordedCopy.is_adopted`."""
-    starts: int = 0
-    """The lost copy's `RecordedCopy.starts`."""
-    handover: Handover | None = None
-    """The lost copy's `RecordedCopy.handover`."""
-    moved_to: str = ""
-    """If the cause is a move, the name of its target."""
-    engine: str = ""
-    old_copy_nodes: tuple[str, ...] = ()
-    """The names of the nodes that were known to have outdated copies."""
-    saved_at_ns: int = 0
-    """After a cluster restore, the time of the restored database."""
-    uses_survivor: bool = False
-    """Whether the slot continues by itself if its copy turns up in a restored cluster."""
-    prefers_backup: bool = False
-    """Whether a user has asked for the data of an earlier time."""
-
-
 class AnonymousMount(Struct, frozen=True, kw_only=True):
     """The mount point of a retained anonymous volume."""
 
@@ -911,10 +854,6 @@ class Volume(Object, frozen=True, kw_only=True):
 
     id: VolumeId
     name: str
-    locations: tuple[VolumeLocation, ...] = ()
-    """For a node-local volume, the nodes that hold it, oldest first. They determine where future
-    tasks run.
-    """
     stack: str = ""
     """The stack that first used the volume."""
     driver: str = ""
@@ -923,13 +862,7 @@ class Volume(Object, frozen=True, kw_only=True):
     """
     driver_options: Confidential[Pairs] = ()
     labels: Pairs = ()
-    lost: tuple[LostVolume, ...] = ()
-    """The slots that have lost their copy."""
-    survivors: tuple[Survivor, ...] = ()
-    """The files that may be the data of those slots."""
     owner: str = ""
-    former_locations: tuple[VolumeLocation, ...] = ()
-    """Previous locations that still hold files after their slots moved."""
     is_expired: bool = False
     """Whether the volume belonged to an expired or removed preview. It is deleted with its files
     once it is unused.
@@ -938,10 +871,6 @@ class Volume(Object, frozen=True, kw_only=True):
     """Whether the volume was left behind by a removed preview. A later preview may reuse it."""
     anonymous: AnonymousMount | None = None
     """Set for a retained anonymous volume."""
-    partly_restored_on: tuple[NodeId, ...] = ()
-    """Nodes that may have started to replace the files and have not confirmed completion. No task
-    can use the volume until a restore succeeds there.
-    """
     project_path: str = ""
     """The path in the project directory of `stack` that this volume or host path stands for. It
     keeps later deploys from storing that path anywhere else; see `ProjectMount`.
@@ -958,11 +887,6 @@ class Volume(Object, frozen=True, kw_only=True):
     """The images of the removed services that wrote to the volume, latest first."""
     lock: VolumeLock | None = None
     """Set while the volume is being backed up, restored from such a backup, or moved."""
-    copies: tuple[RecordedCopy, ...] = ()
-    """The copies that nodes have reported or a deploy has adopted, one per node and engine."""
-    abandoned_copy_ids: tuple[str, ...] = ()
-    """The lost copies in place of which a user has chosen an empty volume."""
-    retained_copies: tuple[RetainedCopy, ...] = ()
     is_external: bool = False
     """Whether the volume is not its stack's to delete: its files were adopted, a stack file has
     declared it as external, or a user has restored a backup into it under a new name.
@@ -973,44 +897,18 @@ class Volume(Object, frozen=True, kw_only=True):
     """Set once a restricted backup is restored into the volume, or a node reports that only admins
     may mount it. It applies to all of the volume's copies, and is never lifted.
     """
+    ledger: Ledger = Ledger()
+    """The volume's copies, and the slots that use them."""
 
-    def is_located_on(self, node_id: NodeId) -> bool:
-        """Return whether a slot has its data on a node."""
-        return any(place.node_id == node_id for place in self.locations)
-
-    def copy_on(self, node_id: NodeId) -> RecordedCopy | None:
-        """Return the record of a node's copy, if there is one."""
-        return next((copy for copy in self.copies if copy.node_id == node_id), None)
-
-    @property
-    def unknown_copies(self) -> tuple[RecordedCopy, ...]:
-        """The files that nodes have under the volume's name, and that are not its data."""
-        unknown = (copy for copy in self.copies if copy.state is CopyState.UNKNOWN)
-        return tuple(copy for copy in unknown if not copy.is_unconfirmed)
-
-    def unknown_copy_on(self, node_id: NodeId, engine: str = "") -> RecordedCopy | None:
-        """Return a node's unknown copy, if it has one. An empty `engine` matches any engine."""
-        copies = (copy for copy in self.unknown_copies if engine in ("", copy.engine))
-        return next((copy for copy in copies if copy.node_id == node_id), None)
-
-    @property
-    def old_copies(self) -> tuple[RetainedCopy, ...]:
-        """The retained copies that are still under the volume's name on their nodes."""
-        return tuple(copy for copy in self.retained_copies if copy.is_available and not copy.id)
-
-    def without_old_copy(self, node_id: NodeId) -> tuple[RetainedCopy, ...]:
-        """Return `retained_copies` without a node's old copy."""
-        return tuple(copy for copy in self.retained_copies if copy.id or copy.node_id != node_id)
-
-    def old_copy_on(self, node_id: NodeId) -> RetainedCopy | None:
-        """Return a node's old copy, unless an operator has assigned slots to those files."""
-        copy = next((copy for copy in self.old_copies if copy.node_id == node_id), None)
-        return None if copy and any(at.node_id == node_id for at in self.locations) else copy
+    def expect_copy(self, node_id: NodeId | None, engine: str = "") -> ExpectedCopy | None:
+        """Return what a task or job must find on a node. An empty `engine` matches any engine."""
+        copy = self.ledger.confirmed_on(node_id, engine)
+        return None if copy is None else copy.as_expected(self.name)
 
     @property
     def is_per_node(self) -> bool:
         """Whether each node has a separate copy of the files."""
-        has_slots = bool(self.locations) or any(lost.node_name for lost in self.lost)
+        has_slots = any(copy.bindings for copy in self.ledger.current)
         return has_slots or not (self.driver or self.driver_options)
 
     @property

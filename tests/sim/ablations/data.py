@@ -17,6 +17,7 @@ from skep.domain.storage import StorageKind
 from skep.manager.api.control.core import services, stacks
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.recovery.core import reverts
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core import dependencies
 from skep.manager.orchestration.orchestrator import actor as orchestrator
 from skep.manager.orchestration.orchestrator.core import desired_slots, snapshot
@@ -26,7 +27,6 @@ from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.orchestration.volumes import copies, writers
 from skep.manager.workloads.mounts.core import plan
 from skep.manager.workloads.nodes.core import nodes
-from skep.manager.workloads.resources.core import losses
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.worker.core import agent, start_blockers
 from skep.worker.volumes.strays import StrayTasks
@@ -124,7 +124,7 @@ def _ignore_unfinished_renames(patch: pytest.MonkeyPatch) -> None:
 
 
 def _continue_on_shared_volumes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(losses, "_LOST_ENTIRELY", ())
+    patch.setattr(ledger, "await_data", lambda volume: volume)
 
 
 DATA = {
@@ -157,7 +157,9 @@ DATA = {
         "rename", SECOND_WRITER, _stub(snapshot, "previous_writers", [])
     ),
     "a renamed service inherits the data": _during_replacement(
-        "rename", EMPTY_STORAGE, _stub(renames, "_inherit_volumes", None)
+        "rename",
+        EMPTY_STORAGE,
+        lambda patch: patch.setattr(ledger, "inherit", lambda volume, *_: volume),
     ),
     "a rename without pruning is rejected": _during_replacement(
         "rename without pruning", SECOND_WRITER, _stub(renames, "find_renames", [])
@@ -223,7 +225,7 @@ DATA = {
         ),
     ),
     "local data is lost after a restore": _during_replacement(
-        "cluster restore", EMPTY_STORAGE, _stub(losses, "needs_data", False)
+        "cluster restore", EMPTY_STORAGE, _stub(ledger, "needs_data", False)
     ),
     "shared volumes wait after a restore": _during_replacement(
         "cluster restore", SECOND_WRITER, _continue_on_shared_volumes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.rows.objects import Volume
 from skep.manager.controllers.notifications.core import copies
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.workloads.mounts.core.adoption import rule
 from skep.manager.workloads.mounts.core.adoption.slots import SlotAssigner
@@ -68,7 +69,7 @@ EXISTING_VOLUMES = {
         ("mounts an unknown copy",),
     ),
     "a node that missed a probe gets the volume's tasks only after its report": Ablation(
-        lambda patch: patch.setattr(rule._Adopter, "_await_reports", lambda *_: None),
+        lambda patch: patch.setattr(ledger, "await_report", lambda volume, *_: volume),
         "unknown-copy",
         range(2),
         ("mounts an unknown copy",),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.rows.copies import Handover, LocalCopy
-from skep.manager.orchestration.dispatcher.core import copies
+from skep.manager.orchestration.ledger import reports
 from skep.manager.orchestration.orchestrator.core import reconcile
 from skep.manager.workloads.resources.core import restarts
 from tests.sim.ablations.ablation import Ablation
@@ -12,13 +12,13 @@ from tests.sim.scenarios.older_copies import STARTED
 
 LOST_COPIES = {
     "a copy that is missing or replaced is lost": Ablation(
-        lambda patch: patch.setattr(copies, "_lose", lambda view, node, disk, volume: volume),
+        lambda patch: patch.setattr(reports, "_lose", lambda *_: None),
         "late-disk",
         range(1),
         ("started without its disk",),
     ),
     "a copy that returns is used again": Ablation(
-        lambda patch: patch.setattr(copies, "_with_returned_slots", lambda view, disk, row: row),
+        lambda patch: patch.setattr(reports, "_observe_lost", lambda view, volume, *_: volume),
         "late-disk",
         range(1),
         ("all databases run",),

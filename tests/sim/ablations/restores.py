@@ -24,7 +24,7 @@ def _expire_by_date(patch: pytest.MonkeyPatch) -> None:
     count_down = retention.count_down
 
     def by_date(view: View, volume: Volume, elapsed_ns: object, now_ns: int) -> Volume:
-        due = (copy for copy in volume.retained_copies if (copy.expires_at_ns or now_ns) < now_ns)
+        due = (copy for copy in volume.ledger.retained if (copy.expires_at_ns or now_ns) < now_ns)
         return count_down(view, volume, {copy.id: RETENTION_NS for copy in due}, now_ns)
 
     patch.setattr(retention, "count_down", by_date)

@@ -10,8 +10,8 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.census import Census
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
+from skep.manager.orchestration.ledger import survivors
 from skep.manager.orchestration.services import ahead
-from skep.manager.orchestration.volumes import survivors
 from skep.manager.workloads.stacks.core import dependencies
 from tests.sim.ablations.ablation import Ablation
 

@@ -13,13 +13,13 @@ from skep.domain.rows.objects import Config
 from skep.domain.spec.service import TaskSpec
 from skep.manager.database.raft.core.encryption import NONCE_BYTES, TAG_BYTES, Cipher
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core import assignments
 from skep.manager.orchestration.dispatcher.core.assignments import TaskDependencies
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.scheduler.core import filters
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.storage.core import pool
-from skep.manager.workloads.mounts.core.adoption import rule
 from skep.manager.workloads.mounts.core.project_layout import Layout
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import checks, files, volumes
@@ -136,7 +136,7 @@ def removed_first(patch: pytest.MonkeyPatch) -> None:
     """Schedule a task on a node that still has a removed volume of the same name."""
     patch.setattr(filters, "_has_removed_volume", lambda *_: False)
     # In the scenario, the task would also wait for the report of the node, which missed a probe.
-    patch.setattr(rule._Adopter, "_await_reports", lambda *_: None)
+    patch.setattr(ledger, "await_report", lambda volume, *_: volume)
 
 
 def removed_in_use(patch: pytest.MonkeyPatch) -> None:

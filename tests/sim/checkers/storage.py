@@ -39,6 +39,7 @@ from skep.worker.core.session import MAX_BACKOFF_S, MISSED_LIMIT, REGISTER_DEADL
 from skep.worker.engine.dependencies import Dependencies
 from tests.sim.checkers.traffic import SETTLED_S
 from tests.sim.cluster.operator_storage import SECRET_MARKER, used_files
+from tests.support.ledger import check_ledger
 
 # How long a worker that can reach all managers may hold an object that no task needs. Its stream
 # may have just broken undetected. It then searches for the leader, in the worst case after the
@@ -77,6 +78,7 @@ class StorageChecker:
                     self._check_unused(row, tables)
                     self._homes.pop(row.name, None)
                 case Volume() if isinstance(change.old, Volume):
+                    check_ledger(row)
                     self._loss_resolved(change.old, row)
                 case Config() | Secret():
                     if self._contents.setdefault(row.id, row.spec.data) != row.spec.data:
@@ -144,13 +146,12 @@ class StorageChecker:
     def _renewed(self, view: VolumeView) -> None:
         """Let slots follow an operator's choice of another copy."""
         homes = self._homes.get(view.volume.name, {})
-        homes.update({(at.service_name, at.slot): at.node_id for at in view.volume.locations})
+        homes.update({(at.service_name, at.slot): at.node_id for at in view.volume.ledger.usable})
 
     def _loss_resolved(self, old: Volume, new: Volume) -> None:
         """Free the slots that an operator has allowed to start without their data."""
-        placed = {(at.service_name, at.slot) for at in new.locations}
-        placed.update((lost.service_name, lost.slot) for lost in new.lost)
-        for slot in {(lost.service_name, lost.slot) for lost in old.lost} - placed:
+        placed = {(at.service_name, at.slot) for at in new.ledger.bound}
+        for slot in {(lost.service_name, lost.slot) for lost in old.ledger.waiting} - placed:
             self._homes.get(new.name, {}).pop(slot, None)
 
     def _renamed(self, old: Service, tables: Tables) -> None:
@@ -171,7 +172,7 @@ class StorageChecker:
             for slot in [slot for slot, home in homes.items() if home == node_id]:
                 del homes[slot]
         for volume in tables.all(Volume):
-            if any(place.node_id == node_id for place in volume.locations):
+            if any(place.node_id == node_id for place in volume.ledger.usable):
                 self._fail(f"volume {volume.name} is still located on removed node {node_id}")
 
     def _check_unused(self, row: Config | Secret | Volume, tables: Tables) -> None:

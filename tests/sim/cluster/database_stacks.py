@@ -196,7 +196,7 @@ class Databases:
         for name, directory in self.home.volumes.local.items():
             spare.volumes.create_volume(name, directory.generations, engine=directory.engine)
         for view in await self.client.volumes.list():
-            if view.volume.lost:
+            if view.volume.ledger.losses:
                 await self.client.volumes.renew(view.volume.name, node=spare.name)
 
     def observe(self) -> None:

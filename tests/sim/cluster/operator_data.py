@@ -16,7 +16,7 @@ from skep.client import Cluster
 from skep.client.errors import ClientError, FailedPrecondition, NotFound
 from skep.domain.base import replace
 from skep.domain.messages.control import ResolveImage
-from skep.domain.rows.copies import RecordedCopy
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Availability, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import (
@@ -206,10 +206,9 @@ class DataOperator:
     async def accept_losses(self) -> None:
         """Follow Skep's advice for each volume that needs a decision."""
         for view in await self._client.volumes.list():
-            for copy in view.volume.copies:
-                if copy.is_undecided:
-                    await self._copy_live_data(view.volume.name, copy)
-            if view.volume.lost:
+            for copy in view.volume.ledger.diverged:
+                await self._copy_live_data(view.volume.name, copy)
+            if view.volume.ledger.losses:
                 await self._accept_loss(view.volume)
 
     async def _accept_loss(self, volume: Volume) -> None:
@@ -217,9 +216,9 @@ class DataOperator:
         try:
             await self._client.volumes.renew(volume.name)
         except FailedPrecondition:
-            await self._client.volumes.renew(volume.name, node=volume.lost[0].node_name)
+            await self._client.volumes.renew(volume.name, node=volume.ledger.losses[0].node_name)
 
-    async def _copy_live_data(self, name: str, copy: RecordedCopy) -> None:
+    async def _copy_live_data(self, name: str, copy: Copy) -> None:
         (worker,) = (worker for worker in self._cluster.workers if worker.name == copy.node_id)
         await self._client.volumes.renew(name, node=worker.name, stop=True)
         await asyncio.sleep(STOPPED_S)

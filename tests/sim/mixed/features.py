@@ -57,7 +57,7 @@ FEATURES: dict[str, tuple[type, Callable[[Any], object]]] = {
     "affinity": (Service, lambda row: row.spec.task.placement.affinity and row.task_revision),
     "secret": (Secret, lambda _: True),
     "volume": (Volume, lambda _: True),
-    "lost volume": (Volume, lambda row: bool(row.lost)),
+    "lost volume": (Volume, lambda row: bool(row.ledger.losses)),
     "preview": (Stack, lambda row: row.preview is not None),
     "deploy by a user": (StackRevision, lambda row: row.owner.endswith(USER.id)),
     "denied request": (AuditEntry, lambda row: bool(row.denial_reason)),

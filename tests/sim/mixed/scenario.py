@@ -113,7 +113,7 @@ async def _lose_machine(stage: Stage, nemesis: Nemesis) -> None:
     if rng.random() >= MACHINE_LOSS_PROBABILITY:
         return
     await asyncio.sleep(rng.uniform(0.1, 0.4) * STORM_S)
-    homes = {at.node_id for row in read_tables(cluster).all(Volume) for at in row.locations}
+    homes = {at.node_id for row in read_tables(cluster).all(Volume) for at in row.ledger.usable}
     if not homes:
         return
     machine = rng.choice(sorted(homes))

@@ -237,7 +237,7 @@ class Machines:
         generations = self._replace(worker, volume)
         # The machine of a removed node still has its copy.
         rows = lifecycle.read_tables(self._cluster).all(Volume)
-        is_reported = any(row.name == volume and row.lost for row in rows)
+        is_reported = any(row.name == volume and row.ledger.losses for row in rows)
         if volume in self.homes and (is_reported or not self.list_current_copies(volume)):
             generations |= self.homes[volume].generations
         generations.add(generation)

@@ -197,7 +197,9 @@ class Scene:
         for volume, stamps in self.stamps.items():
             copies = self.machines.list_current_copies(volume)
             is_kept = any(stamps <= copy.generations for copy in copies)
-            is_reported = any(row.name == volume and row.lost for row in self.tables.all(Volume))
+            is_reported = any(
+                row.name == volume and row.ledger.losses for row in self.tables.all(Volume)
+            )
             assert is_kept or is_reported, f"{volume} has lost data that was written or restored"
         for row in self.outcomes.values():
             is_undone = (

@@ -54,7 +54,7 @@ async def unrecorded_copy(world: World) -> None:
         def check(assignment: Assignment, files: Mapping[str, bytes]) -> None:
             for mount in assignment.spec.task.run.mounts:
                 volume = lifecycle.read_tables(databases.cluster).named(Volume, mount.source)
-                if volume is None or not any(copy.id for copy in volume.copies):
+                if volume is None or not any(copy.id for copy in volume.ledger.held):
                     world.problem(f"violation: {assignment.task.name} {NOT_RECORDED}")
             on_start(assignment, files)
 

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 from skep.client import Cluster
-from skep.domain.rows.copies import LossCause
+from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.nodes import Node
 from skep.manager.operations.recovery.core.database import ClusterBackup
 from tests.sim.cluster import lifecycle, reverts
@@ -41,7 +41,9 @@ async def reverted_worker(world: World) -> None:
         if cluster.list_running() or any(cell.violations for cell in databases.cells.values()):
             raise Violation(STARTED)
         volumes = [view.volume for view in await client.volumes.list()]
-        assert [lost.cause for row in volumes for lost in row.lost] == [LossCause.OUTDATED] * 2
+        assert [lost.condition for row in volumes for lost in row.ledger.losses] == [
+            CopyCondition.OUTDATED
+        ] * 2
         if world.seed % 2:
             latest.revert(cluster)
         else:
@@ -87,8 +89,8 @@ async def forgotten_move(world: World) -> None:
         (warning,) = (await client.recovery.resume()).problems
         assert f"may have newer tasks and data: {target.name}" in warning, warning
         await _expect_no_task(cluster)
-        (lost,) = (await client.volumes.get(VOLUME)).volume.lost
-        assert (lost.cause, lost.moved_to) == (LossCause.MOVED, target.name), lost
+        (lost,) = (await client.volumes.get(VOLUME)).volume.ledger.losses
+        assert (lost.condition, lost.moved_to) == (CopyCondition.MOVED, target.name), lost
         written = set(target.volumes.local[VOLUME].generations)
         cluster.boot()
         await _until_ahead(cluster, target)

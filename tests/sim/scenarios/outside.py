@@ -14,7 +14,6 @@ from functools import partial
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.paths import PROBE_ATTRIBUTE, HostPathState, PathStatus
-from skep.domain.rows.copies import CopyState
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import Port
 from tests.sim.cluster import lifecycle
@@ -171,7 +170,7 @@ async def _move_data_root(scene: Scene) -> None:
     await scene.leave()
     databases.awaited = Outcome.AFTER_DECISION
     for view in await databases.client.volumes.list():
-        if any(copy.state is CopyState.DIVERGED for copy in view.volume.copies):
+        if view.volume.ledger.diverged:
             name = view.volume.name
             await databases.client.volumes.renew(name, node=home.name, stop=True)
             home.volumes.local[name].generations |= live[name].generations

@@ -152,7 +152,7 @@ async def restores(world: World, *, is_stranded: bool = False) -> None:
             restore = await client.restores.recover(DB, plan.choices[0])
             assert await _succeeds(client, restore) == (nodes.failing is None)
         volume = (await client.volumes.get(VOLUME)).volume
-        assert [copy.is_partial for copy in volume.old_copies] == [is_stranded]
+        assert [copy.is_partial for copy in volume.ledger.old_copies] == [is_stranded]
         assert stranded is None or not await _succeeds(client, stranded)
         assert restore.restore is not None
         node_id = restore.restore.node_id

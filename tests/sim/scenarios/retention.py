@@ -85,7 +85,7 @@ async def retention_period(world: World) -> None:
         if await _list_ids(client) not in ([restore.id], []):
             world.problem(f"violation: expected that {STILL_LISTED}")
 
-        cluster.isolate((await client.volumes.get(VOLUME)).volume.locations[0].node_id)
+        cluster.isolate((await client.volumes.get(VOLUME)).volume.ledger.usable[0].node_id)
         await asyncio.sleep(RETENTION_S + COUNT_PERIOD_S)
         if restore.id not in await _list_ids(client):
             world.problem(f"violation: {LAST_COPY}")
@@ -94,5 +94,5 @@ async def retention_period(world: World) -> None:
 
 
 async def _list_ids(client: Cluster) -> list[str]:
-    copies = (await client.volumes.get(VOLUME)).volume.retained_copies
+    copies = (await client.volumes.get(VOLUME)).volume.ledger.retained
     return [copy.id for copy in copies if copy.is_available]

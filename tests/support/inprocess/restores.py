@@ -86,7 +86,7 @@ def list_restores(shell: Shell) -> list[Restore]:
 
 
 def list_expiries(shell: Shell) -> list[int | None]:
-    return [copy.remaining_ns for copy in get_volume(shell).retained_copies]
+    return [copy.remaining_ns for copy in get_volume(shell).ledger.retained]
 
 
 def wait_for(shell: Shell, phase: OperationPhase) -> None:
@@ -94,7 +94,7 @@ def wait_for(shell: Shell, phase: OperationPhase) -> None:
 
 
 def kill_database_node(shell: Shell) -> str:
-    name = get_volume(shell).locations[0].node_id.removesuffix("-id")
+    name = get_volume(shell).ledger.usable[0].node_id.removesuffix("-id")
     shell.cluster.kill_node(name)
     return name
 

@@ -8,7 +8,7 @@ from skep.domain.base import ServiceId, TaskId
 from skep.domain.exposure import find_withheld, subtract
 from skep.domain.rows.handovers import Exposure
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import (
     LEGAL_TRANSITIONS,
     TERMINAL,
@@ -22,6 +22,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.orchestrator.core.snapshot import STOP_MARGIN_NS
 from tests.support.canary import track_of
 from tests.support.instances import list_split_tasks
+from tests.support.ledger import check_ledger
 from tests.support.networks import task_spec, violations
 from tests.support.reservations import reserved
 from tests.trace.support.instant import InstantStore
@@ -46,6 +47,8 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
     """Check the invariants. `lost` contains the tasks that were ever on a lost node."""
     tables = store.database.tables
     tables.check_invariants()
+    for volume in tables.all(Volume):
+        check_ledger(volume)
     desired: dict[tuple[ServiceId, int, int, int, tuple[TaskId, ...]], list[Task]] = {}
     addresses: dict[str, TaskId] = {}
     for task in tables.all(Task):

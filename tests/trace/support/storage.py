@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from skep.domain.base import NodeId, VolumeId, replace
-from skep.domain.rows.objects import AnonymousMount, Task, Volume, VolumeLocation
+from skep.domain.base import VolumeId, replace
+from skep.domain.rows.objects import AnonymousMount, Task, Volume
 from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.order import Condition
@@ -16,6 +16,7 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, create
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
+from tests.support.ledger import build_ledger, copy_on
 from tests.trace.support.stacks import DATA, after, db, deploy
 from tests.trace.support.stage import Stage
 
@@ -46,8 +47,8 @@ def with_retained_volume(stage: Stage, slot: int) -> None:
         id=VolumeId("v"),
         name="retained",
         stack="shop",
-        locations=(VolumeLocation(service_name="db", slot=slot, node_id=NodeId("n2")),),
         anonymous=AnonymousMount(target="/data", services=("db",), slot=slot),
+        ledger=build_ledger(copy_on("n2", "db", slot)),
     )
     stage.store.commit(lambda tx: tx.create(row))
 

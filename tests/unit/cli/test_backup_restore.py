@@ -23,6 +23,7 @@ from skep.errors import CallError, Code
 from skep.explain.text import format_time
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.restores.core.lost import restore_lost_volumes
+from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.support.inprocess import Exit, Hold, Run
@@ -110,7 +111,7 @@ def test_abandoned_restore_stops_the_task_on_a_lost_node(shell: Shell) -> None:
     shell.cluster.advance(3)
     kill_database_node(shell)
     succeed(shell, f"operation cancel {restore_id} --force")
-    assert get_volume(shell).partly_restored_on
+    assert get_volume(shell).ledger.partial_nodes
     assert not [task for task in shell.cluster.tasks("shop_db") if task.is_wanted and task.node_id]
 
 
@@ -149,7 +150,7 @@ def test_recover_moves_colocated_services(shell: Shell, monkeypatch: pytest.Monk
     assert "skep service recover shop_db" in shell.out
     assert "no matching backup of shop_logs" in fail(shell, "service recover shop_db --latest -y")
     assert "no eligible" in fail(shell, f"service recover shop_db --empty -y --node {old_node}")
-    assert not get_volume(shell).lost
+    assert not get_volume(shell).ledger.losses
 
     terminal = io.StringIO("3\ny\n")
     monkeypatch.setattr(terminal, "isatty", lambda: True)
@@ -159,8 +160,8 @@ def test_recover_moves_colocated_services(shell: Shell, monkeypatch: pytest.Monk
     (restore,) = list_restores(shell)
     assert [part.backup_id for part in restore.parts] == ["dump", ""]
     for volume in shell.cluster.all(Volume):
-        assert {place.node_id for place in volume.locations} == {restore.node_id}
-        assert [copy.node_id for copy in volume.old_copies] == [f"{old_node}-id"]
+        assert {place.node_id for place in volume.ledger.usable} == {restore.node_id}
+        assert [copy.node_id for copy in volume.ledger.old_copies] == [f"{old_node}-id"]
     # As docs/guides/disaster-recovery.md shows, this no longer requires --force.
     succeed(shell, f"node rm {old_node}")
 
@@ -235,7 +236,7 @@ def test_recovery_reports_the_reason_and_remedy_of_the_scheduler(
         " deploy: {resources: {reservations: {memory: 64M}}}}}\nvolumes: {data: }\n"
     )
     succeed(shell, f"stack deploy git -c {shell.file(stack + change)}")
-    cluster.kill_node(get_volume(shell, "git_data").locations[0].node_id.removesuffix("-id"))
+    cluster.kill_node(get_volume(shell, "git_data").ledger.usable[0].node_id.removesuffix("-id"))
     for name, description in originals.items():
         attributes = dict(description.attributes) | {ENCRYPTION_ATTRIBUTE: UNAVAILABLE}
         description = replace(description, attributes=tuple(sorted(attributes.items())))
@@ -333,13 +334,13 @@ def test_replica_without_a_copy_does_not_overwrite_another_replica(shell: Shell)
 def test_recover_mentions_the_copy_that_a_move_has_left(shell: Shell) -> None:
     other = min({"w1", "w2", "w3"} - {kill_database_node(shell)})
     copy = RetainedCopy(node_id=shell.cluster.node(other).id, engine="docker", retained_at_ns=0)
-    shell.cluster.put(get_volume(shell), retained_copies=(copy,))
+    shell.cluster.put(ledger.set_retained(get_volume(shell), [copy]))
     assert f"node {other} has an old copy of shop_data" in fail(shell, "service recover shop_db")
 
 
 def test_lost_replica_does_not_adopt_the_files_of_another_replica(shell: Shell) -> None:
     succeed(shell, "service create --name kv --replicas 2 --mount source=kv,target=/data -- serve")
-    alive, dead = (place.node_id for place in get_volume(shell, "kv").locations)
+    alive, dead = (place.node_id for place in get_volume(shell, "kv").ledger.usable)
     succeed(shell, f"node rm --force {dead}")
     request = RenewVolumeRequest(request_id="renew", ref="kv", node=alive)
     with pytest.raises(CallError, match="belong to another replica"):

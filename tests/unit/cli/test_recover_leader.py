@@ -30,7 +30,7 @@ def test_next_leader_recovers_the_data_of_the_dead_leader(shell: Shell) -> None:
         succeed(shell, f"node update {name} --availability active")
     for name in ("shop_data", "shop_logs"):
         cluster.write(partial(add_backup, name=name, backup_id=name))
-    assert cluster.leader.config.node_id == get_volume(shell).locations[0].node_id == "m1-id"
+    assert cluster.leader.config.node_id == get_volume(shell).ledger.usable[0].node_id == "m1-id"
 
     cluster.kill_node("m1")
     shell.skep("why service/shop_db")
@@ -42,5 +42,5 @@ def test_next_leader_recovers_the_data_of_the_dead_leader(shell: Shell) -> None:
     assert nodes.actions == ["stage", "stage", "swap", "swap", "commit", "commit"]
     cluster.wait_until(lambda: is_running(shell, "shop_web"))
     volume = get_volume(shell)
-    assert cluster.task("shop_db.1").node_id == volume.locations[0].node_id != "m1-id"
-    assert [copy.node_id for copy in volume.old_copies] == ["m1-id"]
+    assert cluster.task("shop_db.1").node_id == volume.ledger.usable[0].node_id != "m1-id"
+    assert [copy.node_id for copy in volume.ledger.old_copies] == ["m1-id"]

@@ -17,7 +17,7 @@ from skep.client.recovery import Recovery
 from skep.domain.base import ClusterId, ConfigId, NodeId, VolumeId
 from skep.domain.identity import Role
 from skep.domain.messages.managers import BackupChunk, BackupHeader
-from skep.domain.rows.objects import Cluster, Config, Volume, VolumeLocation
+from skep.domain.rows.objects import Cluster, Config, Volume
 from skep.domain.spec.storage import ConfigSpec
 from skep.manager.database.raft.context import Context, Tasks
 from skep.manager.database.raft.core.model import Settings, Stats
@@ -31,6 +31,7 @@ from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env
 from tests.support.identities import Identities
 from tests.support.inprocess.shell import Shell
+from tests.support.ledger import build_ledger, copy_on
 from tests.support.tlslistener import tls_listener
 from tests.unit.manager.build import node
 
@@ -42,8 +43,8 @@ def write_backup(shell: Shell) -> Path:
     database.version = 9
     database.tables.put(Cluster(id=ClusterId(OLD_ID), name="old", block=32))
     database.tables.put(Config(id=ConfigId("c"), name="motd", spec=ConfigSpec(name="motd")))
-    location = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n1"))
-    database.tables.put(Volume(id=VolumeId("v"), name="data", locations=(location,)))
+    location = copy_on("n1", "db", 1)
+    database.tables.put(Volume(id=VolumeId("v"), name="data", ledger=build_ledger(location)))
     database.tables.put(node(id=NodeId("n1"), name="w1"))
     head = BackupHeader(cluster_id=ClusterId(OLD_ID), version=9, wall_ns=1, release="0")
     writer = BackupWriter()

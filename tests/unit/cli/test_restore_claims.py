@@ -92,7 +92,7 @@ def await_reason(shell: Shell, operation_id: str, reason: WaitReason) -> Operati
 
 
 def get_home(shell: Shell) -> NodeId:
-    return get_volume(shell).locations[0].node_id
+    return get_volume(shell).ledger.usable[0].node_id
 
 
 @pytest.mark.parametrize("failing", ["stage", "swap", ""])
@@ -113,15 +113,17 @@ def test_recovery_cancels_a_restore_on_a_dead_node(
     assert get(shell, restore_id).phase is OperationPhase.CANCELED
     assert ("was not put back" in fail(shell, f"operation wait {restore_id}")) == is_displaced
     volume = get_volume(shell)
-    assert (bool(volume.lost), volume.lock) == (True, None)
-    assert volume.partly_restored_on == ((home,) if is_displaced else ())
+    assert (bool(volume.ledger.losses), volume.lock) == (True, None)
+    assert volume.ledger.partial_nodes == ([home] if is_displaced else [])
 
     nodes.failing = {}
     shell.cluster.agents.script("shop_db", Run())
     succeed(shell, RECOVER)
     volume = get_volume(shell)
-    assert (volume.lost, volume.partly_restored_on) == ((), ())
-    assert [(at.node_id, at.is_partial) for at in volume.old_copies] == [(home, is_displaced)]
+    assert (volume.ledger.losses, volume.ledger.partial_nodes) == ([], [])
+    assert [(at.node_id, at.is_partial) for at in volume.ledger.old_copies] == [
+        (home, is_displaced)
+    ]
     assert is_running(shell, "shop_web")
 
 
@@ -216,7 +218,7 @@ def test_a_new_volume_that_was_used_while_it_waited_is_left_alone(
     finish_other(shell)
     assert "has started to use volume shop_copy" in fail(shell, f"operation wait {restore_id}")
     assert not nodes.actions
-    assert get_volume(shell, "shop_copy").locations
+    assert get_volume(shell, "shop_copy").ledger.usable
 
 
 def test_a_detached_verification_reports_everything(

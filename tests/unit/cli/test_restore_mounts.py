@@ -129,7 +129,7 @@ def test_recovery_does_not_wait_for_a_service_that_is_renamed(shell: Shell) -> N
     text = "services: {%s: {image: db, x-engine: docker, volumes: ['d:/d']}}\nvolumes: {d: }"
     succeed(shell, f"stack deploy lab -c {shell.file(text % 'pg')}")
     succeed(shell, "stop -p lab")
-    node = get_volume(shell, "lab_d").locations[0].node_id.removesuffix("-id")
+    node = get_volume(shell, "lab_d").ledger.usable[0].node_id.removesuffix("-id")
     shell.cluster.kill_node(node)
     succeed(shell, f"node rm --force {node}")
     succeed(shell, f"stack deploy lab --prune -d -c {shell.file(text % 'db')}")

@@ -8,7 +8,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.files import RenewVolumeRequest
-from skep.domain.rows.copies import CopyState, RecordedCopy, Survivor
+from skep.domain.rows.ledger import CopyEvidence
 from skep.domain.rows.nodes import RemovedVolume
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.authors import act_for
@@ -23,6 +23,7 @@ from tests.support.inprocess.restores import (
     nodes,
 )
 from tests.support.inprocess.shell import Shell, fail, succeed
+from tests.support.ledger import build_ledger, unknown_on, with_copies
 
 __all__ = ["nodes"]
 
@@ -34,7 +35,7 @@ def act_as_deployer(shell: Shell) -> None:
 
 @pytest.mark.slow
 def test_only_an_admins_node_overrides_constraints_for_a_task(shell: Shell) -> None:
-    home = get_volume(shell).locations[0].node_id
+    home = get_volume(shell).ledger.usable[0].node_id
     other = min({"w1", "w2", "w3"} - {home.removesuffix("-id")})
     succeed(shell, f"service update shop_db --constraint-add node.id=={home}")
     succeed(shell, f"backup verify shop_data --backup dump --node {other}")
@@ -67,8 +68,8 @@ def test_failed_restore_removes_its_empty_volume(shell: Shell, nodes: Nodes) -> 
 def test_deployer_does_not_recover_onto_an_unknown_copy(shell: Shell, nodes: Nodes) -> None:
     other = min({"w1", "w2", "w3"} - {kill_database_node(shell)})
     node_id, volume = shell.cluster.node(other).id, get_volume(shell)
-    copy = RecordedCopy(node_id=node_id, engine="docker", id="other", state=CopyState.UNKNOWN)
-    shell.cluster.put(volume, copies=(*volume.copies, copy))
+    copy = unknown_on(node_id, engine="docker", id="other")
+    shell.cluster.put(with_copies(volume, copy))
     act_as_deployer(shell)
     command = "service recover shop_db --latest --allow-empty -y"
     assert "only admins may replace" in fail(shell, f"{command} --node {other}")
@@ -85,13 +86,13 @@ def test_deployer_recovers_only_with_files_that_skep_knows(shell: Shell) -> None
 
     def recover(tx: Transaction, copy_id: str) -> None:
         volume = get_volume(shell)
-        lost = tuple(replace(lost, copy_id="own") for lost in volume.lost)
-        survivor = Survivor(node_id=other.id, engine="docker", id=copy_id)
-        tx.update(replace(volume, lost=lost, survivors=(survivor,)))
+        lost = tuple(replace(lost, id="own") for lost in volume.ledger.losses)
+        survivor = unknown_on(other.id, engine="docker", id=copy_id, evidence=CopyEvidence())
+        tx.update(replace(volume, ledger=build_ledger(*lost, survivor)))
         act_for(tx, "deployer anna")
         renew_volume(tx, request)
 
     with pytest.raises(CallError, match="only admins can use them"):
         shell.cluster.write(lambda tx: recover(tx, "other"))
     shell.cluster.write(lambda tx: recover(tx, "own"))
-    assert get_volume(shell).is_located_on(other.id)
+    assert get_volume(shell).ledger.is_usable_on(other.id)

@@ -12,7 +12,7 @@ from skep.domain.messages.backups import BackupResult, RetainedFiles
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.principal import ADMIN_ONLY, DataRestriction
 from skep.domain.rows.backups import Backup, BackupKind
-from skep.domain.rows.copies import CopyState, RecordedCopy, RetainedCopy
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.tasktext import quote
@@ -25,11 +25,13 @@ from skep.manager.operations.moves import transfers
 from skep.manager.operations.restores import jobs
 from skep.manager.operations.restores.core import retention
 from skep.manager.operations.restores.core.steps import JobResult
+from skep.manager.orchestration import ledger
 from skep.restic.errors import Failure
 from tests.support.fake_backups import FakeBackend
 from tests.support.inprocess.restores import Nodes, get_volume
 from tests.support.inprocess.restores import nodes as nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
+from tests.support.ledger import unknown_on, with_copies
 
 pytestmark = pytest.mark.slow
 
@@ -202,7 +204,7 @@ def test_restriction_that_only_the_node_knows_survives_the_node(
     backend.reported = of_report(is_admin_volume=True, is_admin_task=False)
     assert back_up(shell).restriction == ADMIN_ONLY
     [volume] = (row for row in shell.cluster.all(Volume) if row.name == "files_data")
-    shell.cluster.kill_node(volume.locations[0].node_id.removesuffix("-id"))
+    shell.cluster.kill_node(volume.ledger.usable[0].node_id.removesuffix("-id"))
     shell.cluster.act_as("anna")
     assert "only admins" in fail(shell, "service recover files_app --latest -y")
     shell.cluster.act_as("olga")
@@ -228,19 +230,21 @@ def add_copy(shell: Shell, *, is_unknown: bool) -> str:
     """Give another node an unknown or an old copy of files_data, and return the node's name."""
     volume = get_volume(shell, "files_data")
     node = next(
-        row for row in map(shell.cluster.node, ("w1", "w2")) if not volume.is_located_on(row.id)
+        row
+        for row in map(shell.cluster.node, ("w1", "w2"))
+        if not volume.ledger.is_usable_on(row.id)
     )
     if is_unknown:
-        copy = RecordedCopy(node_id=node.id, engine="docker", state=CopyState.UNKNOWN)
-        shell.cluster.put(volume, copies=(*volume.copies, copy))
+        copy = unknown_on(node.id, engine="docker")
+        shell.cluster.put(with_copies(volume, copy))
     else:
         old = RetainedCopy(node_id=node.id, engine="docker", retained_at_ns=0)
-        shell.cluster.put(volume, retained_copies=(old,))
+        shell.cluster.put(ledger.set_retained(volume, [old]))
     return node.name
 
 
 def get_retained(shell: Shell) -> RetainedCopy:
-    (copy,) = (copy for copy in get_volume(shell, "files_data").retained_copies if copy.id)
+    (copy,) = (copy for copy in get_volume(shell, "files_data").ledger.retained if copy.id)
     return copy
 
 
@@ -276,7 +280,7 @@ def test_replaced_files_are_for_admins_unless_they_were_the_volumes(
     target = add_copy(shell, is_unknown=is_unknown)
     if "recover" in command:
         shell.cluster.kill_node(
-            get_volume(shell, "files_data").locations[0].node_id.removesuffix("-id")
+            get_volume(shell, "files_data").ledger.usable[0].node_id.removesuffix("-id")
         )
     with (
         mock.patch.object(transfers, "run_job", nodes.run_job),
@@ -302,9 +306,9 @@ def test_replaced_files_of_a_host_directory_stay_restricted(shell: Shell) -> Non
 def test_copy_that_only_a_node_reports_is_for_admins(shell: Shell) -> None:
     deploy(shell, PLAIN)
     volume = get_volume(shell, "files_data")
-    store = retention.Store(volume.locations[0].node_id, "docker", ())
+    store = retention.Store(volume.ledger.usable[0].node_id, "docker", ())
     listed = retention.apply_listing(volume, store, [RetainedFiles(id="c", size_bytes=1)], 0)
-    shell.cluster.put(volume, retained_copies=listed.retained_copies)
+    shell.cluster.put(ledger.set_retained(volume, listed.ledger.retained))
     check_only_admins_use(shell, get_retained(shell))
 
 

@@ -15,9 +15,11 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.errors import Code
 from skep.manager.operations.restores.core import retention
+from skep.manager.orchestration import ledger
 from tests.support.inprocess import Exit
 from tests.support.inprocess.restores import Nodes, get_volume, is_running, nodes
 from tests.support.inprocess.shell import Shell, fail, succeed
+from tests.support.ledger import with_copies
 
 __all__ = ["nodes"]
 
@@ -29,18 +31,18 @@ def find_command(text: str, prefix: str) -> str:
 
 def test_printed_commands_bring_back_and_delete_the_copy(shell: Shell, nodes: Nodes) -> None:
     succeed(shell, "backup restore shop_data -y")
-    (first,), command = get_volume(shell).retained_copies, find_command(shell.err, "backup restore")
+    (first,), command = get_volume(shell).ledger.retained, find_command(shell.err, "backup restore")
     assert re.search(r" on w\d \(2 KiB, expires \d", succeed(shell, "volume ls"))
     assert "restart shop_db, shop_web?" in fail(shell, command)
     succeed(shell, f"{command} -y")
     assert (nodes.jobs[-3].retained_id, nodes.jobs[-3].repository) == (first.id, None)
-    (second,), deletion = get_volume(shell).retained_copies, find_command(shell.err, "volume rm")
+    (second,), deletion = get_volume(shell).ledger.retained, find_command(shell.err, "volume rm")
     assert "has no retained copy" in fail(
         shell, f"volume rm shop_data -f --retained {second.id[:2]}"
     )
     assert "must not be empty" in fail(shell, "volume rm shop_data -f --retained=")
     succeed(shell, f"{deletion} -f -d")
-    assert get_volume(shell).retained_copies == (replace(second, is_deleting=True),)
+    assert get_volume(shell).ledger.retained == (replace(second, is_deleting=True),)
     assert "RETAINED" not in succeed(shell, "volume ls")
 
 
@@ -51,7 +53,7 @@ def test_reverted_restore_retains_what_services_have_written(shell: Shell, nodes
     nodes.failing.clear()
     shell.cluster.agents.script("shop_db", Exit(1, after_s=1.0))
     assert find_command(fail(shell, "backup restore shop_data -y"), "backup restore")
-    assert [copy.remaining_ns for copy in get_volume(shell).retained_copies] == [RETENTION_NS]
+    assert [copy.remaining_ns for copy in get_volume(shell).ledger.retained] == [RETENTION_NS]
 
 
 @pytest.mark.slow
@@ -76,9 +78,9 @@ def test_waiver_deletes_first_only_if_needed(
 @pytest.mark.slow
 def test_number_of_copies_is_limited(shell: Shell) -> None:
     volume = get_volume(shell)
-    copy = RetainedCopy(node_id=volume.locations[0].node_id, engine="docker", retained_at_ns=0)
+    copy = RetainedCopy(node_id=volume.ledger.usable[0].node_id, engine="docker", retained_at_ns=0)
     copies = tuple(replace(copy, id=f"c{number}") for number in range(RETAINED_COPIES_LIMIT))
-    shell.cluster.put(volume, retained_copies=copies)
+    shell.cluster.put(ledger.set_retained(volume, copies))
     assert "already has 100 retained copies" in fail(shell, "backup restore shop_data -y")
     succeed(shell, "volume rm shop_data -fd --retained c1")
     succeed(shell, "backup restore shop_data -y")
@@ -86,9 +88,11 @@ def test_number_of_copies_is_limited(shell: Shell) -> None:
 
 def test_removing_a_volume_deletes_its_copies_on_other_nodes(shell: Shell) -> None:
     volume = get_volume(shell)
-    other = next(node for node in shell.cluster.all(Node) if not volume.is_located_on(node.id))
+    other = next(
+        node for node in shell.cluster.all(Node) if not volume.ledger.is_usable_on(node.id)
+    )
     copy = RetainedCopy(id="c", node_id=other.id, engine="docker", retained_at_ns=0)
-    shell.cluster.put(volume, retained_copies=(copy,))
+    shell.cluster.put(ledger.set_retained(volume, [copy]))
     succeed(shell, "stack rm shop")
     succeed(shell, "volume rm shop_data -fd")
     (removal,) = shell.cluster.node(other.name).removed_volumes
@@ -98,33 +102,35 @@ def test_removing_a_volume_deletes_its_copies_on_other_nodes(shell: Shell) -> No
 def test_records_follow_the_disk(shell: Shell) -> None:
     volume = get_volume(shell)
     known = RetainedCopy(
-        id="known", node_id=volume.locations[0].node_id, engine="", retained_at_ns=0
+        id="known", node_id=volume.ledger.usable[0].node_id, engine="", retained_at_ns=0
     )
-    volume = replace(volume, retained_copies=(replace(known, size_bytes=5, remaining_ns=9),))
+    volume = with_copies(volume, replace(known, size_bytes=5, remaining_ns=9))
 
     def apply(volume: Volume, now_ns: int, **sizes: int | None) -> Volume:
-        store = retention.Store(known.node_id, "", volume.retained_copies)
+        store = retention.Store(known.node_id, "", volume.ledger.retained)
         listing = [RetainedFiles(id=id_, size_bytes=size) for id_, size in sizes.items()]
         return retention.apply_listing(volume, store, listing, now_ns)
 
     for missing in (apply(volume, 1), apply(volume, 1, known=0)):
-        assert not missing.retained_copies[0].is_available
+        assert not missing.ledger.retained[0].is_available
         assert apply(missing, 2, known=None) == volume
-        assert not apply(missing, 1 + RETENTION_NS).retained_copies
-    found = apply(volume, 0, known=None, unknown=7).retained_copies[1]
+        assert not apply(missing, 1 + RETENTION_NS).ledger.retained
+    found = apply(volume, 0, known=None, unknown=7).ledger.retained[1]
     assert found == replace(known, id="unknown", size_bytes=7, restriction=ADMIN_ONLY)
 
 
 @pytest.mark.slow
 def test_pruned_old_copy_is_no_longer_listed(shell: Shell) -> None:
     volume = get_volume(shell)
-    other = next(node for node in shell.cluster.all(Node) if not volume.is_located_on(node.id))
+    other = next(
+        node for node in shell.cluster.all(Node) if not volume.ledger.is_usable_on(node.id)
+    )
     copies = (RetainedCopy(node_id=other.id, engine="docker", retained_at_ns=0, size_bytes=5),)
-    shell.cluster.put(volume, retained_copies=copies)
+    shell.cluster.put(ledger.set_retained(volume, copies))
     assert "old copy" in succeed(shell, "volume ls")
     store = retention.Store(other.id, "docker", copies)
     pruned = retention.apply_listing(get_volume(shell), store, (), 1)
-    shell.cluster.put(get_volume(shell), retained_copies=pruned.retained_copies)
+    shell.cluster.put(ledger.set_retained(get_volume(shell), pruned.ledger.retained))
     assert "old copy" not in succeed(shell, "volume ls")
 
 
@@ -139,4 +145,4 @@ def test_nodes_are_searched_for_copies_after_a_cluster_restore(shell: Shell) -> 
     assert not list_nodes()
     (settings,), volume = shell.cluster.all(BackupSettings), get_volume(shell)
     shell.cluster.put(settings, restored_at_ns=volume.created_at_ns + 1)
-    assert set(list_nodes()) == {volume.locations[0].node_id}
+    assert set(list_nodes()) == {volume.ledger.usable[0].node_id}

@@ -74,7 +74,7 @@ def test_recovery_after_the_loss_of_its_node(shell: Shell) -> None:
 
 def test_drains_and_reboots_warn_that_it_cannot_wake(shell: Shell) -> None:
     succeed(shell, "service scale shop_web=0 shop_tail=0")
-    node = shell.cluster.node(get_volume(shell).locations[0].node_id.removesuffix("-id"))
+    node = shell.cluster.node(get_volume(shell).ledger.usable[0].node_id.removesuffix("-id"))
     flags = f"--autoscale-min 0 --autoscale-max 1 -p 80:80 --constraint node.id=={node.id}"
     succeed(shell, f"service create --name tied {flags} serve")
     succeed(shell, "service scale tied=0")
@@ -91,7 +91,7 @@ def test_status_shows_that_it_cannot_wake(shell: Shell) -> None:
         return succeed(shell, "service ls --no-trunc")
 
     succeed(shell, "service scale shop_web=0 shop_tail=0")
-    node = get_volume(shell).locations[0].node_id.removesuffix("-id")
+    node = get_volume(shell).ledger.usable[0].node_id.removesuffix("-id")
     assert "Sleeping" in list_services()
     succeed(shell, f"node update {node} --availability drain")
     assert "Cannot wake" in list_services()

@@ -12,24 +12,16 @@ from typing import Any
 import pytest
 
 from skep.cli.commands import stack as stack_commands
-from skep.domain.base import ConfigId, NodeId, VolumeId, pairs, replace
+from skep.domain.base import ConfigId, VolumeId, pairs, replace
 from skep.domain.messages.control import CreateServiceRequest, WatchAction, WatchEvent
 from skep.domain.messages.files import SecretView
-from skep.domain.rows.copies import RecordedCopy
-from skep.domain.rows.objects import (
-    Config,
-    LostVolume,
-    Registry,
-    Secret,
-    Service,
-    Volume,
-    VolumeLocation,
-)
+from skep.domain.rows.objects import Config, Registry, Secret, Service, Volume
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceMode, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.explain.changes import ClusterSnapshot
 from skep.stackfile import ParsedStack
 from tests.support.inprocess.shell import Shell, columns
+from tests.support.ledger import build_ledger, copy_on, lost_with
 from tests.unit.stackfile.files import with_file_location
 
 SECRET_VALUE = "xyzzy-swordfish"
@@ -287,10 +279,7 @@ def add_volume(shell: Shell, name: str, *locations: tuple[str, int, str], **fiel
     row = Volume(
         id=VolumeId(f"{name}-id"),
         name=name,
-        locations=tuple(
-            VolumeLocation(service_name=service, slot=slot, node_id=NodeId(node))
-            for service, slot, node in locations
-        ),
+        ledger=build_ledger(*(copy_on(node, service, slot) for service, slot, node in locations)),
         **fields,
     )
     shell.cluster.put(row)
@@ -328,7 +317,7 @@ def test_volume_ls_inspect_and_rm(shell: Shell) -> None:
     assert shell.skep("volume inspect data") == 0
     [inspected] = json.loads(shell.out)
     assert inspected["services"] == ["db"]
-    assert inspected["volume"]["locations"][0]["node_id"] == "w1-id"
+    assert inspected["volume"]["ledger"]["copies"][0]["node_id"] == "w1-id"
     assert shell.skep("volume rm data") == 5
     assert "volume 'data' is used by service db" in shell.err
     assert shell.skep("volume rm old") == 0
@@ -339,13 +328,13 @@ def test_a_volume_is_not_listed_under_the_former_name_of_its_service(shell: Shel
     add_volume(shell, "data", ("old", 1, "w1-id"), ("old", 2, "w2-id"), ("db", 1, "w1-id"))
     create_service(shell, ServiceSpec(name="db", task=TaskSpec(run=RunSpec(command=("keep",)))))
     assert shell.skep("volume ls") == 0
-    assert columns(shell.out.splitlines()[1])[2] == "w2 (old.2), w1 (db.1)"
+    assert columns(shell.out.splitlines()[1])[2] == "w1 (db.1), w2 (old.2)"
 
 
 def test_forced_node_removal_lists_the_lost_volumes(shell: Shell) -> None:
     for name, node in (("data", "w1"), ("other", "w2")):
-        lost = (LostVolume(service_name="db", slot=1, node_name=node),)
-        shell.cluster.put(Volume(id=VolumeId(name), name=name, lost=lost))
+        lost = (lost_with(node, "db", 1),)
+        shell.cluster.put(Volume(id=VolumeId(name), name=name, ledger=build_ledger(*lost)))
     shell.cluster.kill_node("w1")
     assert shell.skep("node rm --force w1") == 0
     advice = "so tasks that mount it cannot start: restore a backup, or import"
@@ -354,8 +343,8 @@ def test_forced_node_removal_lists_the_lost_volumes(shell: Shell) -> None:
 
 
 def test_volume_rm_deletes_files_and_reports_the_nodes(shell: Shell) -> None:
-    copies = (RecordedCopy(node_id=NodeId("w1-id"), engine="docker", id="x"),)
-    add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"), copies=copies)
+    copies = copy_on("w1-id", "db", id="x"), copy_on("w2-id", "db", 2)
+    shell.cluster.put(Volume(id=VolumeId("data"), name="data", ledger=build_ledger(*copies)))
     shell.cluster.kill_node("w2")
     assert shell.skep("volume rm data") == 2
     assert "Delete all data in volume data on w1, w2? Cannot prompt without a terminal" in shell.err

@@ -14,10 +14,11 @@ from skep.cli.errors import Exit
 from skep.discovery.contexts import Target
 from skep.discovery.resolve import Access
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import AnonymousMount, LostVolume, Network, Secret, Service, Volume
+from skep.domain.rows.objects import AnonymousMount, Network, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import Shell, Terminal
+from tests.support.ledger import build_ledger, lost_with
 
 pytestmark = pytest.mark.slow
 
@@ -228,8 +229,8 @@ def test_volume_that_has_left_the_file_is_kept(project: Shell, text: str) -> Non
 def test_volume_of_a_pruned_service_is_kept_even_if_its_copy_is_missing(project: Shell) -> None:
     deploy(project, "name: shop\nservices: {web: {image: web}}", "--prune --accept-new-storage")
     volume = next(row for row in project.cluster.all(Volume) if row.name == "shop_data")
-    lost = LostVolume(service_name="shop_db", slot=1, node_name="w1")
-    project.cluster.put(volume, locations=(), lost=(lost,))
+    lost = lost_with("w1", "shop_db", 1)
+    project.cluster.put(volume, ledger=build_ledger(lost))
     for flags in ("", "-p shop"):
         assert project.skep(f"down -y -v {flags}") == 0, project.err
         assert names(project, Volume) == ["data", "media"]

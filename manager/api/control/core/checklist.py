@@ -181,7 +181,7 @@ def _find_gaps(
         for gap in coverage.find_gaps(volume):
             if not gap.service:
                 # An unused volume does not change, so a backup of any age is enough.
-                if volume.id not in saved_ids and (volume.locations or volume.driver):
+                if volume.id not in saved_ids and (volume.ledger.bound or volume.driver):
                     yield gap
             elif gap.service not in controlled and not _opts_out(view.named(Service, gap.service)):
                 yield gap

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from skep.domain.rows.copies import LossCause
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.explain import copies
@@ -21,10 +20,11 @@ def observe_copies(view: View) -> Iterator[Condition]:
     """Yield a failing condition for each such copy. It is resolved once it is no longer yielded."""
     for volume in tuple(view.all(Volume)):
         subject = copies.name_storage(volume.name)
-        by_node = {lost.node_name: lost for lost in volume.lost if lost.cause is not LossCause.NODE}
+        by_node = {lost.node_name: lost for lost in volume.ledger.losses if lost.is_reported_lost}
         for node_name, lost in by_node.items():
-            names = sorted({at.service_name for at in volume.lost if at.node_name == node_name})
-            has_service = view.named(Service, lost.service_name) is not None
+            waiting = (at for at in volume.ledger.waiting if at.node_id == lost.node_id)
+            names = sorted({at.service_name for at in waiting})
+            has_service = view.named(Service, lost.owner.service_name) is not None
             details = [
                 _as_sentence(copies.describe_lost(volume.name, lost)),
                 f"No task starts with it: {join_names(names)}",
@@ -44,11 +44,11 @@ def observe_copies(view: View) -> Iterator[Condition]:
                 key = f"diverged/{volume.id}/{node.id}"
                 yield Condition(key, State.FAILING, title, details.copy)
         # The files that have replaced a lost copy are part of that incident.
-        yield from () if volume.lost else _observe_unknown(view, volume)
+        yield from () if volume.ledger.losses else _observe_unknown(view, volume)
 
 
 def _observe_unknown(view: View, volume: Volume) -> Iterator[Condition]:
-    for copy in volume.unknown_copies:
+    for copy in volume.ledger.unknown:
         if (node := view.get(Node, copy.node_id)) is not None:
             details = [
                 "No task uses these files. They may be the data that the services should have.",

@@ -19,9 +19,9 @@ from skep.domain.rows.objects import IdempotencyRecord, Object, Task
 from skep.domain.rows.users import AuditEntry
 from skep.domain.tasktext import drop_task_text, may_contain_task_text
 from skep.errors import Fatal
+from skep.manager.database import conversions
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.tables import KINDS, TABLES, Tables
-
-FORMAT = 1
 
 # A larger command would delay subsequent heartbeats. Callers must split larger writes.
 COMMAND_CHANGES_LIMIT = 1100
@@ -76,6 +76,7 @@ class Command(Struct, frozen=True, kw_only=True):
     """The content of one log entry."""
 
     format: int
+    """The feature level in whose form the rows are."""
     wall_ns: int
     changes: tuple[WireChange, ...]
 
@@ -100,16 +101,18 @@ def check_format(actual: int, supported: int) -> None:
         raise WrittenByNewer
 
 
-def decode_row(wire: WireChange) -> Object:
-    """Decode the object that a change writes. Raises WrittenByNewer if its kind is unknown."""
+def decode_row(wire: WireChange, level: int) -> Object:
+    """Decode a row that was stored at a level. Raises WrittenByNewer if its kind is unknown."""
     decoder = _row_decoders.get(wire.kind)
     if decoder is None:
         raise WrittenByNewer
+    if level < FEATURE_LEVEL:
+        return decoder.decode(conversions.upgrade(wire.kind, wire.data, level))
     return decoder.decode(wire.data)
 
 
-def encode_row(row: Object) -> WireChange:
-    """Return the change that writes `row`.
+def encode_row(row: Object, level: int = FEATURE_LEVEL) -> WireChange:
+    """Return the change that writes `row` in the form of a feature level.
 
     If a plain string field holds task text, the row is written with summaries only. No manager
     could decode it otherwise, and the type checker cannot see such a mistake in `replace`.
@@ -120,7 +123,10 @@ def encode_row(row: Object) -> WireChange:
             _row_decoders[kind].decode(data)
         except msgspec.ValidationError:
             data = _encoder.encode(drop_task_text(row))
-    return WireChange(kind=kind, id=row.id, data=msgspec.Raw(data))
+    raw = msgspec.Raw(data)
+    if level < FEATURE_LEVEL:
+        raw = conversions.downgrade(kind, raw)
+    return WireChange(kind=kind, id=row.id, data=raw)
 
 
 def wire_size(change: WireChange) -> int:
@@ -140,9 +146,11 @@ def task_weight(task: Task) -> int:
     return 1 + length // TYPICAL_TEXT_LENGTH + len(task.attachments) // TYPICAL_NETWORKS
 
 
-def encode_command(wall_ns: int, changes: Sequence[WireChange]) -> bytes:
-    """Encode a command."""
-    return _encoder.encode(Command(format=FORMAT, wall_ns=wall_ns, changes=tuple(changes)))
+def encode_command(
+    wall_ns: int, changes: Sequence[WireChange], level: int = FEATURE_LEVEL
+) -> bytes:
+    """Encode a command whose changes were encoded for a feature level."""
+    return _encoder.encode(Command(format=level, wall_ns=wall_ns, changes=tuple(changes)))
 
 
 def _audit_entry(request: IdempotencyRecord) -> AuditEntry:
@@ -174,21 +182,21 @@ class Database:
         """Apply the command committed at `index`, and return its changes in order."""
         assert index > self.version, (index, self.version)
         command = _command_decoder.decode(data)
-        check_format(command.format, FORMAT)
+        check_format(command.format, FEATURE_LEVEL)
         self.version = index
         # Timestamps never decrease, even if a new leader's clock is behind the old leader's.
         self.wall_ns = max(self.wall_ns, command.wall_ns)
         changes = []
         for wire in command.changes:
-            change = self._write(wire) if wire.data else self._remove(wire)
+            change = self._write(wire, command.format) if wire.data else self._remove(wire)
             if change is not None:
                 changes.append(change)
         self._trim_requests()
         self._trim_audit()
         return changes
 
-    def _write(self, wire: WireChange) -> Change:
-        row = decode_row(wire)
+    def _write(self, wire: WireChange, level: int) -> Change:
+        row = decode_row(wire, level)
         old = self.tables.get(type(row), row.id)
         # Nothing else has seen the new object yet, so there is no need for a copy.
         force_setattr(row, "version", self.version)

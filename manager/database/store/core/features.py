@@ -1,32 +1,33 @@
-"""Keeps tables that a manager does not know out of the database during a rolling upgrade.
+"""Keeps the database readable by managers of the previous release during a rolling upgrade.
 
-A manager exits if a command writes to a table that it does not know. The leader therefore raises
-`Cluster.feature_level` only after every manager has reported that it supports the new level, and
-the store rejects writes to that level's tables until then.
-
-A release that adds a table increments `FEATURE_LEVEL` and lists the table in `TABLE_LEVELS`.
+The leader raises `Cluster.feature_level` only after every manager has reported that it supports the
+new level. Until then, rows are stored in their previous form; see
+`skep.manager.database.conversions`. Afterward, a manager of the previous release exits on the first
+command or snapshot that it receives.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from skep.domain.base import replace
-from skep.domain.rows.objects import Cluster, Object
+from skep.domain.rows.objects import Cluster, Object, Revision
+from skep.domain.rows.operations import Operation, OperationKind
+from skep.domain.rows.stacks import StackRevision
 from skep.errors import CallError, Code
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
-FEATURE_LEVEL = 1
-"""The level that this release supports."""
-
-TABLE_LEVELS: Mapping[type[Object], int] = {}
-"""The level that introduced each table. Tables that are not listed have level 1."""
+_DATA_OPERATIONS = (
+    OperationKind.MOVE,
+    OperationKind.EVACUATION,
+    OperationKind.IMPORT,
+    OperationKind.RESTORE,
+)
 
 
 def is_upgraded(view: View) -> bool:
     """Return whether all managers are known to support `FEATURE_LEVEL`."""
-    return _cluster_level(view) >= FEATURE_LEVEL
+    return get_level(view) >= FEATURE_LEVEL
 
 
 def mark_upgraded(tx: Transaction) -> None:
@@ -37,15 +38,26 @@ def mark_upgraded(tx: Transaction) -> None:
 
 
 def check_compatible(tx: Transaction) -> None:
-    """Raise CallError if a transaction writes to a table that some manager may not know."""
-    level = _cluster_level(tx)
-    if any(row is not None and TABLE_LEVELS.get(type(row), 1) > level for _, row in tx.rows()):
+    """Raise CallError if a request starts a release or a data operation.
+
+    Call this while the level is old. A manager of the previous release could become the leader, and
+    would continue that work without the fields that it does not know.
+    """
+    created = (row for before, row in tx.rows() if before is None)
+    if tx.caller is not None and any(map(_starts_work, created)):
         raise CallError(
             Code.FAILED_PRECONDITION,
-            "this feature requires all managers to be upgraded; finish the upgrade, and start or "
-            "remove any manager that is down (skep cluster status)",
+            "deploys and data operations require all managers to be upgraded; finish the upgrade, "
+            "and start or remove any manager that is down (skep cluster status)",
         )
 
 
-def _cluster_level(view: View) -> int:
+def _starts_work(row: Object | None) -> bool:
+    if isinstance(row, Operation):
+        return row.kind in _DATA_OPERATIONS
+    return isinstance(row, Revision | StackRevision)
+
+
+def get_level(view: View) -> int:
+    """Return the level that all managers are known to support."""
     return min((cluster.feature_level for cluster in view.all(Cluster)), default=FEATURE_LEVEL)

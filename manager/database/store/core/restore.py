@@ -23,9 +23,9 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
 from skep.manager.database.store.core.command import Database
-from skep.manager.database.store.core.features import FEATURE_LEVEL
 from skep.manager.database.store.core.tables import KINDS, View
 
 # These rows belong to the old cluster's machines and clients. Services get new tasks, and
@@ -95,7 +95,7 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
             memory_bytes = row.spec.task.reservations.memory_bytes or 0
             return replace(_pause_canary(row), holds=(), restored_memory_bytes=memory_bytes)
         case Volume():
-            return replace(row, locations=(), former_locations=(), lock=None)
+            return replace(row, lock=None)
     return row
 
 

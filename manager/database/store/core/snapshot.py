@@ -13,6 +13,7 @@ import msgspec
 
 from skep.domain.base import Struct
 from skep.domain.rows.objects import Object
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.command import (
     Database,
     WireChange,
@@ -21,9 +22,8 @@ from skep.manager.database.store.core.command import (
     encode_row,
     wire_size,
 )
+from skep.manager.database.store.core.features import get_level
 from skep.manager.database.store.core.tables import KINDS
-
-FORMAT = 2
 
 # Encoding or decoding a chunk blocks the event loop for well under a millisecond.
 CHUNK_BYTES = 32 * 1024
@@ -33,6 +33,7 @@ class Piece(Struct, frozen=True, kw_only=True):
     """One chunk of a snapshot: a subset of the rows at one version."""
 
     format: int
+    """One more than the feature level in whose form the rows are."""
     version: int
     wall_ns: int
     rows: tuple[WireChange, ...]
@@ -45,19 +46,19 @@ _decoder = msgspec.msgpack.Decoder(Piece)
 def snapshot_chunks(database: Database) -> Iterator[bytes]:
     """Capture the database's current state as chunks, which another thread may consume later."""
     rows = [row for kind in KINDS for row in database.tables.all(kind)]
-    return _encoded(rows, database.version, database.wall_ns)
+    return _encoded(rows, database.version, database.wall_ns, get_level(database.tables))
 
 
-def _encoded(rows: list[Object], version: int, wall_ns: int) -> Iterator[bytes]:
+def _encoded(rows: list[Object], version: int, wall_ns: int, level: int) -> Iterator[bytes]:
     batch: list[WireChange] = []
     size = 0
 
     def encode_chunk() -> bytes:
-        whole = Piece(format=FORMAT, version=version, wall_ns=wall_ns, rows=tuple(batch))
+        whole = Piece(format=level + 1, version=version, wall_ns=wall_ns, rows=tuple(batch))
         return _encoder.encode(whole)
 
     for row in rows:
-        wire = encode_row(row)
+        wire = encode_row(row, level)
         batch.append(wire)
         size += wire_size(wire)
         if size >= CHUNK_BYTES:
@@ -76,9 +77,10 @@ class Loader:
     def add(self, chunk: bytes) -> None:
         """Load the next chunk. Raises WrittenByNewer if it comes from a newer release."""
         decoded = _decoder.decode(chunk)
-        check_format(decoded.format, FORMAT)
+        level = max(decoded.format - 1, 1)
+        check_format(level, FEATURE_LEVEL)
         for wire in decoded.rows:
-            self._database.tables.put(decode_row(wire))
+            self._database.tables.put(decode_row(wire, level))
         self._database.version, self._database.wall_ns = decoded.version, decoded.wall_ns
 
     def finish(self, index: int) -> Database:

@@ -17,6 +17,7 @@ from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.states import desired_order, order
 from skep.domain.spec.service import NAMESPACE
 from skep.errors import CallError, Rejected
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.command import WireChange, encode_row
 from skep.manager.database.store.core.tables import (
     KINDS,
@@ -158,10 +159,10 @@ class Transaction:
             self._by_kind.setdefault(kind, {}).update(rows)
         self._names.update(inner._names)
 
-    def changes(self) -> list[WireChange]:
-        """Return the writes in order, encoded for a command."""
+    def changes(self, level: int = FEATURE_LEVEL) -> list[WireChange]:
+        """Return the writes in order, encoded for a command of a feature level."""
         return [
-            encode_row(row) if row is not None else WireChange(kind=KINDS[kind], id=id_)
+            encode_row(row, level) if row is not None else WireChange(kind=KINDS[kind], id=id_)
             for (kind, id_), row in self._written.items()
         ]
 

@@ -172,10 +172,10 @@ def _check_complete(source: Source) -> None:
 def _is_unknown(source: Source) -> bool:
     """Return whether a source is neither the volume's data, nor a copy that its slots have lost."""
     volume, node_id = source.volume, source.node.id
-    unknown = None if source.retained else volume.unknown_copy_on(node_id)
-    if unknown is None or volume.is_located_on(node_id):
+    unknown = None if source.retained else volume.ledger.unknown_on(node_id)
+    if unknown is None or volume.ledger.is_usable_on(node_id):
         return False
-    return not (unknown.id and any(lost.copy_id == unknown.id for lost in volume.lost))
+    return not volume.ledger.was_current(unknown)
 
 
 def _record_source(step: Step[BackupRun], source: Source) -> None:
@@ -201,7 +201,9 @@ def _record_source(step: Step[BackupRun], source: Source) -> None:
         layout = sources.find_layout(tx, copy)
         reason = "the files are exported instead of a dump, which covers only part of the volume"
         step.write(warning=layout.problem or (reason if layout.dumps else ""))
-    if (old := source.retained or source.volume.old_copy_on(source.node.id)) and old.is_partial:
+    if (
+        old := source.retained or source.volume.ledger.old_copy_on(source.node.id)
+    ) and old.is_partial:
         step.write(
             warning=f"the copy on {source.node.name} is incomplete, because a move, restore or "
             "import was interrupted"

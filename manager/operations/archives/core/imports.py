@@ -53,16 +53,18 @@ def _plan_files(view: View, volume: Volume, request: VolumeRequest) -> Restore:
     node = volume_access.choose_node(view, volume, request, lambda node_id: True)
     part = RestorePart(volume=volume.name, volume_id=volume.id, is_archive=True)
     if volume_access.is_import_of_lost_copy(view, volume, request):
-        lost = min(volume.lost, key=lambda lost: lost.node_name != node.name)
-        part = replace(part, service=lost.service_name, slot=lost.slot, lost_node=lost.node_name)
+        lost = min(volume.ledger.losses, key=lambda lost: lost.node_name != node.name)
+        part = replace(
+            part, service=lost.owner.service_name, slot=lost.owner.slot, lost_node=lost.node_name
+        )
         part = replace(part, engine=volume_access.engine_of(view, volume, node))
         return Restore(target=RestoreTarget.LOST, parts=(part,))
     copy = Coverage(view).find_copy(volume, node.id)
     can_stop = volume.lock is not None or (copy is not None and copy.spec.stop)
     if not can_stop and (usage := describe_usage(view, volume)):
         raise failed_precondition(usage)
-    if place := next((at for at in volume.locations if at.node_id == node.id), None):
-        part = replace(part, service=place.service_name, slot=place.slot, engine=place.engine)
+    if place := next((at for at in volume.ledger.usable if at.node_id == node.id), None):
+        part = replace(part, service=place.service_name, slot=place.slot, engine=place.copy.engine)
     if volume.driver == SHARED:
         part = replace(part, engine=PROCESS)
     return Restore(target=RestoreTarget.EXISTING, parts=(part,), node_id=node.id)

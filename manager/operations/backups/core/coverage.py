@@ -129,13 +129,13 @@ class Coverage:
             return [self._describe(volume, uses, None, "", ())]
         slots: dict[tuple[NodeId | None, str], list[Slot]] = {}
         # A slot that only reads may have an empty copy on another node than the writer's.
-        written = [location for location in volume.locations if not location.is_read_only]
-        for location in written or volume.locations:
+        written = [location for location in volume.ledger.usable if not location.is_read_only]
+        for location in written or volume.ledger.usable:
             if (node := self._view.get(Node, location.node_id)) is not None:
                 slot = location.service_name, location.slot
                 slots.setdefault((node.id, node.name), []).append(slot)
-        for lost in volume.lost:
-            slots.setdefault((None, lost.node_name), []).append((lost.service_name, lost.slot))
+        for at in volume.ledger.waiting:
+            slots.setdefault((None, at.copy.node_name), []).append((at.service_name, at.slot))
         copies = []
         for (node_id, node_name), node_slots in slots.items():
             names = {name for name, _ in node_slots}
@@ -185,8 +185,7 @@ class Coverage:
 
     def _list_uses(self, volume: Volume) -> list[_Use]:
         """Return the services that mount a volume, starting with one in the controlling stack."""
-        names = {location.service_name for location in volume.locations}
-        names |= {lost.service_name for lost in volume.lost}
+        names = volume.ledger.services
         matcher, uses = VolumeMatcher(volume.name), []
         for name in sorted(self._users.find(volume.name) if _is_shared(volume) else names):
             service = self._view.named(Service, name)
@@ -230,7 +229,7 @@ class Coverage:
             volume=volume,
             node_id=node_id,
             node_name=node_name,
-            is_lost=node_id is None and bool(volume.lost),
+            is_lost=node_id is None and bool(volume.ledger.losses),
             slots=tuple(slots),
             service=use.service,
             spec=spec,
@@ -265,8 +264,7 @@ def list_users(
         node_id: The node that has the copy, or None for all copies.
         dumping: The services whose dumps may be used, each with the task that would run it.
     """
-    names = {at.service_name for at in volume.locations if node_id in (None, at.node_id)}
-    names |= {lost.service_name for lost in volume.lost if node_id is None}
+    names = {at.service_name for at in volume.ledger.bound if node_id in (None, at.node_id)}
     names |= VolumeUsers(view).find(volume.name) if _is_shared(volume) else set()
     matcher, users = VolumeMatcher(volume.name), []
     for service in filter(None, (view.named(Service, name) for name in sorted(names))):

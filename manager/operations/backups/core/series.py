@@ -123,8 +123,10 @@ def _follow(tx: Transaction, series: BackupSeries, copy: VolumeCopy) -> BackupSe
 
 def _has_lost_data(view: View, series: BackupSeries, copy: VolumeCopy) -> bool:
     """Return whether a copy may have started empty since the series last saw it."""
-    record = copy.volume.copy_on(copy.node_id) if series.is_lost and copy.node_id else None
-    latest = record and catalog.find_latest_good(view, series.id)
+    record = (
+        copy.volume.ledger.confirmed_on(copy.node_id) if series.is_lost and copy.node_id else None
+    )
+    latest = catalog.find_latest_good(view, series.id) if record else None
     if record and latest and record.id and record.id == latest.copy_id:
         return False  # The same copy is back, for example because its disk was mounted late.
     if series.is_lost or series.volume_id != copy.volume.id:

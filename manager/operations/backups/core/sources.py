@@ -32,7 +32,6 @@ from skep.manager.operations.backups.core.coverage import (
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
-from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import incomplete_reason
 from skep.manager.workloads.authorization.core.permissions import (
@@ -167,7 +166,7 @@ def plan_job(
     volume, service = copy.volume, copy.service
     if copy.is_lost:
         raise BackupFailed(f"the volume was lost; see 'skep service recover {service.name}'")
-    engines = (place.engine for place in volume.locations if place.node_id == copy.node_id)
+    engines = (place.copy.engine for place in volume.ledger.usable if place.node_id == copy.node_id)
     job = BackupJob(
         action=BackupAction.SAVE_FILES,
         operation_id="",
@@ -184,7 +183,7 @@ def plan_job(
         raise NotReady(f"node {node.name} is not connected", WaitReason.NODE, node.name)
     if reason := incomplete_reason(volume, node.id) or why_cannot_back_up(node, needs_restic=False):
         raise BackupFailed(reason)
-    job = replace(job, copy=expect_copy(volume, node.id, job.engine))
+    job = replace(job, copy=volume.expect_copy(node.id, job.engine))
     layout, planned = find_layout(view, copy), plan_dumps(view, copy, job)
     if service.name in layout.dumps:
         _check_awake(view, copy)

@@ -52,7 +52,7 @@ def move_volumes(
 
 
 def _choose_source(tx: Transaction, volume: Volume, ref: str) -> NodeId:
-    node_ids = {find(tx, Node, ref).id} if ref else {at.node_id for at in volume.locations}
+    node_ids = {find(tx, Node, ref).id} if ref else {at.node_id for at in volume.ledger.usable}
     if not node_ids and not (volume.driver or volume.driver_options):
         raise failed_precondition(f"volume {volume.name} has no data on any node")
     if problem := planning.why_unmovable(tx, volume, min(node_ids, default=NodeId(""))):

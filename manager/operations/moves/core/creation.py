@@ -83,7 +83,7 @@ def choose_target(view: View, move: VolumeMove, excluded: set[NodeId]) -> Volume
     problems: dict[str, None] = {}
     # Only a user who names the target may replace an unknown copy.
     volumes = planning.list_volumes(view, move)
-    excluded = excluded.union(copy.node_id for row in volumes for copy in row.unknown_copies)
+    excluded = excluded.union(copy.node_id for row in volumes for copy in row.ledger.unknown)
     for node in planning.rank_targets(view, move, excluded):
         candidate = replace(move, target_id=node.id)
         if not (problem := planning.find_problem(view, candidate)):

@@ -7,18 +7,20 @@ from collections.abc import Collection, Iterator, Sequence
 
 from skep.domain.base import NodeId, Pairs, TaskId, replace
 from skep.domain.messages.peers import peer_port
+from skep.domain.rows.ledger import Location
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import Service, Task, TaskRole, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
-from skep.explain.copies import advise_unknown, describe_unknown
+from skep.explain.copies import advise_unknown, describe_lost, describe_unknown
 from skep.explain.outages import describe_outage
 from skep.explain.retained import advise_deletion
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import list_states
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
@@ -27,28 +29,15 @@ from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.orchestration.volumes.copies import with_moved_copy
 from skep.manager.orchestration.volumes.restores import unusable_reason
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.holds import find_users
 from skep.manager.workloads.resources.core.retained import why_cannot_retain
 
 
-def locations_on(volume: Volume, node_id: NodeId) -> list[VolumeLocation]:
+def locations_on(volume: Volume, node_id: NodeId) -> list[Location]:
     """Return the slots that use a volume's copy on one node."""
-    return [location for location in volume.locations if location.node_id == node_id]
-
-
-def relocate(volume: Volume, source_id: NodeId, target_id: NodeId) -> Volume:
-    """Return a volume with the slots of one node assigned to another."""
-    return replace(
-        with_moved_copy(volume, source_id, target_id),
-        locations=tuple(
-            replace(location, node_id=target_id) if location.node_id == source_id else location
-            for location in volume.locations
-        ),
-        retained_copies=volume.without_old_copy(target_id),
-    )
+    return [location for location in volume.ledger.usable if location.node_id == node_id]
 
 
 def list_volumes(view: View, move: VolumeMove) -> list[Volume]:
@@ -65,7 +54,7 @@ def find_group(view: View, volume: Volume, node_id: NodeId) -> Pairs:
     root_of = functools.cache(functools.partial(name_root, view))
     partner_of = functools.cache(functools.partial(_find_partner, view, RequirementsReader(view)))
 
-    def key_of(location: VolumeLocation) -> tuple[str, int]:
+    def key_of(location: Location) -> tuple[str, int]:
         partner = partner_of(location.service_name)
         return (partner, -1) if partner else (root_of(location.service_name), location.slot)
 
@@ -96,7 +85,7 @@ def _find_engines(view: View, volume: Volume, node_id: NodeId) -> set[str]:
     engines = set()
     for location in locations_on(volume, node_id):
         service = view.named(Service, location.service_name)
-        engines.add(location.engine or (service.spec.task.engine if service else ""))
+        engines.add(location.copy.engine or (service.spec.task.engine if service else ""))
     has_docker = DOCKER in find(view, Node, node_id).description.engines
     return engines - {""} or {DOCKER if has_docker else PROCESS}
 
@@ -183,11 +172,14 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
     if locations := locations_on(volume, target.id):
         user = f"{locations[0].service_name}.{locations[0].slot}"
         return f"{user} has separate data in volume {name} on node {target.name}"
+    for lost in volume.ledger.losses:
+        if lost.is_on(target.id):
+            return f"{describe_lost(name, lost)}; recover that copy first"
     if any(removed.name == name for removed in target.removed_volumes):
         return f"node {target.name} is still deleting an earlier copy of {name}; try again"
-    if volume.unknown_copy_on(target.id, engine) and not move.overwrite:
+    if volume.ledger.unknown_on(target.id, engine) and not move.overwrite:
         return f"{describe_unknown(name, target.name)}; {advise_unknown(name, target.name)}"
-    copy = volume.old_copy_on(target.id)
+    copy = volume.ledger.old_copy_on(target.id)
     if copy is not None and not (copy.is_partial or move.overwrite):
         return (
             f"node {target.name} has an old copy of {name}; replace it with --overwrite, or, "
@@ -232,7 +224,8 @@ def _find_placement_problem(view: View, move: VolumeMove, target: Node) -> str:
     load = _count_load(view, move, target)
     volumes = [
         replace(
-            relocate(row, move.source_id, target.id) if row.name in move.names else row, lock=None
+            ledger.move(row, move.source_id, target.id) if row.name in move.names else row,
+            lock=None,
         )
         for row in view.all(Volume)
     ]

@@ -52,7 +52,7 @@ def plan_moves(view: View, nodes: Sequence[Node]) -> Iterator[VolumeMove]:
 def _may_be_as_shipped(view: View, move: VolumeMove) -> bool:
     """Return whether a move consists of relative mounts, some of which have shipped content."""
     volumes = planning.list_volumes(view, move)
-    names = {location.service_name for row in volumes for location in row.locations}
+    names = {location.service_name for row in volumes for location in row.ledger.usable}
     specs = [row.spec for name in names if (row := view.named(Service, name)) is not None]
     mounts = (m for spec in specs for m in spec.task.run.mounts if m.source in move.names)
     is_relative = all(row.project_path for row in volumes)

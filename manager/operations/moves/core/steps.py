@@ -1,6 +1,6 @@
 """The state machine of a move. Each step is one transaction, so any leader can continue it.
 
-Exactly one node's copy is the volume at any time. The other is listed in `Volume.old_copies`, which
+Exactly one node's copy is the volume at any time. The other is listed in `Ledger.old_copies`, which
 keeps tasks away from it. The two change places after the final pass, and change back only if it is
 certain that no task has started on the target.
 """
@@ -26,6 +26,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, Step, list_states
 from skep.manager.operations.moves.core import planning
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_live
 from skep.manager.orchestration.scheduler.core.members import (
@@ -34,11 +35,10 @@ from skep.manager.orchestration.scheduler.core.members import (
     list_instance_tasks,
     name_root,
 )
-from skep.manager.orchestration.volumes.copies import with_handover
 from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import set_expiry, with_retained
+from skep.manager.workloads.resources.core.retained import set_expiry
 from skep.manager.workloads.resources.core.volumes import delete_old_copy
 
 PHASES = (
@@ -108,7 +108,7 @@ def record_replaced(step: Step[VolumeMove], name: str, size_bytes: int) -> None:
     """Record that the target is about to set aside the files that it has under a volume's name."""
     tx, move = step.tx, step.state
     volume = find(tx, Volume, name)
-    old_copy = volume.old_copy_on(move.target_id)
+    old_copy = volume.ledger.old_copy_on(move.target_id)
     copy = RetainedCopy(
         id=step.id,
         node_id=move.target_id,
@@ -118,7 +118,7 @@ def record_replaced(step: Step[VolumeMove], name: str, size_bytes: int) -> None:
         is_partial=old_copy is not None and old_copy.is_partial,
         restriction=restriction_of_files(tx, volume, move.target_id),
     )
-    tx.update(with_retained(volume, set_expiry(copy, tx.now_ns, expires=True)))
+    tx.update(ledger.retain(volume, set_expiry(copy, tx.now_ns, expires=True)))
 
 
 def finish_job(step: Step[VolumeMove], size_bytes: int) -> None:
@@ -146,13 +146,13 @@ def fail(step: Step[VolumeMove], reason: Text) -> None:
     # move must leave the volumes alone.
     is_safe = source is not None and source.is_responsive and step.operation.is_admitted
     for volume in planning.list_volumes(tx, move) if is_safe else ():
-        copy = volume.old_copy_on(move.target_id)
+        copy = volume.ledger.old_copy_on(move.target_id)
         if copy is not None and copy.is_partial:
             delete_old_copy(tx, volume, copy)
     for volume in planning.list_volumes(tx, move):
         # Nothing has taken the place of the files that the target has set aside.
-        for copy in (row for row in volume.retained_copies if row.id == step.id):
-            tx.update(with_retained(volume, set_expiry(copy, tx.now_ns, expires=copy.is_partial)))
+        for copy in (row for row in volume.ledger.retained if row.id == step.id):
+            tx.update(ledger.retain(volume, set_expiry(copy, tx.now_ns, expires=copy.is_partial)))
     step.finish("the data was not moved: " + reason)
 
 
@@ -216,7 +216,7 @@ def _record_copies(tx: Transaction, move: VolumeMove, node_id: NodeId, *, is_par
         copy = RetainedCopy(
             node_id=node_id, engine=engine, retained_at_ns=tx.now_ns, is_partial=is_partial
         )
-        tx.update(replace(volume, retained_copies=(*volume.without_old_copy(node_id), copy)))
+        tx.update(ledger.retain(volume, copy))
 
 
 # ------------------------------------------------------------------------------- trial tasks
@@ -324,7 +324,7 @@ def _record_handover(step: Step[VolumeMove]) -> None:
     name = target.name if (target := tx.get(Node, move.target_id)) else ""
     handover = Handover(at_ns=step.operation.created_at_ns, node_name=name)
     for volume in planning.list_volumes(tx, move):
-        tx.update(with_handover(volume, move.source_id, handover))
+        tx.update(ledger.hand_over(volume, move.source_id, handover))
 
 
 def _hold_services(step: Step[VolumeMove]) -> None:
@@ -352,7 +352,7 @@ def _hold_services(step: Step[VolumeMove]) -> None:
 def _switch(step: Step[VolumeMove]) -> None:
     tx, move = step.tx, step.state
     for volume in planning.list_volumes(tx, move):
-        moved = planning.relocate(volume, move.source_id, move.target_id)
+        moved = ledger.move(volume, move.source_id, move.target_id)
         tx.update(replace(moved, is_moved=True))
     _record_copies(tx, move, move.source_id, is_partial=False)
     # Other tasks stay off the volumes, so only these services can write to the new copies.
@@ -409,7 +409,7 @@ def _await_start(step: Step[VolumeMove]) -> None:
         for volume in (
             planning.list_volumes(tx, move) if move.is_shipped_only and not problem else ()
         ):
-            if (copy := volume.old_copy_on(move.source_id)) is not None:
+            if (copy := volume.ledger.old_copy_on(move.source_id)) is not None:
                 delete_old_copy(tx, volume, copy)
         step.finish(problem and "the data was moved, but " + problem)
     else:
@@ -435,7 +435,7 @@ def _find_start_problem(step: Step[VolumeMove], tasks: list[Task]) -> Text:
 def _revert(step: Step[VolumeMove], tasks: list[Task], reason: Text) -> None:
     tx, move = step.tx, step.state
     for volume in planning.list_volumes(tx, move):
-        tx.update(planning.relocate(volume, move.target_id, move.source_id))
+        tx.update(ledger.move(volume, move.target_id, move.source_id))
     _record_handover(step)
     _record_copies(tx, move, move.target_id, is_partial=True)
     # Removed tasks do not count against the restart policy.

@@ -35,10 +35,11 @@ from skep.manager.database.store.core.authors import LOCAL
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.tables import Tables, View
 from skep.manager.operations.core.step import list_states
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.orchestrator.core.slots import is_done
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
-from skep.manager.workloads.resources.core.losses import as_lost, restore_database
+from skep.manager.workloads.resources.core.losses import restore_database
 
 OPERATION_ID = "recovery"
 """The ID of the recovery with which a restored cluster starts."""
@@ -93,7 +94,9 @@ def build_database(
     backup: ClusterBackup, cluster_id: ClusterId, block: int, now_ns: int
 ) -> Database:
     """Return the new cluster's database. `now_ns` is the wall time."""
-    database = restore_database(backup.database, cluster_id, block, now_ns)
+    saved = _list_saved_series(backup.database.tables) if backup.destination else []
+    names = {series.volume for series in saved}
+    database = restore_database(backup.database, cluster_id, block, now_ns, names)
     old, new = backup.database.tables, database.tables
     _drop_unfinished_volumes(old, new)
     if backup.destination is None:
@@ -126,22 +129,16 @@ def build_database(
             for path in stack.host_paths
         )
         new.put(replace(stack, host_paths=tuple(paths)))
-    _lose_global_volumes(old, new, backup.database.wall_ns)
     if backup.is_time_chosen:
-        _prefer_backups(new)
+        for volume in filter(None, [new.get(Volume, series.volume_id) for series in saved]):
+            new.put(ledger.prefer_backup(volume))
     return database
 
 
-def _prefer_backups(new: Tables) -> None:
-    """Keep the volumes that have backups from continuing with a surviving copy."""
-    series_ids = {row.series_id for row in new.all(Backup) if row.repository.node_id is None}
-    volume_ids = {series.volume_id for series in new.all(BackupSeries) if series.id in series_ids}
-    for volume in filter(None, [new.get(Volume, volume_id) for volume_id in sorted(volume_ids)]):
-        lost = (
-            replace(entry, uses_survivor=False, prefers_backup=True) if entry.node_name else entry
-            for entry in volume.lost
-        )
-        new.put(replace(volume, lost=tuple(lost)))
+def _list_saved_series(view: View) -> list[BackupSeries]:
+    """Return the series that have backups outside the old cluster."""
+    ids = {row.series_id for row in view.all(Backup) if row.repository.node_id is None}
+    return [series for series in view.all(BackupSeries) if series.id in ids]
 
 
 def build_operation(operation_id: str, recovery: Recovery) -> Operation:
@@ -188,20 +185,3 @@ def _list_completed_tasks(old: View, service: Service) -> list[Task]:
         for task in latest.values()
         if is_done(snapshot, task)
     ]
-
-
-def _lose_global_volumes(old: View, new: Tables, saved_at_ns: int) -> None:
-    """Mark global services' volumes as lost if they have backups, or they would start empty."""
-    series_ids = {row.series_id for row in old.all(Backup) if row.repository.node_id is None}
-    names = {series.volume for series in old.all(BackupSeries) if series.id in series_ids}
-    services = {row.name for row in old.all(Service) if row.spec.mode is ServiceMode.GLOBAL}
-    for saved in old.all(Volume):
-        lost = [
-            replace(
-                as_lost(saved, location, node.name), saved_at_ns=saved_at_ns, uses_survivor=True
-            )
-            for location in saved.locations
-            if location.service_name in services and (node := old.get(Node, location.node_id))
-        ]
-        if lost and saved.name in names and (volume := new.get(Volume, saved.id)):
-            new.put(replace(volume, lost=(*volume.lost, *lost)))

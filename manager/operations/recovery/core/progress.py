@@ -1,6 +1,6 @@
 """Advances a recovery: waits for nodes, starts the volume restores, and releases services.
 
-`Volume.lost` keeps a task from starting without its own data. The recovery's holds also keep it
+The ledger keeps a task from starting without its own data. The recovery's holds also keep it
 from starting before the nodes have joined, or before its dependencies have their data.
 """
 
@@ -31,7 +31,6 @@ from skep.manager.operations.restores.core import outcomes
 from skep.manager.operations.restores.core.lost import restore_lost_volumes
 from skep.manager.operations.restores.core.survivors import wait_for_reports
 from skep.manager.workloads.resources.core import holds
-from skep.manager.workloads.resources.core.losses import is_lost_entirely
 from skep.manager.workloads.resources.core.storage import enable_storage
 
 PHASES = (OperationPhase.QUEUED, OperationPhase.COPYING, OperationPhase.RECOVERING)
@@ -148,4 +147,4 @@ def _is_usable(view: View, recovery: Recovery, backup: Backup) -> bool:
     if volume.driver == SHARED:
         return not recovery.storage_error
     # External storage, such as NFS, may have survived with data that is newer than the backup.
-    return not is_lost_entirely(volume)
+    return not volume.ledger.is_lost_entirely

@@ -7,20 +7,12 @@ from typing import NamedTuple
 
 from skep.domain.base import VolumeId, replace
 from skep.domain.release_digest import release_digest
-from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import (
-    AnonymousMount,
-    Service,
-    Task,
-    TaskStatus,
-    Volume,
-    VolumeLocation,
-)
+from skep.domain.rows.objects import Service, Task, TaskStatus, Volume
 from skep.domain.rows.operations import OperationKind
 from skep.domain.rows.positions import HeldTask
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import DOCKER
 from skep.domain.storage import is_engine_generated, may_be_anonymous_volume_of
 from skep.explain.operations import display_id
 from skep.manager.database.rpc.errors import failed_precondition
@@ -29,15 +21,14 @@ from skep.manager.operations.backups.core.settings import get_settings, save_set
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId
 from skep.manager.operations.recovery.core.survivors import describe_bypassed
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.filters import incompatibility
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
-from skep.manager.orchestration.scheduler.core.storage import write_locations
-from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.scheduler.core.storage import store_bindings
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, belongs_to_slot
 from skep.manager.orchestration.services.ahead import is_superseded, list_claims
-from skep.manager.orchestration.services.revisions import stack_name
-from skep.manager.orchestration.volumes.anonymous import volumes_of_service
-from skep.manager.orchestration.volumes.copies import needs_data, without_copies
+from skep.manager.orchestration.volumes.anonymous import create_volume, volumes_of_service
 
 LINES_LIMIT = 40
 
@@ -169,14 +160,15 @@ def _describe_stranded(tx: Transaction, node: Node, ignored: Container[str]) -> 
     unknown = [held for held in node.newer_state.tasks if tx.get(Task, held.id) is None]
     unknown = [held for held in unknown if held.id not in ignored]
     for volume in tx.all(Volume):
-        former = {place.node_id for place in (*volume.locations, *volume.former_locations)}
-        if node.id in former or volume.old_copy_on(node.id):
+        former = {place.node_id for place in (*volume.ledger.bound, *volume.ledger.former)}
+        if node.id in former or volume.ledger.old_copy_on(node.id):
             continue
         # An earlier task may have had other storage.
         users = (held for held in unknown if held.created_at_ns >= volume.created_at_ns)
         slots = {(held.service_name, held.slot) for held in users}
-        places = (at for at in volume.locations if (at.service_name, at.slot) in slots)
-        if any(not at.is_network and needs_data(tx, volume, at) for at in places):
+        places = (at for at in volume.ledger.bound if (at.service_name, at.slot) in slots)
+        places = (at for at in places if at.copy.moved_to != node.name)
+        if any(not at.is_network and ledger.needs_data(tx, volume, at) for at in places):
             yield describe_bypassed(volume, node)
 
 
@@ -193,59 +185,39 @@ def _follow_data(tx: Transaction, claim: _Claim, new_id: NewId) -> list[str]:
         return []
     places = VolumeLocations(tx.all(Volume), loads_by_node({node.id: node}))
     changed = places.take(requirements, node.id)
-    effects = [
-        f"{task.name} would use {name} on {node.name}, instead of the copy on {other.name}"
-        for name, locations in changed.items()
-        if (volume := tx.named(Volume, name))
-        for old in volume.locations
-        if old not in locations and old.node_id != node.id
-        if (other := tx.get(Node, old.node_id))
-    ]
-    before = {name: row.locations for name in changed if (row := tx.named(Volume, name))}
-    write_locations(tx, changed, new_id)
-    for volume in filter(None, (tx.named(Volume, name) for name in before)):
-        # The source of a move was resumed first, and the slot has been waiting for this node.
-        resolved = [
-            lost
-            for lost in volume.lost
-            if (lost.service_name, lost.slot, lost.moved_to)
-            == (task.service_name, task.slot, node.name)
-        ]
-        left = (*before[volume.name], *(at.location for at in resolved if at.location))
-        lost = tuple(entry for entry in volume.lost if entry not in resolved)
-        if (updated := _with_old_copies(tx, replace(volume, lost=lost), left)) != volume:
-            tx.update(updated)
+
+    def is_awaiting(at: Location) -> bool:
+        """Return whether the source of a move was resumed first, and waits for this node."""
+        return belongs_to_slot(at, task) and at.copy.moved_to == node.name
+
+    effects = []
+    for old in filter(None, (tx.named(Volume, name) for name in changed)):
+        volume = ledger.unbind(changed[old.name], is_awaiting)
+        kept = {(at.service_name, at.slot, at.node_id) for at in volume.ledger.bound}
+        for at in old.ledger.bound:
+            if (at.service_name, at.slot, at.node_id) in kept or at.node_id == node.id:
+                continue
+            if at.copy.is_usable and (other := tx.get(Node, at.node_id)):
+                effects.append(
+                    f"{task.name} would use {old.name} on {node.name}, instead of the copy on "
+                    f"{other.name}"
+                )
+            is_vacant = not (volume.is_bind or volume.ledger.is_usable_on(at.node_id))
+            if is_vacant and ledger.needs_data(tx, volume, at):
+                volume = ledger.leave(volume, at.node_id, at.copy.engine, tx.now_ns)
+        changed[old.name] = volume
+    store_bindings(tx, changed, new_id)
     return effects
-
-
-def _with_old_copies(tx: Transaction, volume: Volume, places: Sequence[VolumeLocation]) -> Volume:
-    """Return a volume that lists the data in vacated places, as it would after a move."""
-    for place in () if volume.is_bind else places:
-        node_id = place.node_id
-        if volume.is_located_on(node_id) or not needs_data(tx, volume, place):
-            continue
-        old = RetainedCopy(node_id=node_id, engine=place.engine, retained_at_ns=tx.now_ns)
-        volume = replace(
-            without_copies(volume, node_id),
-            former_locations=tuple(at for at in volume.former_locations if at.node_id != node_id),
-            retained_copies=(*volume.without_old_copy(node_id), old),
-        )
-    return volume
 
 
 def _retain_anonymous_volumes(tx: Transaction, claim: _Claim, new_id: NewId) -> None:
     task, service = claim.build_task(), claim.service
     known = volumes_of_service(tx, service, tx.all(Volume))
     targets = {volume.anonymous.target for volume in known if volume.anonymous}
-    place = VolumeLocation(
-        service_name=service.name, slot=task.slot, node_id=claim.node.id, engine=DOCKER
-    )
     for target, name in task.volumes:
         is_valid = is_engine_generated(name) or may_be_anonymous_volume_of(task, name)
         if is_valid and target not in targets and tx.named(Volume, name) is None:
-            mount = AnonymousMount(target=target, services=(service.name,), slot=task.slot)
-            row = Volume(id=VolumeId(new_id()), name=name, locations=(place,), anonymous=mount)
-            tx.create(replace(row, stack=stack_name(tx, service), owner=service.owner))
+            create_volume(tx, service, task, target, Volume(id=VolumeId(new_id()), name=name))
 
 
 def _release_node(tx: Transaction, node: Node) -> None:

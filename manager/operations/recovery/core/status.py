@@ -27,9 +27,8 @@ from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.recovery.core import survivors
 from skep.manager.operations.recovery.core.database import list_active_nodes
 from skep.manager.operations.restores.core.survivors import wait_for_reports
-from skep.manager.orchestration.volumes.survivors import describe_choice, find_survivor
+from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core import holds
-from skep.manager.workloads.resources.core.losses import is_lost_entirely
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
 # Problems are stored in the recovery's row.
@@ -64,7 +63,7 @@ def find_pending_step(step: Step[Recovery]) -> OperationWait | None:
         return _wait_for_restore(step.operation, restores)
     if services := list_startable(step):
         return OperationWait(reason=WaitReason.TASK_HEALTH, subject=services[0].name)
-    return wait_for_reports(step) if any(row.lost for row in tx.all(Volume)) else None
+    return wait_for_reports(step) if any(row.ledger.losses for row in tx.all(Volume)) else None
 
 
 def _wait_for_restore(recovery: Operation, restores: list[Operation]) -> OperationWait:
@@ -97,27 +96,34 @@ def list_problems(step: Step[Recovery]) -> tuple[Text, ...]:
 def list_warnings(step: Step[Recovery]) -> list[str]:
     """Return the data that is not in use, but that no service is waiting for."""
     view = step.tx
-    unused = sorted(row.name for row in view.all(Volume) if row.lost and not _is_missed(view, row))
+    unused = sorted(
+        row.name for row in view.all(Volume) if row.ledger.losses and not _is_missed(view, row)
+    )
     warning = f"not restored, and not used by any service: {join_names(unused)}"
     return [*survivors.list_bypassed_copies(view), *([warning] if unused else [])]
 
 
 def _is_missed(view: View, volume: Volume) -> bool:
     """Return whether a volume is lost, and a service uses it or its restore has failed."""
-    if not volume.lost or is_lost_entirely(volume) or _find_restore_error(view, volume):
-        return bool(volume.lost)
+    if (
+        not volume.ledger.losses
+        or volume.ledger.is_lost_entirely
+        or _find_restore_error(view, volume)
+    ):
+        return bool(volume.ledger.losses)
     return any(_list_users(view, volume))
 
 
 def _list_users(view: View, volume: Volume) -> set[str]:
     """Return the names of the services that wait for a lost local volume or bind mount."""
-    owners = filter(None, (view.named(Service, lost.service_name) for lost in volume.lost))
+    names = {at.service_name for at in volume.ledger.waiting}
+    owners = filter(None, (view.named(Service, name) for name in names))
     return {
         service.name
         for service in (view.all(Service) if volume.anonymous is None else owners)
         if not service.is_removing
         if volume.anonymous or any(item.may_be(volume.name) for item in storage_of(service.spec))
-        if not volume.is_bind or any(lost.service_name == service.name for lost in volume.lost)
+        if not volume.is_bind or service.name in names
     }
 
 
@@ -154,16 +160,16 @@ def list_startable(step: Step[Recovery]) -> list[Service]:
 def _list_missing_volumes(view: View) -> list[Volume]:
     """Return the volumes that are lost or still being restored."""
     active = {part.volume for _, restore in list_states(view, Restore) for part in restore.parts}
-    return [volume for volume in view.all(Volume) if volume.lost or volume.name in active]
+    return [volume for volume in view.all(Volume) if volume.ledger.losses or volume.name in active]
 
 
 def find_waiting_services(view: View) -> set[str]:
     """Return the names of the services that must remain held because data is missing."""
     users, without_data = VolumeUsers(view), set[str]()
     for volume in _list_missing_volumes(view):
-        owners = {lost.service_name for lost in volume.lost}
+        owners = {at.service_name for at in volume.ledger.waiting}
         without_data.update(owners & _list_users(view, volume))
-        if is_lost_entirely(volume) or volume.lock is not None:
+        if volume.ledger.is_lost_entirely or volume.lock is not None:
             without_data.update(users.find(volume.name))
     dependents: dict[str, list[str]] = {}
     for stack in view.all(Stack):
@@ -179,15 +185,17 @@ def find_waiting_services(view: View) -> set[str]:
 
 
 def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> Text:
-    nodes = ", ".join(sorted({lost.node_name for lost in volume.lost}))
-    for lost in volume.lost:
-        if not lost.prefers_backup and (finding := find_survivor(view, volume, lost.node_name)):
-            other = f"for the other choices, run 'skep service recover {lost.service_name}'"
-            return f"{describe_choice(volume, finding)}; {other}"
-    advice = advise_recovery(volume.name, min(lost.node_name for lost in volume.lost))
+    nodes = ", ".join(sorted({lost.node_name for lost in volume.ledger.losses}))
+    for lost in volume.ledger.losses:
+        if not lost.policy.prefers_backup and (
+            finding := ledger.find_survivor(view, volume, lost.node_name)
+        ):
+            other = f"for the other choices, run 'skep service recover {lost.owner.service_name}'"
+            return f"{ledger.describe_choice(volume, finding)}; {other}"
+    advice = advise_recovery(volume.name, min(lost.node_name for lost in volume.ledger.losses))
     if volume.is_bind:
         return f"bind mount {volume.name} of {nodes} is not part of the backup; {advice}"
-    if is_lost_entirely(volume) and volume.driver != SHARED:
+    if volume.ledger.is_lost_entirely and volume.driver != SHARED:
         return f"volume {volume.name} is on external storage; {advice}"
     reason = _find_restore_error(view, volume)
     reason = reason or (recovery.storage_error if volume.driver == SHARED else "")

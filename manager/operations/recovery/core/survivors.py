@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.copies import CopyState, RecordedCopy
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
@@ -15,8 +15,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step, list_children
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
-from skep.manager.orchestration.volumes.copies import needs_data
-from skep.manager.orchestration.volumes.survivors import find_survivor, with_used_survivors
+from skep.manager.orchestration import ledger
 
 # If some machines have survived, the others are probably being rejoined one after the other.
 LATE_NODES_NS = 60 * SECOND_NS
@@ -27,18 +26,18 @@ def wait_for_survivors(step: Step[Recovery]) -> OperationWait | None:
     view = step.tx
     if wait := wait_for_reports(step):
         return wait
-    volumes = [volume for volume in view.all(Volume) if volume.lost]
+    volumes = [volume for volume in view.all(Volume) if volume.ledger.losses]
     present = {node.name for node in view.all(Node) if node.is_responsive}
     missing = {
         lost.node_name
         for volume in volumes
-        for lost in volume.lost
-        if lost.uses_survivor and lost.node_name not in present
-        if find_survivor(view, volume, lost.node_name) is None
+        for lost in volume.ledger.losses
+        if lost.policy.is_automatic and lost.node_name not in present
+        if ledger.find_survivor(view, volume, lost.node_name) is None
     }
     joined_at_ns = max((node.created_at_ns for node in view.all(Node)), default=0)
     is_early = view.now_ns < joined_at_ns + LATE_NODES_NS
-    if missing and is_early and any(volume.survivors for volume in volumes):
+    if missing and is_early and any(volume.ledger.survivors for volume in volumes):
         detail = (
             f"waiting up to a minute for {join_names(sorted(missing))} to rejoin with their data"
         )
@@ -60,8 +59,8 @@ def use_survivors(step: Step[Recovery]) -> None:
         if not step.for_other(child.id).operation.is_finished:
             busy.update(part.volume_id for part in child.restore.parts)
     for volume in tx.all(Volume):
-        is_free = volume.survivors and volume.id not in busy and volume.lock is None
-        if is_free and (changed := with_used_survivors(tx, volume)) != volume:
+        is_free = volume.ledger.survivors and volume.id not in busy and volume.lock is None
+        if is_free and (changed := ledger.use_survivors(tx, volume)) != volume:
             tx.update(changed)
 
 
@@ -75,19 +74,19 @@ def list_bypassed_copies(view: View) -> list[str]:
     return [
         describe_bypassed(volume, node, is_original=(volume.id, copy.id) in saved)
         for volume in view.all(Volume)
-        for copy in volume.copies
-        if copy.state is CopyState.UNKNOWN and not volume.lost
-        if not volume.is_located_on(copy.node_id)
+        for copy in volume.ledger.unknown
+        if not volume.ledger.losses
+        if not volume.ledger.is_usable_on(copy.node_id)
         if _may_be_newer(view, volume, copy, is_original=(volume.id, copy.id) in saved)
         if (node := view.get(Node, copy.node_id))
     ]
 
 
-def _may_be_newer(view: View, volume: Volume, copy: RecordedCopy, *, is_original: bool) -> bool:
+def _may_be_newer(view: View, volume: Volume, copy: Copy, *, is_original: bool) -> bool:
     if copy.handover is not None:
         target = view.named(Node, copy.handover.node_name)
-        return is_original and not (target and volume.is_located_on(target.id))
-    is_needed = any(needs_data(view, volume, place) for place in volume.locations)
+        return is_original and not (target and volume.ledger.is_usable_on(target.id))
+    is_needed = any(ledger.needs_data(view, volume, place) for place in volume.ledger.usable)
     return is_original or (bool(copy.id) and is_needed)
 
 

@@ -157,11 +157,11 @@ def _revalidate(step: Step[Restore]) -> None:
         volume = get_volume(step.tx, part)
         retained.check_source(step.tx, volume, part)
         if restore.target is RestoreTarget.LOST:
-            if not any(lost.node_name == part.lost_node for lost in volume.lost):
+            if not volume.ledger.lost_on(part.lost_node):
                 raise failed_precondition(f"volume {part.volume} has been recovered in another way")
         elif restore.target is RestoreTarget.EXISTING:
             step.update(node_id=locate_copy(step.tx, restore))
-        elif volume.locations or holds.find_users(step.tx, volume):
+        elif volume.ledger.bound or holds.find_users(step.tx, volume):
             raise failed_precondition(f"a service has started to use volume {part.volume}")
 
 
@@ -173,10 +173,12 @@ def locate_copy(view: View, restore: Restore) -> NodeId | None:
     """
     part = restore.parts[0]
     volume = get_volume(view, part)
-    if not volume.locations and (volume.driver or volume.driver_options):
+    if not volume.is_per_node:
         return restore.node_id
-    own = [at for at in volume.locations if (at.service_name, at.slot) == (part.service, part.slot)]
-    if restore.node_id in {at.node_id for at in own or volume.locations}:
+    own = [
+        at for at in volume.ledger.usable if (at.service_name, at.slot) == (part.service, part.slot)
+    ]
+    if restore.node_id in {at.node_id for at in own or volume.ledger.usable}:
         return restore.node_id
     if len(own) != 1 or restore.requested_node_id is not None:
         raise failed_precondition(f"the selected copy of volume {part.volume} was moved or lost")

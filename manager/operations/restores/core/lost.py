@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from skep.domain.base import NodeId, replace
 from skep.domain.rows.backups import Backup
-from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.ledger import Copy, Location
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import LostVolume, Service, Volume
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.store.core.tables import View
@@ -23,11 +23,12 @@ from skep.manager.operations.restores.core.selection import (
     why_unusable,
 )
 from skep.manager.operations.restores.core.survivors import is_survived
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.members import name_root
-from skep.manager.orchestration.volumes.copies import stop_lost_tasks, without_copies
+from skep.manager.orchestration.volumes.copies import stop_lost_tasks
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.losses import as_lost, only_copies_on
+from skep.manager.workloads.resources.core.losses import only_copies_on
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 
 
@@ -42,10 +43,10 @@ class StrandedCopy(NamedTuple):
     """The node, if the copy has not been recorded as lost yet."""
 
     @property
-    def reported_loss(self) -> LostVolume | None:
-        """The loss of one of the slots, if the node has reported the copy missing or replaced."""
-        losses = (lost for lost in self.volume.lost if lost.location)
-        return next((lost for lost in losses if lost.node_name == self.node_name), None)
+    def reported_loss(self) -> Copy | None:
+        """The copy, if its node has reported the loss."""
+        losses = self.volume.ledger.lost_on(self.node_name)
+        return next((lost for lost in losses if lost.is_reported_lost), None)
 
 
 def list_current_slots(view: View, copy: StrandedCopy) -> list[Slot]:
@@ -79,8 +80,9 @@ def find_groups(view: View) -> list[list[StrandedCopy]]:
 def _find_copies(view: View) -> Iterator[StrandedCopy]:
     users = VolumeUsers(view)
     for volume in view.all(Volume):
-        for name in {place.node_name for place in volume.lost}:
-            slots = [(at.service_name, at.slot) for at in volume.lost if at.node_name == name]
+        for name in {place.node_name for place in volume.ledger.losses}:
+            losses = volume.ledger.lost_on(name)
+            slots = [(at.service_name, at.slot) for lost in losses for at in lost.bindings]
             if not name:
                 slots = [(service, 0) for service in sorted(users.find(volume.name))]
             yield StrandedCopy(volume, name, tuple(slots))
@@ -101,22 +103,12 @@ def mark_lost(tx: Transaction, copy: StrandedCopy) -> None:
     for task in tx.tasks_of_node(node_id):
         if task.is_wanted and (task.as_origin().service_name, task.slot) in copy.slots:
             tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
-    volume = find(tx, Volume, copy.volume.id)
-    places = [
-        place
-        for place in volume.locations
-        if place.node_id == node_id and (place.service_name, place.slot) in copy.slots
-    ]
-    lost = (as_lost(volume, place, copy.node_name) for place in places)
-    old_copy = RetainedCopy(node_id=node_id, engine=places[0].engine, retained_at_ns=tx.now_ns)
-    tx.update(
-        replace(
-            without_copies(volume, node_id),
-            locations=tuple(place for place in volume.locations if place not in places),
-            lost=(*volume.lost, *lost),
-            retained_copies=(*volume.retained_copies, *(() if volume.is_bind else (old_copy,))),
-        )
-    )
+
+    def is_stranded(at: Location) -> bool:
+        return (at.service_name, at.slot) in copy.slots
+
+    volume, node = find(tx, Volume, copy.volume.id), find(tx, Node, node_id)
+    tx.update(ledger.give_up_node(volume, node, is_stranded, tx.now_ns))
 
 
 def start_restore(
@@ -135,8 +127,8 @@ def start_restore(
     for copy, backup in sources:
         mark_lost(tx, copy)
         part = RestorePart(volume=copy.volume.name, volume_id=copy.volume.id)
-        if (lost := copy.reported_loss) is not None and lost.location is not None:
-            part = replace(part, engine=lost.location.engine, is_emptied=part.volume in occupied)
+        if (lost := copy.reported_loss) is not None:
+            part = replace(part, engine=lost.engine, is_emptied=part.volume in occupied)
         if backup is not None:
             part = build_part(tx, backup, find(tx, Volume, copy.volume.id), copy.slots)
         parts.append(replace(part, lost_node=copy.node_name))

@@ -63,7 +63,7 @@ def check_replaceable(view: View, restore: Restore, part: RestorePart) -> None:
     if restore.target is not RestoreTarget.EXISTING or not part.is_dump_only:
         return
     volume = find(view, Volume, part.volume)
-    users = list_users(view, volume, restore.node_id if volume.locations else None, {})
+    users = list_users(view, volume, restore.node_id if volume.ledger.usable else None, {})
     names = (user.spec.name for user in users if any(map(dumps.get_path, user.mounts)))
     if other := dumps.find_other_writer(users, part.service, "") or min(names, default=""):
         remedy = (
@@ -146,6 +146,8 @@ def _can_be_scratch(mount: Mount) -> bool:
 
 def _is_on_node(view: View, name: str, restore: Restore) -> bool:
     volume = view.named(Volume, name)
-    if volume is None or volume.lost or volume.lock is not None:
+    if volume is None or volume.ledger.losses or volume.lock is not None:
         return False
-    return not volume.locations or any(at.node_id == restore.node_id for at in volume.locations)
+    return not volume.ledger.usable or any(
+        at.node_id == restore.node_id for at in volume.ledger.usable
+    )

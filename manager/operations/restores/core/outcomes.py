@@ -6,8 +6,9 @@ from skep.domain.base import replace
 from skep.domain.messages.backups import RetainedFiles
 from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup
+from skep.domain.rows.ledger import Binding
 from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
-from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import OperationPhase, OperationWait
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
@@ -27,11 +28,7 @@ from skep.manager.operations.restores.core import retained, runs
 from skep.manager.operations.restores.core.admission import drop_claims
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.startup import get_held_node
-from skep.manager.orchestration.volumes.copies import (
-    with_abandoned_copies,
-    with_new_copy,
-    without_copies,
-)
+from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 
@@ -96,49 +93,23 @@ def activate(step: Step[Restore]) -> None:
     tx, restore = step.tx, step.state
     assert restore.node_id is not None, step.id
     for part in restore.parts:
-        volume = get_volume(tx, part)
-        slots = []
+        node_id = restore.node_id
+        volume = ledger.mark_complete(get_volume(tx, part), node_id)
+        for old in volume.ledger.retained:
+            if old.node_id == node_id and not old.id:
+                # The swap has set this old copy aside.
+                kept = replace(old, id=step.id, restriction=part.previous_restriction)
+                volume = ledger.retain(ledger.drop_old_copy(volume, node_id), kept)
         if restore.target is RestoreTarget.LOST:
-            resolved = [at for at in volume.lost if at.node_name == part.lost_node]
-            slots = [(at.service_name, at.slot) for at in resolved if at.service_name]
             if not part.has_data:
-                volume = with_abandoned_copies(volume, resolved)
-            volume = replace(volume, lost=tuple(at for at in volume.lost if at not in resolved))
-        elif restore.target is RestoreTarget.NEW and not volume.driver:
-            slots = [(part.service, part.slot)]
-        if slots and part.has_data and not part.is_emptied:
-            volume = with_new_copy(volume, restore.node_id, part.engine)
-        elif slots:
-            # An empty volume may not exist until its first task creates it.
-            volume = without_copies(volume, restore.node_id)
-        places = (
-            VolumeLocation(
-                service_name=name, slot=slot, node_id=restore.node_id, engine=part.engine
+                volume = ledger.abandon(volume, part.lost_node)
+            has_files = part.has_data and not part.is_emptied
+            volume = ledger.choose(
+                volume, part.lost_node, node_id, part.engine, has_files=has_files
             )
-            for name, slot in slots
-        )
-        others = {place.node_id for place in volume.locations} - {restore.node_id}
-        partial = tuple(node_id for node_id in volume.partly_restored_on if node_id in others)
-        # An interrupted restore may have left the files on a lost node incomplete.
-        copies = (
-            replace(copy, is_partial=True)
-            if not copy.id and copy.node_id in volume.partly_restored_on
-            else copy
-            for copy in volume.retained_copies
-        )
-        # The swap has set this node's old copy aside.
-        copies = (
-            copy
-            if copy.id or copy.node_id != restore.node_id
-            else replace(copy, id=step.id, restriction=part.previous_restriction)
-            for copy in copies
-        )
-        volume = replace(
-            volume,
-            locations=(*volume.locations, *places),
-            partly_restored_on=partial,
-            retained_copies=tuple(copies),
-        )
+        elif restore.target is RestoreTarget.NEW and not volume.driver:
+            binding = Binding(service_name=part.service, slot=part.slot)
+            volume = ledger.fill(volume, binding, node_id, part.engine)
         tx.update(volume)
         backup = tx.get(Backup, part.backup_id)
         if backup is not None and restore.target is not RestoreTarget.EXISTING:
@@ -220,7 +191,7 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
         return
     if restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH) and not has_started:
         # The volume was not reserved, so it may have been put to use.
-        if not (volume.lock or volume.locations or VolumeUsers(tx).find(volume.name)):
+        if not (volume.lock or volume.ledger.bound or VolumeUsers(tx).find(volume.name)):
             tx.remove(Volume, volume.id)
     elif restore.target is RestoreTarget.SCRATCH:
         _remove_scratch_volume(tx, restore, part, principal_of(step.operation.author))
@@ -243,15 +214,15 @@ def _describe_data(step: Step[Restore]) -> str:
         return ""
     volume = step.tx.get(Volume, part.volume_id)
     if volume and restore.target is RestoreTarget.LOST:
-        is_lost = any(lost.node_name == part.lost_node for lost in volume.lost)
+        is_lost = volume.ledger.lost_on(part.lost_node)
         return "the data is still marked as lost" if is_lost else ""
-    is_in_place = volume and not volume.lost and restore.target is RestoreTarget.EXISTING
+    is_in_place = volume and not volume.ledger.losses and restore.target is RestoreTarget.EXISTING
     if volume is None or not is_in_place:
         return ""
     if restore.is_swapped and restore.discards_previous:
         return f"--no-retain gave up the previous data of {part.volume}, so restore it again"
     text = f"{part.volume} has its previous data"
-    if copy := next((copy for copy in volume.retained_copies if copy.id == step.id), None):
+    if copy := next((copy for copy in volume.ledger.retained if copy.id == step.id), None):
         advice = advise_use(part.volume, copy, "")
         text += f"; the restored data is retained with what was written to it; {advice}"
     return text
@@ -259,9 +230,9 @@ def _describe_data(step: Step[Restore]) -> str:
 
 def _mark_partial(tx: Transaction, restore: Restore, part: RestorePart) -> None:
     volume, node_id = get_volume(tx, part), restore.node_id
-    is_gone = tx.get(Node, node_id or "") is None and bool(volume.lost or volume.locations)
-    if node_id is not None and node_id not in volume.partly_restored_on and not is_gone:
-        tx.update(replace(volume, partly_restored_on=(*volume.partly_restored_on, node_id)))
+    is_gone = tx.get(Node, node_id or "") is None and bool(volume.ledger.current)
+    if node_id is not None and not is_gone:
+        tx.update(ledger.mark_partial(volume, node_id))
 
 
 def _stop_users(tx: Transaction, restore: Restore) -> None:
@@ -311,8 +282,8 @@ def _discard_new_volume(
             tx.update(replace(node, removed_volumes=(*node.removed_volumes, removed)))
         return
     # A service that was deployed in the meantime expects the data.
-    lost = LostVolume(service_name="", slot=0, node_name="")
-    if not volume.driver:
+    if volume.driver:
+        tx.update(ledger.await_data(volume))
+    else:
         name = node.name if node else str(restore.node_id)
-        lost = LostVolume(service_name=user.name, slot=1, node_name=name)
-    tx.update(replace(volume, lost=(lost,)))
+        tx.update(ledger.await_data(volume, Binding(service_name=user.name, slot=1), name))

@@ -57,12 +57,12 @@ def choose_node(step: Step[Restore]) -> tuple[NodeId, OperationWait | None]:
     """
     tx, restore = step.tx, step.state
     has_copy = (
-        restore.target is RestoreTarget.EXISTING and get_volume(tx, restore.parts[0]).locations
+        restore.target is RestoreTarget.EXISTING and get_volume(tx, restore.parts[0]).ledger.usable
     )
     required_id = restore.node_id if has_copy else restore.requested_node_id
     nodes = [node for node in tx.all(Node) if node.runs_tasks and required_id in (None, node.id)]
     tasks = _list_lost_slots(tx, restore)
-    rejections = find_rejections(_without_old_files(tx, restore), tasks) if tasks else {}
+    rejections = find_rejections(tx, tasks) if tasks else {}
     others = [(row, state) for row, state in list_states(tx, Restore) if row.id != step.id]
     blockers = _find_outages(tx, restore)
     reasons: dict[str, Rejection | str | None] = {}
@@ -128,10 +128,10 @@ def _select_best(
 ) -> Node:
     tx, restore, part = step.tx, step.state, step.state.parts[0]
     load: Counter[NodeId | None] = Counter(row.node_id for row in others)
-    load.update(place.node_id for volume in tx.all(Volume) for place in volume.locations)
+    load.update(place.node_id for volume in tx.all(Volume) for place in volume.ledger.usable)
     # A node that has the original volume gains no access to data that it could not already read.
     source = tx.named(Volume, part.replaces)
-    holders = {place.node_id for place in source.locations} if source else set()
+    holders = {place.node_id for place in source.ledger.usable} if source else set()
     holders.update(node.id for node in candidates if node.name == part.lost_node)
     holders = {part.retained.node_id} if part.retained is not None else holders
     own, replicas = _find_service_nodes(tx, restore, others)
@@ -161,7 +161,7 @@ def _find_service_nodes(
     creating = (row for row in others if row.target is RestoreTarget.NEW)
     places = [(at.service, at.slot, row.node_id) for row in creating for at in row.parts]
     for volume in view.all(Volume):
-        places += [(at.service_name, at.slot, at.node_id) for at in volume.locations]
+        places += [(at.service_name, at.slot, at.node_id) for at in volume.ledger.usable]
     root = name_root(view, part.service)
     members = {name for name in {place[0] for place in places} if name_root(view, name) == root}
     slots = [(slot, node_id) for name, slot, node_id in places if name in members]
@@ -226,21 +226,20 @@ def _why_incompatible(
 
 def _has_unknown_files(volume: Volume, node: Node) -> bool:
     """Return whether a node has reported an unknown copy that the volume has never used."""
-    own = {lost.copy_id for lost in volume.lost}.union(volume.abandoned_copy_ids) - {""}
-    copies = (copy for copy in volume.unknown_copies if copy.node_id == node.id)
-    return any(copy.id not in own and not copy.is_unconfirmed for copy in copies)
+    copies = (copy for copy in volume.ledger.unknown if copy.node_id == node.id)
+    return not all(map(volume.ledger.was_current, copies))
 
 
 def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:
     """Return which files on a node prevent it from replacing a lost copy, or ""."""
-    if any(place.node_id == node.id and not place.is_read_only for place in volume.locations):
+    others = (at for at in volume.ledger.bound if at.copy.node_name != part.lost_node)
+    if any(at.node_id == node.id and not at.is_read_only for at in others):
         return f"it has another replica's data in volume {volume.name}"
     # A backup moves such files aside, but nothing runs on the node for an empty volume.
-    is_former = any(place.node_id == node.id for place in volume.former_locations)
-    is_former |= any(copy.node_id == node.id for copy in volume.old_copies)
-    is_former |= node.name == part.lost_node or volume.copy_on(node.id) is not None
+    is_former = node.name == part.lost_node or node.id in volume.ledger.nodes
+    is_former |= any(copy.node_id == node.id for copy in volume.ledger.old_copies)
     # If the node itself has reported the loss, the request has checked its disk.
-    is_checked = any(at.location and at.location.node_id == node.id for at in volume.lost)
+    is_checked = any(lost.is_on(node.id) for lost in volume.ledger.losses)
     if is_former and not (part.has_data or is_checked):
         return f"it may have old files in volume {volume.name}"
     return ""
@@ -262,17 +261,10 @@ def _list_lost_slots(view: View, restore: Restore) -> list[Task]:
     return [
         _build_task(service, place.slot)
         for part in (restore.parts if restore.target is RestoreTarget.LOST else ())
-        for place in get_volume(view, part).lost
-        if place.node_name == part.lost_node
+        for place in get_volume(view, part).ledger.waiting
+        if place.copy.node_name == part.lost_node
         and (service := view.named(Service, place.service_name))
     ]
-
-
-def _without_old_files(tx: Transaction, restore: Restore) -> View:
-    view = Transaction(tx, tx.now_ns)
-    for part in restore.parts:
-        view.update(replace(get_volume(tx, part), partly_restored_on=(), retained_copies=()))
-    return view
 
 
 def _build_task(service: Service, slot: int) -> Task:

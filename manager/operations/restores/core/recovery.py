@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from skep.domain.messages.restores import RecoverServiceRequest, RecoveryChoice, RecoveryPlan
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.copies import CopyState, LossCause
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import Operation
@@ -31,9 +30,8 @@ from skep.manager.operations.restores.core.selection import (
     list_copy_backups,
     why_unusable,
 )
-from skep.manager.orchestration.volumes.copies import find_copy
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes.divergence import diverged_reason
-from skep.manager.orchestration.volumes.survivors import describe_choice, find_survivor
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core import lost_files
 from skep.manager.workloads.resources.core.find import find
@@ -52,8 +50,8 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
     notes = [describe_lost(c.volume.name, lost) for c in group if (lost := c.reported_loss)]
-    findings = [(c.volume, find_survivor(view, c.volume, c.node_name)) for c in group]
-    notes += [describe_choice(volume, finding) for volume, finding in findings if finding]
+    findings = [(c.volume, ledger.find_survivor(view, c.volume, c.node_name)) for c in group]
+    notes += [ledger.describe_choice(volume, finding) for volume, finding in findings if finding]
     notes += [
         f"the latest backup of {name} is suspect: {anomaly}; select that with --backup"
         for name, rows in usable.items()
@@ -110,9 +108,9 @@ def _must_empty(view: View, copy: StrandedCopy, node_ref: str, findings: Finding
         CallError: It is a bind mount, which Skep neither empties nor creates again.
     """
     lost = copy.reported_loss
-    if lost is None or lost.location is None:
+    if lost is None:
         return False
-    node = find(view, Node, node_ref or lost.location.node_id)
+    node = find(view, Node, node_ref or lost.node_id)
     if not copy.volume.is_bind:
         return lost_files.may_have_files(findings, copy.volume, node.id)
     lost_files.check_can_start_empty(findings, copy.volume, node)
@@ -158,7 +156,7 @@ def _find_service_groups(
         volumes = (copy.volume for group in groups[:1] for copy in group)
         permissions.check_rows(view, user, (service, *volumes))
     if not groups:
-        places = ((row, at) for row in view.all(Volume) for at in row.locations)
+        places = ((row, at) for row in view.all(Volume) for at in row.ledger.usable)
         own = ((row, at.node_id) for row, at in places if at.service_name == service.name)
         raise failed_precondition(
             next(filter(None, (diverged_reason(view, *place) for place in own)), "")
@@ -172,14 +170,13 @@ def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
     name, node = copy.node_name, view.named(Node, copy.node_name)
     if not name:
         return "use the files in the shared storage, once no old machine writes to them", True
-    if (lost := copy.reported_loss) is not None and lost.location is not None:
-        if lost.cause in (LossCause.OUTDATED, LossCause.MOVED):
+    if (lost := copy.reported_loss) is not None:
+        if lost.is_stale:
             return f"use the files on node {name}, without the latest writes", True
-        record = find_copy(copy.volume, lost.location.node_id, lost.location.engine)
-        if record is not None and record.state is CopyState.UNKNOWN:
+        if copy.volume.ledger.unknown_on(lost.node_id, lost.engine):
             return f"use the files that node {name} has now, although they are another copy", True
         return f"mount the disk on node {name}, or put the files back and use --existing", True
-    if finding := find_survivor(view, copy.volume, name):
+    if finding := ledger.find_survivor(view, copy.volume, name):
         caution = f" (caution: {finding.doubt})" if finding.doubt else ""
         return f"use the copy that has survived on node {finding.node.name}{caution}", True
     if copy.down_node_id is not None:
@@ -193,14 +190,14 @@ def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
 def _describe_old_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
     """Yield a note for the latest copy that was set aside, and for each complete old copy."""
     first = f"remove node {copy.node_name}, then " if copy.down_node_id else ""
-    for kept in () if copy.down_node_id else reversed(copy.volume.retained_copies):
+    for kept in () if copy.down_node_id else reversed(copy.volume.ledger.retained):
         if kept.id and kept.is_available and not kept.is_partial:
             yield (
                 f"{copy.volume.name} has a retained copy from {format_time(kept.retained_at_ns)}; "
                 f"{advise_use(copy.volume.name, kept, '')}"
             )
             break
-    for old in copy.volume.old_copies:
+    for old in copy.volume.ledger.old_copies:
         node = view.get(Node, old.node_id)
         if node is not None and node.name != copy.node_name and not old.is_partial:
             yield (

@@ -211,7 +211,7 @@ def _create(
         if (copy := _find_lost_copy(tx, volume, series)) is not None:
             return lost.start_restore(tx, [(copy, backup)], new_id)
         target, node_id = RestoreTarget.EXISTING, _find_node(tx, volume, series, request.node)
-        slots = [(at.service_name, at.slot) for at in volume.locations if at.node_id == node_id]
+        slots = [(at.service_name, at.slot) for at in volume.ledger.usable if at.node_id == node_id]
         part = build_part(tx, backup, volume, slots or [(part.service, part.slot)])
     restore = Restore(
         target=target,
@@ -291,16 +291,16 @@ def _find_lost_copy(view: View, volume: Volume, series: BackupSeries) -> lost.St
 
 def _find_node(view: View, volume: Volume, series: BackupSeries, ref: str) -> NodeId | None:
     """Return the node with the copy to replace, or None if all nodes share the volume."""
-    if not volume.locations:
-        if volume.driver or volume.driver_options:
+    if not volume.ledger.usable:
+        if not volume.is_per_node:
             return None
         raise failed_precondition(
             f"volume {volume.name} is not on any node yet; deploy its service first, or use --to"
         )
-    places = [at for at in volume.locations if not at.is_read_only] or volume.locations
+    places = [at for at in volume.ledger.usable if not at.is_read_only] or volume.ledger.usable
     nodes = {at.node_id for at in places}
     if ref:
-        nodes = {at.node_id for at in volume.locations} & {find(view, Node, ref).id}
+        nodes = {at.node_id for at in volume.ledger.usable} & {find(view, Node, ref).id}
     elif len(nodes) > 1:
         slot = series.service, series.slot
         nodes = {at.node_id for at in places if (at.service_name, at.slot) == slot}
@@ -317,7 +317,7 @@ def _find_node(view: View, volume: Volume, series: BackupSeries, ref: str) -> No
 
 def _check_same_replica(view: View, volume: Volume, series: BackupSeries) -> None:
     """Raise CallError if a volume's only copy belongs to another replica than a series does."""
-    slots = {at.slot for at in volume.locations if at.service_name == series.service}
+    slots = {at.slot for at in volume.ledger.usable if at.service_name == series.service}
     for other in view.all(BackupSeries) if series.slot not in slots else ():
         if (other.volume, other.service) == (volume.name, series.service) and other.slot in slots:
             raise failed_precondition(

@@ -15,6 +15,7 @@ from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.workloads.authorization.core.data import restriction_of_volume
 from skep.manager.workloads.resources.core import retained
@@ -38,14 +39,16 @@ def plan_restore(view: View, request: RestoreBackupRequest) -> Restore:
         replaces=volume.name,
     )
     node_id = find(view, Node, request.node).id if request.node else None
-    if volume.lost and not volume.is_located_on(node_id or holder.id):
-        lost = min(volume.lost, key=lambda lost: lost.node_name != holder.name)
-        part = replace(part, service=lost.service_name, slot=lost.slot, lost_node=lost.node_name)
+    if volume.ledger.losses and not volume.ledger.is_usable_on(node_id or holder.id):
+        lost = min(volume.ledger.losses, key=lambda lost: lost.node_name != holder.name)
+        part = replace(
+            part, service=lost.owner.service_name, slot=lost.owner.slot, lost_node=lost.node_name
+        )
         return Restore(target=RestoreTarget.LOST, parts=(part,))
     if volume.is_per_node:
         node_id = _choose_copy(view, volume, node_id, holder.id)
-        place = next(at for at in volume.locations if at.node_id == node_id)
-        engine = place.engine or copy.engine
+        place = next(at for at in volume.ledger.usable if at.node_id == node_id)
+        engine = place.copy.engine or copy.engine
         part = replace(part, service=place.service_name, slot=place.slot, engine=engine)
     return Restore(target=RestoreTarget.EXISTING, parts=(part,), node_id=node_id)
 
@@ -54,9 +57,9 @@ def _choose_copy(
     view: View, volume: Volume, requested_id: NodeId | None, holder_id: NodeId
 ) -> NodeId:
     """Return the node with the current data to replace."""
-    if volume.is_located_on(node_id := requested_id or holder_id):
+    if volume.ledger.is_usable_on(node_id := requested_id or holder_id):
         return node_id
-    places = [at for at in volume.locations if not at.is_read_only] or volume.locations
+    places = [at for at in volume.ledger.usable if not at.is_read_only] or volume.ledger.usable
     if not places:
         raise failed_precondition(
             f"volume {volume.name} is not on any node; deploy its service first"
@@ -93,9 +96,9 @@ def record(step: Step[Restore], part: RestorePart, files: RetainedFiles | None) 
         return
     is_committed = step.phase is OperationPhase.COMMITTING
     if is_committed and part.retained is not None and is_renamed(volume, restore, part):
-        volume = retained.without_retained(volume, part.retained.id)
-    earlier = next((copy for copy in volume.retained_copies if copy.id == step.id), None)
-    volume = retained.without_retained(volume, step.id)
+        volume = ledger.drop_retained(volume, part.retained.id)
+    earlier = next((copy for copy in volume.ledger.retained if copy.id == step.id), None)
+    volume = ledger.drop_retained(volume, step.id)
     if files is not None:
         restriction = part.previous_restriction
         if restore.is_activated and not is_committed:
@@ -118,8 +121,6 @@ def record(step: Step[Restore], part: RestorePart, files: RetainedFiles | None) 
         # were an earlier version of it. Without a size, the node has not confirmed the outcome.
         is_confirmed = restore.target is RestoreTarget.EXISTING and not restore.unconfirmed
         expires = files.size_bytes is not None and (is_confirmed or not is_committed)
-        volume = retained.with_retained(
-            volume, retained.set_expiry(copy, tx.now_ns, expires=expires)
-        )
+        volume = ledger.retain(volume, retained.set_expiry(copy, tx.now_ns, expires=expires))
     if volume != tx.get(Volume, part.volume_id):
         tx.update(volume)

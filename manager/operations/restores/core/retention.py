@@ -9,10 +9,12 @@ from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.messages.backups import RetainedFiles, why_cannot_back_up
 from skep.domain.principal import ADMIN_ONLY
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
-from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, CopyState, RetainedCopy
+from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RetainedCopy
+from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core.retained import choose_holder
 
 # How often the remaining time is stored. A new leader does not count what was not stored.
@@ -31,13 +33,13 @@ class Store(NamedTuple):
 
 def is_at_risk(view: View, volume: Volume) -> bool:
     """Return whether a volume's current data may be gone, so that nothing else may expire."""
-    nodes = [view.get(Node, place.node_id) for place in volume.locations]
+    nodes = [view.get(Node, place.node_id) for place in volume.ledger.usable]
     return bool(
-        volume.lost
-        or volume.partly_restored_on
+        volume.ledger.losses
+        or volume.ledger.partial_nodes
         or (volume.is_per_node and not nodes)
         or any(node is None or not node.is_responsive for node in nodes)
-        or any(copy.state is CopyState.DIVERGED for copy in volume.copies)
+        or any(copy.condition is CopyCondition.DIVERGED for copy in volume.ledger.held)
     )
 
 
@@ -56,13 +58,13 @@ def count_down(view: View, volume: Volume, elapsed_ns: Mapping[str, int], now_ns
         copy = replace(copy, remaining_ns=remaining_ns, expires_at_ns=now_ns + remaining_ns)
         return replace(copy, is_deleting=not remaining_ns)
 
-    return replace(volume, retained_copies=tuple(map(age, volume.retained_copies)))
+    return ledger.set_retained(volume, map(age, volume.ledger.retained))
 
 
 def list_stores(view: View, volume: Volume) -> Iterator[Store]:
     """Yield the places with a volume's retained copies that can be inspected now."""
     groups: dict[tuple[str, str], list[RetainedCopy]] = {}
-    for copy in volume.retained_copies:
+    for copy in volume.ledger.retained:
         key = (copy.node_id, copy.engine) if volume.is_per_node else ("", "")
         groups.setdefault(key, []).append(copy)
     for copies in groups.values():
@@ -76,8 +78,10 @@ def list_unrecorded_stores(view: View, volume: Volume) -> list[Store]:
     settings = view.get(BackupSettings, SETTINGS_ID)
     if settings is None or not settings.restored_at_ns or volume.is_bind:
         return []
-    recorded = {copy.node_id for copy in volume.retained_copies}
-    places = {(at.node_id, at.engine) for at in volume.locations if at.node_id not in recorded}
+    recorded = {copy.node_id for copy in volume.ledger.retained}
+    places = {
+        (at.node_id, at.copy.engine) for at in volume.ledger.usable if at.node_id not in recorded
+    }
     return [
         Store(node_id, engine, ())
         for node_id, engine in sorted(places)
@@ -104,7 +108,7 @@ def apply_listing(
     sizes = {files.id: files.size_bytes for files in listing}
     inspected = {(copy.node_id, copy.id) for copy in store.copies}
     copies: list[RetainedCopy] = []
-    for copy in volume.retained_copies:
+    for copy in volume.ledger.retained:
         if (copy.node_id, copy.id) not in inspected:
             copies.append(copy)
         elif (size_bytes := sizes.get(copy.id, 0)) != 0:
@@ -125,7 +129,7 @@ def apply_listing(
         if size_bytes and copy_id not in known and len(copies) < RETAINED_COPIES_LIMIT:
             found = RetainedCopy(node_id=store.node_id, engine=store.engine, retained_at_ns=now_ns)
             copies.append(replace(found, id=copy_id, size_bytes=size_bytes, restriction=ADMIN_ONLY))
-    return replace(volume, retained_copies=tuple(copies))
+    return ledger.set_retained(volume, copies)
 
 
 def _is_awaited(copy: RetainedCopy, now_ns: int) -> bool:

@@ -41,8 +41,8 @@ def list_copy_backups(view: View, volume: Volume, slots: Collection[Slot]) -> li
 
 def count_copies(volume: Volume) -> int:
     """Return the number of nodes that have, or have lost, separate data in a volume."""
-    nodes = {place.node_id for place in volume.locations if not place.is_read_only}
-    return len(nodes) + len({place.node_name for place in volume.lost})
+    nodes = {place.node_id for place in volume.ledger.usable if not place.is_read_only}
+    return len(nodes) + len({place.node_name for place in volume.ledger.losses})
 
 
 def why_unusable(view: View, backup: Backup) -> str:
@@ -100,7 +100,7 @@ def build_part(view: View, backup: Backup, volume: Volume, slots: Sequence[Slot]
 
     name, slot = min((slot for slot in slots if slot[0]), key=rank, default=original)
     service = view.named(Service, name)
-    engines = (place.engine for place in volume.locations if place.engine)
+    engines = (copy.engine for copy in volume.ledger.current if copy.engine)
     return RestorePart(
         volume=volume.name,
         volume_id=volume.id,

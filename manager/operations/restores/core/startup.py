@@ -27,7 +27,7 @@ FAILURES_LIMIT = 3
 
 def get_held_node(volume: Volume, restore: Restore) -> NodeId | None:
     """Return the node whose copy is being replaced, or None if all nodes share the files."""
-    return restore.node_id if volume.locations else None
+    return restore.node_id if volume.ledger.usable else None
 
 
 def list_user_names(view: View, restore: Restore) -> set[str]:

@@ -275,8 +275,8 @@ def _await_stop(step: Step[Restore]) -> None:
         _wait_to_stop(step, wait)
     else:
         if is_in_place:
-            partial = volume.partly_restored_on
-            was_partial = restore.node_id in partial if volume.locations else bool(partial)
+            partial = volume.ledger.partial_nodes
+            was_partial = restore.node_id in partial if volume.ledger.usable else bool(partial)
             was_partial |= restore.discards_previous
             step.update(parts=(replace(restore.parts[0], was_partial=was_partial),))
         step.update(is_swapped=True)

@@ -11,7 +11,7 @@ from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.rows.restores import Restore
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step
-from skep.manager.orchestration.volumes.survivors import find_survivor
+from skep.manager.orchestration import ledger
 
 # A node's engine may be down for good.
 REPORT_LIMIT_NS = 60 * SECOND_NS
@@ -30,8 +30,8 @@ def wait_for_reports(step: Step[Any]) -> OperationWait | None:
 
 def is_survived(view: View, volume: Volume, node_name: str) -> bool:
     """Return whether a lost copy has a survivor, and no user has asked for its backup instead."""
-    is_declined = any(lost.node_name == node_name and lost.prefers_backup for lost in volume.lost)
-    return not is_declined and find_survivor(view, volume, node_name) is not None
+    is_declined = any(lost.policy.prefers_backup for lost in volume.ledger.lost_on(node_name))
+    return not is_declined and ledger.find_survivor(view, volume, node_name) is not None
 
 
 def has_survivor(view: View, restore: Restore) -> bool:

@@ -89,7 +89,7 @@ def unused_users(view: View) -> list[TaskUser]:
             candidates.pop(task_user_id(volume.stack, ""), None)
         elif volume.driver == SHARED:
             owners.add(volume.owner)
-        for location in volume.locations:
+        for location in volume.ledger.bound:
             candidates.pop(task_user_id("", location.service_name), None)
     without_stack = task_user_id("", "")
     return [

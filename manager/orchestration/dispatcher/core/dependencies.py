@@ -39,7 +39,7 @@ from skep.manager.orchestration.services import listening, shipments
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
 from skep.manager.orchestration.services.shared_networks import list_network_owners
-from skep.manager.orchestration.volumes.copies import expect_copy, list_read_paths
+from skep.manager.orchestration.volumes.copies import list_read_paths
 from skep.manager.orchestration.volumes.host_paths import host_paths_of
 
 LiveSettings = tuple[StopPolicy | None, listening.AwaitedPorts | None]
@@ -106,9 +106,9 @@ class Dependencies:
         copies = []
         for name in list_copies(spec, task, assignment.stack, node):
             volume = self.view.named(Volume, name)
-            if volume and (expected := expect_copy(volume, node_id, spec.task.engine)):
+            if volume and (expected := volume.expect_copy(node_id, spec.task.engine)):
                 copies.append(expected)
-            elif volume is None or not volume.is_located_on(node_id):
+            elif volume is None or not volume.ledger.is_usable_on(node_id):
                 reported = self.find_reported(node_id, spec.task.engine, name)
                 if reported is not None and reported.id:
                     copies.append(
@@ -116,7 +116,7 @@ class Dependencies:
                     )
         for path in list_read_paths(spec):
             volume = self.view.named(Volume, path)
-            expected = None if volume is None else expect_copy(volume, node_id, spec.task.engine)
+            expected = None if volume is None else volume.expect_copy(node_id, spec.task.engine)
             if expected and expected.id and expected not in copies:
                 copies.append(expected)
         return tuple(copies)

@@ -9,9 +9,11 @@ while its data is unaccounted for.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from skep.domain.base import replace
 from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.rows.ledger import Binding
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
@@ -23,8 +25,9 @@ from skep.domain.storage import (
     storage_of,
 )
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
-from skep.manager.orchestration.scheduler.core.storage import write_locations
+from skep.manager.orchestration.scheduler.core.volumes import belongs_to_slot
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.volumes.anonymous import has_unrecorded_volumes, record_volumes
 
@@ -58,7 +61,7 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
         _adopt_from_predecessor(tx, task, tasks, new_id)
         record_volumes(tx, task, new_id)
     if _has_bind_mounts(service):
-        _mark_network_mounts(tx, desired, new_id)
+        _mark_network_mounts(tx, desired)
 
 
 def _may_own_data(service: Service, task: Task) -> bool:
@@ -106,7 +109,7 @@ def _has_bind_mounts(service: Service) -> bool:
     return spec.mode.is_counted and any(item.kind is StorageKind.BIND for item in storage_of(spec))
 
 
-def _mark_network_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable[[], str]) -> None:
+def _mark_network_mounts(tx: Transaction, tasks: Iterable[Task]) -> None:
     reader = RequirementsReader(tx)
     for task in tasks:
         requirements, node = reader.read(task), tx.get(Node, task.node_id or "")
@@ -116,12 +119,9 @@ def _mark_network_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callabl
             row = tx.named(Volume, use.name) if use.kind is StorageKind.BIND else None
             if row is None or filesystem_of(node, use.name) is not Filesystem.NETWORK:
                 continue
-            own = (task.service_name, task.slot, node.id)
-            locations = tuple(
-                replace(place, is_network=True)
-                if (place.service_name, place.slot, place.node_id) == own
-                else place
-                for place in row.locations
-            )
-            if locations != row.locations:
-                write_locations(tx, {use.name: locations}, new_id)
+            is_own = partial(belongs_to_slot, task=task)
+            for at in filter(is_own, row.ledger.usable):
+                if at.node_id == node.id and not at.is_network:
+                    binding = Binding(service_name=at.service_name, slot=at.slot, is_network=True)
+                    binding = replace(binding, is_read_only=at.is_read_only)
+                    tx.update(ledger.bind(row, binding, node.id, at.copy.engine, is_own))

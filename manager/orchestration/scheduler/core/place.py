@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, TaskId, pairs, replace
-from skep.domain.rows.objects import Task, VolumeLocation
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.problems import Cause, Problem, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, Writer, check_transition
 from skep.manager.orchestration.scheduler.core.devices import (
@@ -55,13 +55,13 @@ NO_PORT_YET = Problem(text="waiting for a host-mode port to be allocated")
 class Placement(Struct, frozen=True):
     """The scheduling decision for one task: a node, or the reason why there is none.
 
-    `volumes` holds the new locations of the volumes that the task starts using on that node.
+    `volumes` holds the new rows of the volumes that the task starts using on that node.
     """
 
     task: Task
     node_id: NodeId | None
     problem: Problem | None = None
-    volumes: Mapping[str, tuple[VolumeLocation, ...]] = {}
+    volumes: Mapping[str, Volume] = {}
     devices: Grants = ()
 
     @property

@@ -302,13 +302,7 @@ def find_rejections(view: View, tasks: Iterable[Task]) -> dict[NodeId, Rejection
     count_loads(
         loads, (row for row in view.all(Task) if row.id not in own), reader.without_storage, 0
     )
-    places = VolumeLocations(
-        (
-            replace(volume, lost=(), lock=None, copies=(), retained_copies=())
-            for volume in view.all(Volume)
-        ),
-        loads,
-    )
+    places = VolumeLocations(view.all(Volume), loads, ignore_obstacles=True)
     all_requirements = [
         places.restrict(requirements)
         for task in tasks
@@ -341,7 +335,7 @@ def has_local_data(view: View, requirements: TaskRequirements) -> bool:
     """Return whether a task itself has node-local data that it must follow."""
     for use in requirements.volumes:
         row = view.named(Volume, use.name)
-        places = () if row is None else row.locations
+        places = () if row is None else row.ledger.usable
         is_network = any(
             place.is_network and belongs_to_slot(place, requirements.task) for place in places
         )

@@ -15,8 +15,9 @@ from skep.domain.colocation import (
     placed_with,
     shares_files,
 )
+from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import BIND
@@ -103,7 +104,7 @@ class ServiceStorage:
             return self._name(storage, task, node)
         other_names = {self._name(other_storage, task) for other_storage, _ in self.mounts}
         for name, place in self._places_by_slot.get(self._slot_key(task.slot), ()):
-            if isinstance(place, LostVolume):
+            if not place.node_id:
                 is_used = storage.may_be(name) and name not in other_names
             else:
                 node = self.view.get(Node, place.node_id)
@@ -113,11 +114,10 @@ class ServiceStorage:
         return storage.name
 
     @functools.cached_property
-    def _places_by_slot(self) -> Mapping[int, Sequence[tuple[str, VolumeLocation | LostVolume]]]:
-        by_slot: dict[int, list[tuple[str, VolumeLocation | LostVolume]]] = {}
+    def _places_by_slot(self) -> Mapping[int, Sequence[tuple[str, Location]]]:
+        by_slot: dict[int, list[tuple[str, Location]]] = {}
         for volume in self.view.all(Volume):
-            places: tuple[VolumeLocation | LostVolume, ...] = (*volume.locations, *volume.lost)
-            for place in places:
+            for place in volume.ledger.bound:
                 if place.service_name == self.service.name:
                     by_slot.setdefault(self._slot_key(place.slot), []).append((volume.name, place))
         return by_slot
@@ -197,10 +197,7 @@ class StorageReader:
         row = self._view.named(Volume, storage.name)
         if row is None or storage.kind is not StorageKind.LOCAL:
             return False
-        other_services = {location.service_name for location in row.locations} | {
-            location.service_name for location in row.lost
-        }
-        other_services.discard(service.name)
+        other_services = row.ledger.services - {service.name}
         if not storage.is_writable:
             return bool(other_services)
         users = (self._view.named(Service, name) for name in other_services)
@@ -234,46 +231,18 @@ def _affects_placement(
     return spec.mode.is_counted and is_data
 
 
-def write_locations(
-    tx: Transaction, places: Mapping[str, tuple[VolumeLocation, ...]], new_id: Callable[[], str]
+def store_bindings(
+    tx: Transaction, volumes: Mapping[str, Volume], new_id: Callable[[], str]
 ) -> None:
-    """Store new locations by volume name or host path, creating rows as needed."""
-    for name, locations in places.items():
-        volume = tx.named(Volume, name)
-        if volume is not None:
-            if volume.anonymous is not None:
-                volume = replace(
-                    volume, anonymous=replace(volume.anonymous, slot=locations[-1].slot)
-                )
-            tx.update(
-                replace(volume, locations=locations, former_locations=_vacated(volume, locations))
-            )
-            continue
-        if not name.startswith("/") and volume_name_problem(name):
-            continue
-        service = tx.named(Service, locations[0].service_name) if locations else None
-        tx.create(
-            Volume(
-                id=VolumeId(new_id()),
-                name=name,
-                locations=locations,
-                stack=stack_name(tx, service),
-                driver=BIND if name.startswith("/") else "",
-                owner="" if service is None else service.owner,
-            )
-        )
-
-
-def _vacated(volume: Volume, places: tuple[VolumeLocation, ...]) -> tuple[VolumeLocation, ...]:
-    """Return the vacated locations that still have files, one for each node and engine.
-
-    Skep never deletes the files of a bind mount, so bind mounts are not tracked.
-    """
-    if volume.is_bind:
-        return ()
-    previous = {
-        (location.node_id, location.engine): location
-        for location in (*volume.former_locations, *volume.locations)
-    }
-    used = {(location.node_id, location.engine) for location in places}
-    return tuple(place for key, place in previous.items() if key not in used)
+    """Store the rows that `VolumeLocations.take` has returned, and create those that are new."""
+    for name, volume in volumes.items():
+        bound = volume.ledger.bound
+        if volume.anonymous is not None:
+            tx.update(replace(volume, anonymous=replace(volume.anonymous, slot=bound[-1].slot)))
+        elif volume.id:
+            tx.update(volume)
+        elif volume.is_bind or not volume_name_problem(name):
+            service = tx.named(Service, bound[0].service_name)
+            row = replace(volume, id=VolumeId(new_id()), driver=BIND if volume.is_bind else "")
+            owner = "" if service is None else service.owner
+            tx.create(replace(row, stack=stack_name(tx, service), owner=owner))

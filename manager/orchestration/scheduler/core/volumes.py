@@ -16,14 +16,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.devices import read_needs
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.members import SLOT
 from skep.domain.options.templates import may_expand_to
-from skep.domain.rows.copies import CopyState, LossCause
+from skep.domain.rows.ledger import Binding, Copy, CopyCondition, Location
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import LostVolume, Task, TaskRole, Volume, VolumeLocation
+from skep.domain.rows.objects import Task, TaskRole, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
@@ -36,6 +36,7 @@ from skep.explain.copies import (
     describe_unknown,
 )
 from skep.explain.retained import advise_deletion
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
 from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.task_requirements import (
@@ -43,7 +44,6 @@ from skep.manager.orchestration.scheduler.core.task_requirements import (
     TaskRequirements,
     VolumeUse,
 )
-from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
 
 # Maximum number of nodes named in an explanation.
@@ -74,7 +74,8 @@ class VolumeLocations:
     """The locations of all volumes during one pass, updated with each placement.
 
     `effort` counts the locations, paths and nodes that have been examined. `operations` only affect
-    the explanation of lost data.
+    the explanation of lost data. With `ignore_obstacles`, tasks only follow their usable copies, as
+    they will once every lock, loss and unknown copy has been resolved.
     """
 
     def __init__(
@@ -82,27 +83,21 @@ class VolumeLocations:
         volumes: Iterable[Volume],
         loads: Mapping[NodeId, NodeLoad],
         operations: Iterable[Operation] = (),
+        *,
+        ignore_obstacles: bool = False,
     ) -> None:
         volumes = tuple(volumes)
         self.effort = 0
         self._loads = loads
-        self._places: dict[str, tuple[VolumeLocation, ...]] = {
-            volume.name: volume.locations for volume in volumes
-        }
-        self._by_slot: dict[str, dict[tuple[str, int], list[VolumeLocation]]] = {}
+        self._rows = {volume.name: volume for volume in volumes}
+        self._places: dict[str, list[Location]] = {}
+        self._by_slot: dict[str, dict[tuple[str, int], list[Location]]] = {}
         self._paths = [volume.name for volume in volumes if volume.is_bind]
-        self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
-        self._operations = [row for row in operations if not row.is_finished] if self._lost else []
-        self._locked = {
-            volume.name: reason for volume in volumes if (reason := unusable_reason(volume))
-        }
-        self._guarded = {
-            row.name: row
-            for row in volumes
-            if row.lock
-            or row.old_copies
-            or any(copy.state is CopyState.UNKNOWN for copy in row.copies)
-        }
+        rows = () if ignore_obstacles else volumes
+        self._guarded = {row.name: row for row in rows if row.lock or row.ledger.has_obstacles}
+        self._operations = (
+            [row for row in operations if not row.is_finished] if self._guarded else []
+        )
 
     def restrict(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements, restricted to the nodes that the task's storage allows.
@@ -187,11 +182,13 @@ class VolumeLocations:
             lock = volume.lock if volume and obeys_locks else None
             if volume and lock and lock.excludes(task.service_id, node_id):
                 excluded[node_id] = locked_reason(volume)
-            elif volume and volume.old_copy_on(node_id):
+            elif volume and volume.ledger.old_copy_on(node_id):
                 advice = advise_deletion(name, node.name)
                 excluded[node_id] = f"node {node.name} has an outdated copy; {advice}"
-            elif volume and (reason := _why_unknown(requirements, use, volume, node)):
-                excluded[node_id] = reason
+            elif volume and not volume.ledger.is_usable_on(node_id):
+                reason = _why_unknown(requirements, use, volume, node)
+                if reason := reason or _why_lost(requirements, use, volume, node):
+                    excluded[node_id] = reason
         return excluded
 
     def _follow_data(self, requirements: TaskRequirements) -> TaskRequirements:
@@ -226,59 +223,49 @@ class VolumeLocations:
         nodes = frozenset.intersection(*allowed)
         return replace(requirements, nodes=nodes, pins=reasons, data_nodes=data_nodes)
 
-    def take(
-        self, requirements: TaskRequirements, node_id: NodeId
-    ) -> dict[str, tuple[VolumeLocation, ...]]:
-        """Record that a task runs on a node, and return the volume locations that changed."""
-        requirements = _as_origin(requirements)
-        task, node = requirements.task, self._loads[node_id].node
+    def take(self, requirements: TaskRequirements, node_id: NodeId) -> dict[str, Volume]:
+        """Bind a task's slot on a node, and return the changed rows. A new row has no ID yet."""
+        requirements, node = _as_origin(requirements), self._loads[node_id].node
         changed = {}
         for use in requirements.volumes:
             name = use.name if use.name_on is None else use.name_on(node)
             if use.kind is StorageKind.SHARED or not name:
                 continue
-            previous = self._places.get(name, ())
-            self.effort += len(previous)
-            has_written = any(
-                belongs_to_slot(location, task)
-                and location.node_id == node_id
-                and not location.is_read_only
-                for location in previous
-            )
-            is_network = use.kind is StorageKind.BIND and (
-                filesystem_of(node, name) is Filesystem.NETWORK
-                # An automount point reveals its file system type only after a task has used it.
-                or (
-                    not use.is_movable
-                    and any(p.is_network for p in self._own_places(use, requirements))
-                )
-            )
-            new_location = VolumeLocation(
-                service_name=task.service_name,
-                slot=task.slot,
-                node_id=node_id,
-                engine=requirements.spec.engine,
-                is_network=is_network,
-                is_read_only=use.is_read_only and not has_written,
-            )
-            if new_location in previous:
-                continue
-            other_slots = tuple(place for place in previous if not belongs_to_slot(place, task))
-            if use.kind is StorageKind.ANONYMOUS:
-                # An anonymous volume belongs to one slot at a time.
-                other_slots = tuple(
-                    location
-                    for location in other_slots
-                    if location.service_name != task.service_name
-                )
-            changed[name] = self._places[name] = (*other_slots, new_location)
-            if name in self._by_slot and len(other_slots) == len(previous):
-                self._by_slot[name].setdefault(
-                    (new_location.service_name, new_location.slot), []
-                ).append(new_location)
-            else:
+            volume = self._rows.get(name) or Volume(id=VolumeId(""), name=name)
+            if (bound := self._bind(volume, use, requirements, node)) is not volume:
+                changed[name] = self._rows[name] = bound
+                self._places.pop(name, None)
                 self._by_slot.pop(name, None)
         return changed
+
+    def _bind(
+        self, volume: Volume, use: VolumeUse, requirements: TaskRequirements, node: Node
+    ) -> Volume:
+        task = requirements.task
+
+        def is_own(place: Location) -> bool:
+            if use.kind is StorageKind.ANONYMOUS:
+                # An anonymous volume belongs to one slot at a time.
+                return place.service_name == task.service_name
+            return belongs_to_slot(place, task)
+
+        local = (place for place in self._live_places(volume.name) if place.node_id == node.id)
+        has_written = any(is_own(place) and not place.is_read_only for place in local)
+        is_network = use.kind is StorageKind.BIND and (
+            filesystem_of(node, volume.name) is Filesystem.NETWORK
+            # An automount point reveals its file system type only after a task has used it.
+            or (
+                not use.is_movable
+                and any(p.is_network for p in self._own_places(use, requirements))
+            )
+        )
+        binding = Binding(
+            service_name=task.service_name,
+            slot=task.slot,
+            is_network=is_network,
+            is_read_only=use.is_read_only and not has_written,
+        )
+        return ledger.bind(volume, binding, node.id, requirements.spec.engine, is_own)
 
     def _member_pin(self, requirements: TaskRequirements) -> Pin | None:
         """Keep a new member off the nodes that have the data of other members.
@@ -292,8 +279,9 @@ class VolumeLocations:
         taken = frozenset(
             place.node_id
             for name in names
-            for place in self._live_places(name)
+            for place in self._list_bound(name)
             if place.service_name == task.service_name
+            and place.node_id in self._loads
             and place.slot in slots
             and place.slot != task.slot
             and not place.is_network
@@ -319,19 +307,19 @@ class VolumeLocations:
 
         If the volume's name depends on the node, return the largest size for any node.
         """
-        rows = [self._places.get(use.name, ())]
+        names = [use.name]
         if use.name_on is not None and "{{" in use.name:
-            large = [name for name, places in self._places.items() if len(places) > _FEW_LOCATIONS]
-            self.effort += len(self._places) + _TEMPLATE_EFFORT * len(large)
-            rows += (self._places[name] for name in large if may_expand_to(use.name, name))
-        largest = max(rows, key=len)
-        self.effort += len(largest)
-        return encoded_size(largest)
+            large = [name for name in self._rows if len(self._list_bound(name)) > _FEW_LOCATIONS]
+            self.effort += len(self._rows) + _TEMPLATE_EFFORT * len(large)
+            names += (name for name in large if may_expand_to(use.name, name))
+        largest = max(names, key=lambda name: len(self._list_bound(name)))
+        self.effort += len(self._list_bound(largest))
+        return encoded_size(self._rows[largest]) if largest in self._rows else 0
 
     def _pin(self, use: VolumeUse, requirements: TaskRequirements) -> Pin | None:
         """Return the placement restriction of one volume or bind mount, if any."""
-        if use.name in self._locked:
-            return frozenset(), self._locked[use.name]
+        if use.name in self._guarded and (reason := unusable_reason(self._guarded[use.name])):
+            return frozenset(), reason
         is_shared = use.kind is StorageKind.SHARED
         if not is_shared and (use.is_movable or requirements.task.pinned_node_id is not None):
             return None
@@ -357,29 +345,37 @@ class VolumeLocations:
         kind = "bind mount" if use.kind is StorageKind.BIND else "volume"
         return DataPin(nodes, f"{kind} {use.name} of {users} is on {self._names_of(nodes)}")
 
-    def _lost_place(self, use: VolumeUse, requirements: TaskRequirements) -> LostVolume | None:
-        """Return the lost volume record that blocks a task, if any.
+    def _lost_place(self, use: VolumeUse, requirements: TaskRequirements) -> Copy | None:
+        """Return the lost copy that blocks a task, if any.
 
         It belongs either to the task's slot or to a service that the task would share data with.
         """
-        lost, task = self._lost.get(use.name, ()), requirements.task
-        if not lost or use.kind is StorageKind.SHARED:
+        volume, task = self._guarded.get(use.name), requirements.task
+        lost = [] if volume is None else volume.ledger.losses
+        if volume is None or not lost or use.kind is StorageKind.SHARED:
             return next(iter(lost), None)
-        service_losses = [place for place in lost if place.service_name == task.service_name]
+        service_losses = [
+            at for at in volume.ledger.waiting if at.service_name == task.service_name
+        ]
         has_place = bool(self._own_places(use, requirements))
         for place in service_losses:
             if place.slot == task.slot or (_inherits(use, requirements) and not has_place):
-                return place
+                return place.copy
         follows_others = not service_losses or use.is_common
-        has_copy = any(not place.is_read_only for place in self._places.get(use.name, ()))
+        has_copy = any(not place.is_read_only for place in self._live_places(use.name))
         return lost[0] if follows_others and not has_copy else None
 
-    def _live_places(self, name: str) -> list[VolumeLocation]:
-        places = self._places.get(name, ())
-        self.effort += 1 + len(places)
-        return [place for place in places if place.node_id in self._loads]
+    def _list_bound(self, name: str) -> list[Location]:
+        if name not in self._places:
+            self._places[name] = self._rows[name].ledger.bound if name in self._rows else []
+        return self._places[name]
 
-    def _own_places(self, use: VolumeUse, requirements: TaskRequirements) -> list[VolumeLocation]:
+    def _live_places(self, name: str) -> list[Location]:
+        places = self._list_bound(name)
+        self.effort += 1 + len(places)
+        return [at for at in places if at.node_id in self._loads and not at.copy.is_lost]
+
+    def _own_places(self, use: VolumeUse, requirements: TaskRequirements) -> list[Location]:
         """Return the locations where the task's slot has stored its data.
 
         For a new host path, this includes locations where the slot used a parent directory or a
@@ -400,7 +396,7 @@ class VolumeLocations:
                 return slot_places
         return []
 
-    def _find_slot(self, name: str, task: Task) -> list[VolumeLocation]:
+    def _find_slot(self, name: str, task: Task) -> list[Location]:
         """Return the locations of a task's slot in one volume, on nodes that still exist."""
         if task.pinned_node_id is not None:
             return [place for place in self._live_places(name) if belongs_to_slot(place, task)]
@@ -410,9 +406,7 @@ class VolumeLocations:
                 by_slot.setdefault((place.service_name, place.slot), []).append(place)
         return self._by_slot[name].get((task.service_name, task.slot), [])
 
-    def _places_to_follow(
-        self, use: VolumeUse, requirements: TaskRequirements
-    ) -> list[VolumeLocation]:
+    def _places_to_follow(self, use: VolumeUse, requirements: TaskRequirements) -> list[Location]:
         """Return the existing locations that constrain a slot's first use of the storage."""
         places, name = self._live_places(use.name), requirements.task.service_name
         # The members of a group run together anyway, so they count as one service.
@@ -527,22 +521,31 @@ def _intersect(members: Sequence[TaskRequirements]) -> TaskRequirements:
     return root
 
 
-def encoded_size(places: Sequence[VolumeLocation]) -> int:
-    """Return the size in bytes of these locations in a volume's row."""
-    return len(msgspec.msgpack.encode(places))
+def encoded_size(volume: Volume) -> int:
+    """Return the size in bytes of the current copies in a volume's row."""
+    return len(msgspec.msgpack.encode(volume.ledger.current))
 
 
 def _why_unknown(requirements: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:
     """Explain which files under a volume's name keep a task off a node, or return ""."""
-    copy = find_copy(volume, node.id, requirements.spec.engine)
-    if copy is None or copy.state is not CopyState.UNKNOWN or volume.is_located_on(node.id):
-        return ""
-    if copy.is_unconfirmed:
+    engine = requirements.spec.engine
+    if volume.ledger.awaits_report(node.id, engine):
         return f"node {node.name} has not reported whether it has volume {volume.name}"
+    if (copy := volume.ledger.unknown_on(node.id, engine)) is None:
+        return ""
     if copy.id and (use.is_movable or requirements.task.pinned_node_id is not None):
         # A node that has rejoined still has the per-node volumes that Skep created.
         return ""
     return f"{describe_unknown(volume.name, node.name)}; {advise_unknown(volume.name, node.name)}"
+
+
+def _why_lost(requirements: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:
+    """Explain why a slot must not create a volume in place of another slot's copy, or return ""."""
+    is_exempt = use.is_movable or requirements.task.pinned_node_id is not None
+    for lost in () if is_exempt else volume.ledger.losses:
+        if lost.is_on(node.id, requirements.spec.engine):
+            return describe_loss(volume.name, use.kind, lost)
+    return ""
 
 
 def _as_origin(requirements: TaskRequirements) -> TaskRequirements:
@@ -557,21 +560,21 @@ def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
     return requirements.inherits_data or use.kind is StorageKind.ANONYMOUS
 
 
-def describe_loss(name: str, kind: StorageKind, lost: LostVolume, pending: str = "") -> str:
+def describe_loss(name: str, kind: StorageKind, lost: Copy, pending: str = "") -> str:
     """Explain why a task is waiting for lost data, and which commands unblock it.
 
     `pending` describes a restore that is under way. It replaces the commands, which discard data.
     """
     if pending:
         return f"{describe_lost(name, lost)}: {pending}"
-    if lost.cause is not LossCause.NODE:
+    if lost.condition is not CopyCondition.NODE_GONE:
         return f"{describe_lost(name, lost)}: {advise_lost(name, lost)}"
     if kind is StorageKind.SHARED:
         return f"volume {name} predates the cluster restore: {advise_recovery(name, '')}"
     return f"{describe_lost(name, lost)}: {advise_recovery(name, lost.node_name)}"
 
 
-def belongs_to_slot(place: VolumeLocation, task: Task) -> bool:
+def belongs_to_slot(place: Location, task: Task) -> bool:
     """Return whether a volume location was recorded for the task's slot.
 
     Slots of a global service are identified by their node.

@@ -39,12 +39,11 @@ def restriction_of_files(view: View, volume: Volume, node_id: NodeId) -> DataRes
 
     The files are only for admins unless the record shows that they are, or were, the volume's.
     """
-    own_ids = {lost.copy_id for lost in volume.lost}.union(volume.abandoned_copy_ids) - {""}
-    if ids := {copy.id for copy in volume.unknown_copies if copy.node_id == node_id}:
-        is_own = ids <= own_ids
+    if unknown := [copy for copy in volume.ledger.unknown if copy.node_id == node_id]:
+        is_own = all(map(volume.ledger.was_current, unknown))
     else:
-        is_used = volume.is_located_on(node_id) or not volume.is_per_node
-        is_own = is_used or volume.old_copy_on(node_id) is not None
+        is_used = volume.ledger.is_usable_on(node_id) or not volume.is_per_node
+        is_own = is_used or volume.ledger.old_copy_on(node_id) is not None
     return restriction_of_volume(view, volume) if is_own else ADMIN_ONLY
 
 

@@ -188,7 +188,7 @@ class Owners:
             template, literal = (name, other) if "{{" in name else (other, name)
             if find_slot_in_name(template, literal) is not None:
                 return backing
-        for user in {place.service_name for place in row.locations} if row and backings else ():
+        for user in row.ledger.services if row and backings else ():
             service = self.before.named(Service, user)
             for source, _ in engine_volumes(service, self.stack_of(service)) if service else ():
                 if source in backings and may_expand_to(source, name):

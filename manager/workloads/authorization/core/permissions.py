@@ -264,8 +264,8 @@ def check_retained(user: User, volume: Volume, copy: RetainedCopy) -> None:
 
 def check_deleted_copies(user: User, before: Volume, after: Volume | None) -> None:
     """Apply `check_retained` to the copies that a change deletes. None removes the volume."""
-    kept = {copy.id for copy in after.retained_copies if not copy.is_deleting} if after else ()
-    for copy in before.retained_copies:
+    kept = {copy.id for copy in after.ledger.retained if not copy.is_deleting} if after else ()
+    for copy in before.ledger.retained:
         if copy.is_available and copy.id not in kept:
             check_retained(user, before, copy)
 

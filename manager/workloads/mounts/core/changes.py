@@ -211,16 +211,15 @@ class MountComparer:
         """The local volumes and host paths that each service has had write access to."""
         written: dict[str, list[Volume]] = {}
         for row in self._tx.all(Volume):
-            names = {at.service_name for at in row.locations if not at.is_read_only}
-            names |= {at.service_name for at in row.lost}
+            names = {at.service_name for at in row.ledger.bound if not at.is_read_only}
             for name in names:
                 written.setdefault(name, []).append(row)
         return written
 
 
 def _list_nodes(view: View, volume: Volume) -> Iterator[str]:
-    yield from (node.name for at in volume.locations if (node := view.get(Node, at.node_id)))
-    yield from (at.node_name for at in volume.lost if at.node_name)
+    yield from (node.name for at in volume.ledger.usable if (node := view.get(Node, at.node_id)))
+    yield from (at.node_name for at in volume.ledger.losses if at.node_name)
 
 
 def _name_source(mount: Mount) -> str:

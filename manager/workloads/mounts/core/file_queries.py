@@ -45,7 +45,7 @@ class PathQuery(NamedTuple):
 
 def list_holders(view: View, volume: Volume) -> list[NodeId]:
     """Return the nodes with a copy of a volume that tasks use, or may use again."""
-    ids = dict.fromkeys(place.node_id for place in volume.locations)
+    ids = dict.fromkeys(place.node_id for place in volume.ledger.usable)
     nodes = [(id_, view.get(Node, id_)) for id_ in ids]
     # A global service keeps running on its other nodes.
     return [id_ for id_, node in nodes if node and not is_given_up(node)] or list(ids)

@@ -26,6 +26,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.services import shipments
 from skep.manager.workloads.authorization.core.data import restriction_of_volume
@@ -91,29 +92,32 @@ class Delivery:
 def read_report(view: View, survey: PathSurvey, name: str, subpath: str, path: str) -> Report:
     """Combine the comparisons of the project path at `subpath` in the volume `name`."""
     volume = view.named(Volume, name)
-    if volume is None or not (volume.locations or volume.former_locations or volume.lost):
+    if volume is None or not (volume.ledger.current or volume.ledger.former):
         return Report(is_new=True)
     holders = list_holders(view, volume)
     by_node = {id_: survey.comparisons.get((id_, name, path), FileComparison()) for id_ in holders}
     if reason := _find_obstacle(view, volume):
         return Report(unknown=reason)
-    is_used = volume.is_moved or any(copy.starts for copy in volume.copies)
+    copies = [copy for copy in (*volume.ledger.held, *volume.ledger.unknown) if copy.is_confirmed]
+    is_used = volume.is_moved or any(copy.starts for copy in copies)
     is_shipped = any(shipment.subpath == subpath for shipment in volume.shipments)
     new_states = (
         *(() if is_used and is_shipped else (MountState.NEW,)),
-        *(() if volume.copies else (MountState.MISSING,)),
+        *(() if copies else (MountState.MISSING,)),
     )
     if all(comparison.state in new_states for comparison in by_node.values()):
         return Report(by_node if is_used else {}, is_new=True)
     for node_id, comparison in by_node.items():
-        is_empty = comparison.state is MountState.MISSING and not volume.copy_on(node_id)
+        is_empty = comparison.state is MountState.MISSING and not volume.ledger.confirmed_on(
+            node_id
+        )
         if comparison.state not in (MountState.NEW, MountState.RECORDED) and not is_empty:
             return Report(unknown=_explain_unknown(view, node_id, comparison))
     return Report(by_node)
 
 
 def _find_obstacle(view: View, volume: Volume) -> str:
-    if volume.lost or not volume.locations:
+    if volume.ledger.losses or not volume.ledger.usable:
         return f"no node has volume {volume.name}; see 'skep volume ls'"
     lock = volume.lock
     operation = None if lock is None else view.get(Operation, lock.operation_id)
@@ -229,7 +233,7 @@ def _expect_retained(tx: Transaction, mount: Mount, nodes: Sequence[NodeId], cop
         raise failed_precondition(reason)
     if (user := limited_user(tx, tx.caller)) is not None:
         retained.check_retained_quota(tx, user, can_discard=False)
-    known = {copy.node_id for copy in volume.retained_copies if copy.id == copy_id}
+    known = {copy.node_id for copy in volume.ledger.retained if copy.id == copy_id}
     template = RetainedCopy(
         id=copy_id,
         node_id=nodes[0],
@@ -239,7 +243,7 @@ def _expect_retained(tx: Transaction, mount: Mount, nodes: Sequence[NodeId], cop
     )
     template = retained.set_expiry(template, tx.now_ns, expires=True)
     copies = (replace(template, node_id=node_id) for node_id in nodes if node_id not in known)
-    tx.update(replace(volume, retained_copies=(*volume.retained_copies, *copies)))
+    tx.update(ledger.set_retained(volume, (*volume.ledger.retained, *copies)))
 
 
 def with_retained_notes(

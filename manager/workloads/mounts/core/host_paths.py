@@ -139,7 +139,9 @@ class HostPathChecker:
 
     def _warn_of_recreation(self, decision: PathDecision, facts: PathFacts) -> PathDecision:
         row = self._tx.named(Volume, facts.use.path)
-        places = (at for at in (row.locations if row else ()) if at.service_name == facts.spec.name)
+        places = (
+            at for at in (row.ledger.bound if row else ()) if at.service_name == facts.spec.name
+        )
         if not (used := facts.where(HostPathState.MISSING) & {at.node_id for at in places}):
             return decision
         # The earlier task may never have started, so this cannot be an error.
@@ -220,7 +222,7 @@ class HostPathChecker:
         return frozenset(
             place.node_id
             for volume in self._tx.all(Volume)
-            for place in volume.locations
+            for place in volume.ledger.usable
             if place.service_name in local
             and not place.is_network
             and (

@@ -107,7 +107,9 @@ class Layout:
         nodes = {
             node for at in paths if at.is_in_place and at.path == root.source for node in at.nodes
         }
-        return nodes or {place.node_id for place in (row.locations if row else ())}
+        return nodes or {
+            place.node_id for place in (row.ledger.bound if row else ()) if place.node_id
+        }
 
     def iter_history(self) -> Iterator[Mount]:
         """Yield the project mounts of the stack's services and then of its revisions."""

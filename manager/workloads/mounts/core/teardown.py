@@ -97,8 +97,7 @@ def _list_selected_mounts(
 def _find_users(volume: Volume, mounts: _Mounts) -> set[str]:
     """Return the services that mount a volume. Several services can have the same template."""
     users = {service for service, source in mounts if source == volume.name}
-    places = {(at.service_name, at.slot) for at in (*volume.locations, *volume.former_locations)}
-    places |= {(at.service_name, at.slot) for at in volume.lost if at.service_name}
+    places = {(at.service_name, at.slot) for at in (*volume.ledger.bound, *volume.ledger.former)}
     for service, source in mounts if volume.anonymous is None else ():
         slots = [str(slot or SLOT) for name, slot in places or {(service, 0)} if name == service]
         if any(may_expand_to(source.replace(SLOT, slot), volume.name) for slot in slots):

@@ -18,7 +18,7 @@ PROBLEMS_LIMIT = 5
 
 def has_data_problem(volume: Volume) -> bool:
     """Return whether a node has reported a volume's copy as missing, replaced or diverged."""
-    return any(lost.location for lost in volume.lost) or any(list_diverged(volume))
+    return any(lost.is_reported_lost for lost in volume.ledger.losses) or any(list_diverged(volume))
 
 
 def with_data_problems(view: View, status: ServiceView, volumes: Iterable[Volume]) -> ServiceView:
@@ -35,9 +35,9 @@ def with_data_problems(view: View, status: ServiceView, volumes: Iterable[Volume
 
 
 def _describe(view: View, service: Service, volume: Volume, is_waiting: bool) -> Iterator[str]:
-    losses = [at for at in volume.lost if at.location and at.service_name == service.name]
-    nodes = {at.node_id for at in volume.locations if at.service_name == service.name}
-    if not (losses or nodes):
+    own = [at.copy for at in volume.ledger.bound if at.service_name == service.name]
+    losses, nodes = [c for c in own if c.is_reported_lost], {copy.node_id for copy in own}
+    if not own:
         return
     if not (volume.anonymous or any(item.may_be(volume.name) for item in storage_of(service.spec))):
         return

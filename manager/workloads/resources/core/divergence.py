@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.messages.files import RenewVolumeRequest
-from skep.domain.rows.copies import CopyDecision, RecordedCopy
+from skep.domain.rows.ledger import Copy, CopyDecision
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState, order
@@ -16,6 +16,7 @@ from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes.copies import list_task_copies
 from skep.manager.orchestration.volumes.divergence import diverged_reason, list_diverged
 from skep.manager.workloads.resources.core.find import find
@@ -65,7 +66,6 @@ def _list_started(tx: Transaction, volume: Volume, node: Node) -> list[Task]:
     ]
 
 
-def _record(tx: Transaction, volume: Volume, copy: RecordedCopy, decision: CopyDecision) -> Volume:
-    copies = (replace(item, decision=decision) if item == copy else item for item in volume.copies)
-    tx.update(replace(volume, copies=tuple(copies)))
+def _record(tx: Transaction, volume: Volume, copy: Copy, decision: CopyDecision) -> Volume:
+    tx.update(ledger.decide(volume, copy, decision))
     return find(tx, Volume, volume.id)

@@ -14,6 +14,7 @@ from skep.explain.storage import drain_notes, sleeper_drain_note
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.affinity.ranking import can_make_way
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.members import list_bound
@@ -76,7 +77,7 @@ def _assume_drained(view: View, drained: Iterable[Node], moved: Container[str]) 
         trial.update(node)
     for volume in view.all(Volume):
         if volume.name in moved:
-            trial.update(replace(volume, locations=()))
+            trial.update(ledger.unbind(volume, lambda _: True))
     return trial
 
 

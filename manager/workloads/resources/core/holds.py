@@ -257,7 +257,7 @@ def release(
 def find_users(view: View, volume: Volume, node_id: NodeId | None = None) -> list[Task]:
     """Return the unfinished tasks that mount a volume or wait to, optionally on one node."""
     reader = RequirementsReader(view)
-    locations = [location for location in volume.locations if location.node_id == node_id]
+    locations = [location for location in volume.ledger.bound if location.node_id == node_id]
 
     def is_on_node(task: Task) -> bool:
         if task.node_id is None:
@@ -280,7 +280,7 @@ def find_sleepers(view: View, volume: Volume, node_id: NodeId | None = None) -> 
 
     Previews of the volume's stack are omitted, because no operation waits for them.
     """
-    local = {at.service_name for at in volume.locations if at.node_id == node_id}
+    local = {at.service_name for at in volume.ledger.bound if at.node_id == node_id}
     services = (view.named(Service, name) for name in volume_views(view, [volume])[0].services)
     return [
         service
@@ -295,7 +295,9 @@ def find_sleepers(view: View, volume: Volume, node_id: NodeId | None = None) -> 
 
 def _list_group_tasks(view: View, volume: Volume, node_id: NodeId | None) -> list[Task]:
     """Return the tasks of the instances in which any member has data in a volume."""
-    slots = {(at.service_name, at.slot) for at in volume.locations if node_id in (None, at.node_id)}
+    slots = {
+        (at.service_name, at.slot) for at in volume.ledger.bound if node_id in (None, at.node_id)
+    }
     return [task for name, slot in sorted(slots) for task in list_instance_tasks(view, name, slot)]
 
 

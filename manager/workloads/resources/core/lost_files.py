@@ -37,7 +37,9 @@ def list_probes(view: View, request: Struct) -> dict[NodeId, list[str]]:
         return {}
     probes: dict[NodeId, list[str]] = {}
     for volume in sorted(volumes, key=lambda row: row.name):
-        selected = [find(view, Node, request.node).id] if request.node and volume.lost else []
+        selected = (
+            [find(view, Node, request.node).id] if request.node and volume.ledger.losses else []
+        )
         for node_id in selected or list_loss_nodes(volume):
             probes.setdefault(node_id, []).append(volume.name)
     return probes
@@ -45,7 +47,7 @@ def list_probes(view: View, request: Struct) -> dict[NodeId, list[str]]:
 
 def list_loss_nodes(volume: Volume) -> list[NodeId]:
     """Return the nodes that have reported their copy as missing or replaced."""
-    return sorted({lost.location.node_id for lost in volume.lost if lost.location})
+    return sorted({lost.node_id for lost in volume.ledger.losses if lost.is_reported_lost})
 
 
 def read_findings(node_id: NodeId, names: list[str], response: PathResponse) -> Findings:
@@ -82,10 +84,14 @@ def check_choice(
 
 def check_known_files(volume: Volume, node: Node) -> None:
     """Deny a deployer a node's files, unless they are known to be an earlier copy of the volume."""
-    lost_ids = {lost.copy_id for lost in volume.lost} - {""}
-    is_own = any(copy.node_id == node.id and copy.id in lost_ids for copy in volume.survivors)
-    is_old = volume.old_copy_on(node.id) is not None and volume.unknown_copy_on(node.id) is None
-    if volume.is_per_node and not (is_own or is_old or volume.is_located_on(node.id)):
+    lost_ids = {lost.id for lost in volume.ledger.losses} - {""}
+    is_own = any(
+        copy.node_id == node.id and copy.id in lost_ids for copy in volume.ledger.survivors
+    )
+    is_old = (
+        volume.ledger.old_copy_on(node.id) is not None and volume.ledger.unknown_on(node.id) is None
+    )
+    if volume.is_per_node and not (is_own or is_old or volume.ledger.is_usable_on(node.id)):
         raise CallError(
             Code.PERMISSION_DENIED,
             f"Skep does not know the files of {name_storage(volume.name)} on node {node.name}, so "
@@ -114,9 +120,8 @@ def check_can_start_empty(findings: Findings, volume: Volume, node: Node) -> Non
     elif state is HostPathState.CONTENT:
         advice = "move them away"
         if not volume.is_bind:
-            advice = (
-                f"set them aside with 'skep service recover {volume.lost[0].service_name} --empty'"
-            )
+            service = volume.ledger.losses[0].owner.service_name
+            advice = f"set them aside with 'skep service recover {service} --empty'"
         problem = (
             f"node {node.name} has files in {name_storage(name)}; use them with --existing, or "
             + advice

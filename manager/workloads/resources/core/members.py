@@ -105,7 +105,7 @@ def _find_misplaced_data(view: View, spec: ServiceSpec, *, is_new: bool) -> str:
     pins = {
         (place.node_id, place.slot)
         for volume in (view.all(Volume) if pinning else ())
-        for place in volume.locations
+        for place in volume.ledger.bound
         if place.service_name == spec.name
         and not place.is_network
         and any(may_mount(storage, volume.name) for storage in pinning)
@@ -118,7 +118,9 @@ def _find_misplaced_data(view: View, spec: ServiceSpec, *, is_new: bool) -> str:
             "you add more"
         )
     limit = spec.task.placement.max_replicas_per_node
-    counts = Counter(node_id for node_id, slot in sorted(pins) if 0 < slot <= spec.replicas)
+    counts = Counter(
+        node_id for node_id, slot in sorted(pins) if node_id and 0 < slot <= spec.replicas
+    )
     for node_id, count in counts.most_common(1):
         if limit and count > limit and (node := view.get(Node, node_id)) is not None:
             return (

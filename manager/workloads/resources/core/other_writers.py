@@ -207,7 +207,7 @@ class _Finder:
         """The nodes that have the data of each service and volume or host path."""
         pins: dict[_Key, set[NodeId]] = {}
         for volume in self._view.all(Volume):
-            for place in volume.locations:
+            for place in (at for at in volume.ledger.bound if at.node_id):
                 pins.setdefault((place.service_name, volume.name), set()).add(place.node_id)
         return pins
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from skep.domain.base import replace
 from skep.domain.messages.control import RemoveResponse
 from skep.domain.messages.files import RemoveRetainedCopyRequest
-from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RecordedCopy, RetainedCopy
+from skep.domain.rows.copies import RETAINED_COPIES_LIMIT, RETENTION_NS, RetainedCopy
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.users import User
@@ -16,6 +17,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.volumes.restores import locked_reason
 from skep.manager.workloads.resources.core.find import find
@@ -24,9 +26,11 @@ from skep.manager.workloads.resources.core.volumes import delete_old_copy, delet
 _DISCARD = ", or pass --no-retain"
 
 
-def find_unknown(view: View, volume: Volume, ref: str) -> RecordedCopy | None:
+def find_unknown(view: View, volume: Volume, ref: str) -> Copy | None:
     """Return the unknown copy on the node with this name or ID, unless slots use that node."""
-    copies = (copy for copy in volume.unknown_copies if not volume.is_located_on(copy.node_id))
+    copies = (
+        copy for copy in volume.ledger.unknown if not volume.ledger.is_usable_on(copy.node_id)
+    )
     return next((c for c in copies if ref in (c.node_id, node_name(view, c.node_id))), None)
 
 
@@ -39,10 +43,10 @@ def find_retained(view: View, volume: Volume, ref: str) -> RetainedCopy:
     def is_match(copy: RetainedCopy) -> bool:
         if copy.id:
             return ref in (copy.id, short_id(copy.id))
-        is_unused = not volume.is_located_on(copy.node_id)
+        is_unused = not volume.ledger.is_usable_on(copy.node_id)
         return is_unused and ref in (copy.node_id, node_name(view, copy.node_id))
 
-    matches = [copy for copy in volume.retained_copies if is_match(copy) and copy.is_available]
+    matches = [copy for copy in volume.ledger.retained if is_match(copy) and copy.is_available]
     if len(matches) != 1:
         raise CallError(
             Code.NOT_FOUND,
@@ -72,7 +76,7 @@ def require_holder(view: View, volume: Volume, copy: RetainedCopy) -> Node:
 
 def why_cannot_retain(volume: Volume, *, can_discard: bool = True) -> str:
     """Return why a volume cannot get another retained copy, or "" if it can."""
-    if sum(copy.is_available for copy in volume.retained_copies) < RETAINED_COPIES_LIMIT:
+    if sum(copy.is_available for copy in volume.ledger.retained) < RETAINED_COPIES_LIMIT:
         return ""
     return (
         f"volume {volume.name} already has {RETAINED_COPIES_LIMIT} retained copies; delete one "
@@ -82,8 +86,8 @@ def why_cannot_retain(volume: Volume, *, can_discard: bool = True) -> str:
 
 def check_retained_quota(view: View, user: User, *, can_discard: bool = True) -> None:
     """Raise CallError if the data that restores have set aside in a user's stacks is over quota."""
-    volumes = (row for row in view.all(Volume) if row.retained_copies and user.covers(row.stack))
-    copies = (copy for row in volumes for copy in row.retained_copies if copy.id)
+    volumes = (row for row in view.all(Volume) if row.ledger.retained and user.covers(row.stack))
+    copies = (copy for row in volumes for copy in row.ledger.retained if copy.id)
     own = (copy for copy in copies if not copy.restriction or copy.restriction.allows(user.covers))
     size_bytes = sum(copy.size_bytes or 0 for copy in own if copy.is_available)
     if size_bytes > user.quota.disk_bytes:
@@ -103,20 +107,6 @@ def set_expiry(copy: RetainedCopy, now_ns: int, *, expires: bool) -> RetainedCop
     return replace(copy, remaining_ns=RETENTION_NS, expires_at_ns=now_ns + RETENTION_NS)
 
 
-def with_retained(volume: Volume, copy: RetainedCopy) -> Volume:
-    """Return a volume with a new or changed record of a copy that was set aside."""
-    return replace(
-        volume, retained_copies=(*without_retained(volume, copy.id).retained_copies, copy)
-    )
-
-
-def without_retained(volume: Volume, copy_id: str) -> Volume:
-    """Return a volume without the record of a copy that was set aside."""
-    assert copy_id, volume.name
-    others = (copy for copy in volume.retained_copies if copy.id != copy_id)
-    return replace(volume, retained_copies=tuple(others))
-
-
 def remove_retained_copy(tx: Transaction, request: RemoveRetainedCopyRequest) -> RemoveResponse:
     """Schedule the deletion of a retained copy, or of a node's unknown copy.
 
@@ -133,7 +123,7 @@ def remove_retained_copy(tx: Transaction, request: RemoveRetainedCopyRequest) ->
         return RemoveResponse(id=volume.id, name=volume.name, nodes=(unknown.node_id,))
     copy = find_retained(tx, volume, request.copy)
     if copy.id:
-        tx.update(with_retained(volume, replace(copy, is_deleting=True)))
+        tx.update(ledger.retain(volume, replace(copy, is_deleting=True)))
     else:
         delete_old_copy(tx, volume, copy)
     holder = choose_holder(tx, volume, copy)

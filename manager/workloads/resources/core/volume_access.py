@@ -20,16 +20,14 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.requirements import nodes_for
 from skep.manager.orchestration.volumes import restores
-from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.losses import is_lost_entirely
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 from skep.manager.workloads.resources.core.volumes import describe_usage, find_volume_user, uses
 
 
 def is_import_of_lost_copy(view: View, volume: Volume, request: VolumeRequest) -> bool:
     """Return whether a request imports a volume that was lost along with its node."""
-    if request.action is not VolumeAction.IMPORT or not volume.lost:
+    if request.action is not VolumeAction.IMPORT or not volume.ledger.losses:
         return False
     # Other slots may still have their own data in the volume.
     target_id = find(view, Node, request.node).id if request.node else None
@@ -42,7 +40,7 @@ def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
     Nodes with read-only use have no data that an import could overwrite.
     """
     usages = (
-        (location, view.named(Service, location.service_name)) for location in volume.locations
+        (location, view.named(Service, location.service_name)) for location in volume.ledger.usable
     )
     return {
         location.node_id
@@ -55,7 +53,7 @@ def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
 
 def _tasks_for_lost_slots(view: View, volume: Volume) -> Iterator[Task]:
     """Yield a placeholder task for each slot that lost the volume, running or not."""
-    for lost in volume.lost:
+    for lost in volume.ledger.waiting:
         if (service := view.named(Service, lost.service_name)) is not None:
             yield Task(
                 id=TaskId(""),
@@ -68,10 +66,10 @@ def _tasks_for_lost_slots(view: View, volume: Volume) -> Iterator[Task]:
 
 def engine_of(view: View, volume: Volume, node: Node) -> str:
     """Return the engine to use when importing a lost volume, based on the services that used it."""
-    if is_lost_entirely(volume):
+    if volume.ledger.is_lost_entirely:
         # Shared volumes are created by Skep's own storage drivers.
         return PROCESS
-    services = (view.named(Service, lost.service_name) for lost in volume.lost)
+    services = (view.named(Service, lost.service_name) for lost in volume.ledger.waiting)
     engine = DOCKER if DOCKER in node.description.engines else PROCESS
     return next((service.spec.task.engine for service in services if service is not None), engine)
 
@@ -96,7 +94,7 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
     Raises:
         CallError: No node qualifies, or several have separate data and none was specified.
     """
-    node_ids = {location.node_id for location in volume.locations}
+    node_ids = {location.node_id for location in volume.ledger.usable}
     is_lost = is_import_of_lost_copy(view, volume, request)
     if is_lost:
         node_ids = _nodes_with_data(view, volume)
@@ -108,13 +106,13 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
             )
         node_ids = eligible - node_ids
     target_id: NodeId | None = find(view, Node, request.node).id if request.node else None
-    if node_ids and target_id is not None and target_id in volume.partly_restored_on:
+    if node_ids and target_id is not None and target_id in volume.ledger.partial_nodes:
         node_ids.add(target_id)
-    may_have_files = volume.lost or (target_id and volume.old_copy_on(target_id))
+    may_have_files = volume.ledger.losses or (target_id and volume.ledger.old_copy_on(target_id))
     if may_have_files and target_id is not None and request.action is not VolumeAction.IMPORT:
         # A machine that has rejoined may still have the files.
         node_ids.add(target_id)
-    if target_id and request.action is VolumeAction.EXPORT and volume.unknown_copy_on(target_id):
+    if target_id and request.action is VolumeAction.EXPORT and volume.ledger.unknown_on(target_id):
         node_ids.add(target_id)
     candidates = sorted(
         (
@@ -130,7 +128,11 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
     )
     if not candidates:
         name = find(view, Node, target_id).name if target_id else ""
-        if target_id and volume.old_copy_on(target_id) and request.action is VolumeAction.IMPORT:
+        if (
+            target_id
+            and volume.ledger.old_copy_on(target_id)
+            and request.action is VolumeAction.IMPORT
+        ):
             raise failed_precondition(
                 f"node {name} has only an old copy of volume {volume.name!r}, which no service "
                 "uses; import without --node to replace the current data"
@@ -154,8 +156,8 @@ def choose_node(
     users = VolumeUsers(view)
 
     def rank(node: Node) -> tuple[bool, bool, bool, bool]:
-        is_intact = node.id not in volume.partly_restored_on
-        is_old = volume.old_copy_on(node.id) is not None
+        is_intact = node.id not in volume.ledger.partial_nodes
+        is_old = volume.ledger.old_copy_on(node.id) is not None
         return not is_connected(node.id), is_intact, is_old, not users.may_run_on(volume.name, node)
 
     return min(candidate_nodes(view, volume, request), key=rank)
@@ -168,5 +170,5 @@ def build_job(volume: Volume, action: VolumeAction, node_id: NodeId) -> VolumeJo
         name=volume.name,
         driver=volume.driver,
         driver_options=volume.driver_options,
-        copy=expect_copy(volume, node_id),
+        copy=volume.expect_copy(node_id),
     )

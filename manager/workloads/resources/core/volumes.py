@@ -14,9 +14,10 @@ from skep.domain.checks.service import check_labels
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
-from skep.domain.rows.copies import CopyState, RecordedCopy, RetainedCopy
+from skep.domain.rows.copies import RetainedCopy
+from skep.domain.rows.ledger import Copy, CopyRole
 from skep.domain.rows.nodes import Node, RemovedVolume
-from skep.domain.rows.objects import Object, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
@@ -29,21 +30,20 @@ from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import caller_principal, is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
-from skep.manager.orchestration.volumes.copies import expect_copy
 from skep.manager.orchestration.volumes.divergence import list_diverged
 from skep.manager.orchestration.volumes.restores import (
     incomplete_reason,
     locked_reason,
-    release,
     unusable_reason,
 )
 from skep.manager.workloads.resources.core import divergence, lost_files
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT, find_removal_blocker
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.losses import is_lost_entirely, resolve_loss
+from skep.manager.workloads.resources.core.losses import resolve_loss
 from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 
@@ -145,8 +145,8 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
         return
     if current is not None and current.spec.task.engine == spec.task.engine:
         return
-    places = (*row.locations, *row.former_locations)
-    engines = {place.engine for place in places if place.service_name == spec.name} - {""}
+    places = (*row.ledger.bound, *row.ledger.former)
+    engines = {place.copy.engine for place in places if place.service_name == spec.name} - {""}
     if engines and spec.task.engine not in engines:
         raise failed_precondition(
             f"{field}.source: volume {row.name!r} was created by engine {min(engines)!r} and "
@@ -178,35 +178,37 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     tx.remove(Volume, row.id)
     if row.is_bind:
         return RemoveResponse(id=row.id, name=row.name)
-    retained = row.retained_copies if row.is_per_node else ()
-    nodes = _delete_data(tx, row, (*row.locations, *row.former_locations, *retained))
+    retained = row.ledger.retained if row.is_per_node else ()
+    nodes = _delete_data(tx, row, [*row.ledger.held, *retained])
     return RemoveResponse(id=row.id, name=row.name, nodes=nodes)
 
 
 def delete_old_copy(tx: Transaction, volume: Volume, copy: RetainedCopy) -> None:
     """Schedule the deletion of the files that a move has left on a node."""
-    tx.update(replace(volume, retained_copies=volume.without_old_copy(copy.node_id)))
+    tx.update(ledger.drop_old_copy(volume, copy.node_id))
     # Only admins move volumes, so this does not count against the owner's limit.
     _delete_data(tx, replace(volume, owner=""), (copy,), spares_retained=True)
 
 
-def delete_unknown_copy(tx: Transaction, volume: Volume, copy: RecordedCopy) -> None:
+def delete_unknown_copy(tx: Transaction, volume: Volume, copy: Copy) -> None:
     """Schedule the deletion of an unknown copy, and of no other files under its name."""
-    tx.update(replace(volume, copies=tuple(other for other in volume.copies if other != copy)))
-    expecting = replace(volume, owner="", copies=(replace(copy, state=CopyState.PRESENT),))
-    _delete_data(tx, expecting, (copy,), spares_retained=True)
+    tx.update(ledger.delete_unknown(volume, copy))
+    _delete_data(tx, replace(volume, owner=""), (copy,), spares_retained=True)
 
 
 def _delete_data(
     tx: Transaction,
     row: Volume,
-    places: Iterable[VolumeLocation | RetainedCopy | RecordedCopy],
+    places: Iterable[Copy | RetainedCopy],
     *,
     spares_retained: bool = False,
 ) -> tuple[NodeId, ...]:
     """Schedule the deletion of a volume's data in some places, and return their nodes."""
     removed: dict[NodeId, dict[str, RemovedVolume]] = {}
     for place in places:
+        expected = row.expect_copy(place.node_id, place.engine)
+        if isinstance(place, Copy) and place.role is CopyRole.UNKNOWN:
+            expected = place.as_expected(row.name)
         entry = RemovedVolume(
             id=row.id,
             name=row.name,
@@ -214,7 +216,7 @@ def _delete_data(
             owner=row.owner,
             principal=caller_principal(tx.caller),
             requested_at_ns=tx.now_ns,
-            copy=expect_copy(row, place.node_id, place.engine),
+            copy=expected,
             spares_retained=spares_retained,
         )
         for node in nodes_sharing_engine(tx, place.node_id, place.engine):
@@ -351,32 +353,32 @@ def renew_volume(
     node = find(tx, Node, request.node) if request.node else None
     # A lock does not prevent the decision, because its operation may be waiting for it.
     is_diverged = any(list_diverged(row, node.id if node else None))
-    if request.stop or (is_diverged and (node or not row.lost)):
+    if request.stop or (is_diverged and (node or not row.ledger.losses)):
         return next(iter(volume_views(tx, [divergence.decide(tx, row, node, request)])))
     if reason := locked_reason(row):
         raise failed_precondition(reason)
-    if request.accept_partial and row.partly_restored_on:
+    if request.accept_partial and row.ledger.partial_nodes:
         return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
     if reason := unusable_reason(row):
         raise failed_precondition(reason)
-    if not row.lost:
+    if not row.ledger.losses:
         raise failed_precondition(
             f"volume {row.name!r} was not lost; to start over with an empty volume, "
             "delete its files from within a task"
         )
-    if node is not None and (copy := row.old_copy_on(node.id)) and copy.is_partial:
+    if node is not None and (copy := row.ledger.old_copy_on(node.id)) and copy.is_partial:
         raise failed_precondition(
             f"node {node.name} has only an incomplete copy from a failed move; "
             f"{advise_use(row.name, copy, node.name)}"
         )
-    waiting = {lost.service_name for lost in row.lost}
-    for at in () if row.is_bind else row.locations:
+    waiting = {at.service_name for at in row.ledger.waiting}
+    for at in () if row.is_bind else row.ledger.usable:
         if node and at.node_id == node.id and at.service_name in waiting and not at.is_read_only:
             raise failed_precondition(
                 f"the files of {row.name} on node {node.name} belong to another replica, "
                 f"{at.service_name}.{at.slot}; select another node"
             )
-    if not is_lost_entirely(row):
+    if not row.ledger.is_lost_entirely:
         if node is not None and not request.empty and is_limited(tx.caller):
             lost_files.check_known_files(row, node)
         lost_files.check_choice(tx, row, node, findings, is_empty=request.empty)
@@ -385,17 +387,18 @@ def renew_volume(
 
 def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
     """Treat an interrupted restore as successful, and return the updated row."""
-    node_id = volume.partly_restored_on[0] if node is None else node.id
+    node_id = volume.ledger.partial_nodes[0] if node is None else node.id
     if not incomplete_reason(volume, node_id):
         raise failed_precondition(unusable_reason(volume))
-    volume = release(tx, volume, node_id)
-    if node is None and volume.partly_restored_on:
+    volume = ledger.mark_complete(volume, node_id)
+    tx.update(volume)
+    if node is None and volume.ledger.partial_nodes:
         raise failed_precondition(
             f"volume {volume.name!r} is partially restored on several nodes; choose one with "
             "--node",
             "node",
         )
     # A restore on a node that has its own copy does not apply to the lost slots.
-    if volume.lost and all(place.node_id != node_id for place in volume.locations):
+    if volume.ledger.losses and not volume.ledger.is_usable_on(node_id):
         return resolve_loss(tx, volume, tx.get(Node, node_id))
     return volume

@@ -77,7 +77,7 @@ def with_storage_notes(view: View, service: Service) -> Service:
     if len(spec.task.run.mounts) * sum(len(p.task.run.mounts) for p in peers) > _PAIRS_LIMIT:
         peers = []
     names = {spec.name, *(peer.name for peer in peers if peer.task.run.mounts)}
-    used = (v for v in view.all(Volume) if any(at.service_name in names for at in v.locations))
+    used = (v for v in view.all(Volume) if names & v.ledger.services)
     volumes, nodes = list(islice(used, _VOLUMES_LIMIT)), tuple(view.all(Node))
     notes = placement_notes([spec] if spec.replicas else [], [spec, *peers], volumes, nodes)
     return replace(service, notes=(*service.notes, *notes))

@@ -13,9 +13,10 @@ from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import lose_volumes
 from skep.manager.workloads.resources.core.volume_access import choose_node
+from tests.support.ledger import build_ledger, copy_on
 from tests.support.restores import NODE_ATTRIBUTES
 from tests.unit.manager.build import node
-from tests.unit.manager.operations.recovery.lost_cluster import PLACE, VOLUME, WEB, save
+from tests.unit.manager.operations.recovery.lost_cluster import VOLUME, WEB, save
 
 PLACEMENT = Placement(constraints=("node.hostname != n2",))
 SERVICE = replace(WEB, spec=replace(WEB.spec, task=replace(WEB.spec.task, placement=PLACEMENT)))
@@ -27,7 +28,7 @@ NODES = [
 
 
 def test_exports_and_backups_of_a_network_volume() -> None:
-    volume = replace(VOLUME, locations=(), driver_options=(("type", "nfs"),))
+    volume = replace(VOLUME, driver_options=(("type", "nfs"),), ledger=build_ledger())
     view = save(*NODES, SERVICE, volume).tables
     request = VolumeRequest(volume=volume.name, action=VolumeAction.EXPORT)
     assert choose_node(view, volume, request, lambda _: True).id == "n3"
@@ -37,7 +38,9 @@ def test_exports_and_backups_of_a_network_volume() -> None:
 
 
 def test_location_of_a_network_path_after_its_node_is_removed() -> None:
-    volume = replace(VOLUME, name="/mnt/data", locations=(replace(PLACE, is_network=True),))
+    volume = replace(
+        VOLUME, name="/mnt/data", ledger=build_ledger(copy_on("n1", "web", is_network=True))
+    )
     tx = Transaction(save(node(), *NODES, SERVICE, volume).tables, 1)
     lose_volumes(tx, node())
-    assert [place.node_id for place in find(tx, Volume, volume.id).locations] == ["n3"]
+    assert [place.node_id for place in find(tx, Volume, volume.id).ledger.usable] == ["n3"]

@@ -6,24 +6,24 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import NodeId
 from skep.domain.messages.execution import VolumeAction, VolumeRequest
-from skep.domain.rows.copies import CopyState, RecordedCopy
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import User, UserRole
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.archives.core import exports
 from skep.manager.workloads.resources.core.find import find
+from tests.support.ledger import unknown_on, with_copies
 from tests.unit.manager.build import node
 from tests.unit.manager.operations.recovery.lost_cluster import VOLUME, WEB, save
 
-UNKNOWN = RecordedCopy(node_id=NodeId("n2"), engine="process", id="c2", state=CopyState.UNKNOWN)
+UNKNOWN = unknown_on("n2", engine="process", id="c2")
 SELECTIONS = [{"node": "n2"}, {"retained": "n2"}]
 
 
 def export(**selection: Any) -> NodeId | None:
-    view = save(node(), node("n2"), WEB, replace(VOLUME, copies=(UNKNOWN,))).tables
+    view = save(node(), node("n2"), WEB, with_copies(VOLUME, UNKNOWN)).tables
     tx = Transaction(view, 1)
     request = VolumeRequest(volume="data", action=VolumeAction.EXPORT, **selection)
     exports.start_export(tx, request, "export", str)

@@ -21,10 +21,11 @@ from skep.domain.messages.execution import ExecMessage, TaskAction, TaskJob
 from skep.domain.messages.history import GetHistoryRequest, HistoryScope
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.tables import GetTableRequest
-from skep.domain.rows.objects import LostVolume, Service, Volume
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.users import UserRole
 from skep.errors import CallError
 from skep.manager.orchestration.identity.permissions import PERMISSIONS
+from tests.support.ledger import build_ledger, lost_with
 from tests.unit.manager.server.bank import (
     BACKUP,
     BANK,
@@ -77,9 +78,11 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             await stage.call(stage.admin, f"{CONTROL}DeployStack", again)
             dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
             tables = stage.node.store.tables
-            lost = LostVolume(service_name="bank_web", slot=1, node_name="w1")
+            lost = lost_with("w1", "bank_web", 1)
             (volume,) = tables.all(Volume)
-            await stage.node.store.update(lambda tx: tx.update(replace(volume, lost=(lost,))))
+            await stage.node.store.update(
+                lambda tx: tx.update(replace(volume, ledger=build_ledger(lost)))
+            )
             await stage.node.store.update(lambda tx: tx.create(IMAGE))
             await stage.node.store.update(lambda tx: tx.create(BACKUP))
             await stage.node.store.update(lambda tx: tx.create(SERIES))

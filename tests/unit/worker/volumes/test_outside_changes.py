@@ -11,12 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from skep.domain.base import NodeId, TaskId
-from skep.domain.rows.copies import LocalCopy, RecordedCopy
+from skep.domain.base import TaskId
+from skep.domain.rows.copies import LocalCopy
 from skep.explain import copies as explain
 from skep.worker.engine.process.adapters import proc
 from skep.worker.volumes.adapters import disks as stores
 from skep.worker.volumes.adapters import markers
+from tests.support.ledger import copy_on
 from tests.unit.worker.volumes.inventory import TASK, Node, node, replace_directory, run
 
 __all__ = ["node"]
@@ -51,8 +52,9 @@ def container(source: Path, target: Path) -> Iterator[None]:
 
 
 def list_copy_commands(copy: LocalCopy) -> list[str]:
-    record = RecordedCopy(
-        node_id=NodeId("n1"),
+    record = copy_on(
+        "n1",
+        "db",
         engine=copy.engine,
         directory=copy.directory,
         live_directory=copy.live_directory,

@@ -285,11 +285,9 @@ class Layout:
     @functools.cached_property
     def _places(self) -> VolumeLocations:
         # A service whose data is locked or lost is merely stopped, and may come back.
-        volumes = (
-            replace(volume, lost=(), lock=None, copies=(), retained_copies=())
-            for volume in self._view.all(Volume)
+        return VolumeLocations(
+            self._view.all(Volume), loads_by_node(self.nodes), ignore_obstacles=True
         )
-        return VolumeLocations(volumes, loads_by_node(self.nodes))
 
 
 def may_change_affinity(view: View, old: Object | None, row: Service | Stack) -> bool:

@@ -130,7 +130,7 @@ def volumes_to_probe(view: View, request: Struct) -> tuple[str, ...]:
             names = filter(VOLUME_NAME.fullmatch, (request.name,))
         case RenewVolumeRequest() if request.node:
             row = find(view, Volume, request.ref)
-            names = (row.name,) if row.unknown_copies and not row.lost else ()
+            names = (row.name,) if row.ledger.unknown and not row.ledger.losses else ()
         case DeployStackRequest(spec=spec):
             relative = (volume_name(spec.name, local.path) for local in spec.local_paths)
             names = itertools.chain(
@@ -168,4 +168,4 @@ def _list_names(view: View, specs: Sequence[ServiceSpec], stack: str) -> Iterato
 
 def _is_unsettled(volume: Volume | None) -> bool:
     """Return whether a volume has no data yet, or has an unknown copy."""
-    return volume is None or not (volume.locations or volume.lost) or bool(volume.unknown_copies)
+    return volume is None or not volume.ledger.current or bool(volume.ledger.unknown)

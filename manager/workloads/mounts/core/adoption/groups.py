@@ -54,7 +54,7 @@ def _find_split(view: View, stack: Stack, specs: Sequence[ServiceSpec]) -> str:
     if not specs[0].mode.is_counted:
         return ""
     names, volumes = {spec.name for spec in specs}, tuple(view.all(Volume))
-    slots = {at.slot for row in volumes for at in row.locations if at.service_name in names}
+    slots = {at.slot for row in volumes for at in row.ledger.usable if at.service_name in names}
     loads = loads_by_node({node.id: node for node in view.all(Node)})
     places, reader = VolumeLocations(volumes, loads), RequirementsReader(view)
     for slot in sorted({1, *(slot for slot in slots if 0 < slot <= specs[0].replicas)}):
@@ -82,7 +82,7 @@ def _describe(view: View, data: Sequence[_Data], loads: dict[NodeId, NodeLoad]) 
                 "and deploy once with 'x-movable: true' on that mount"
             )
         row = view.named(Volume, item.use.name)
-        has_copies = row is not None and len({at.node_id for at in row.locations}) > 1
+        has_copies = row is not None and len({at.node_id for at in row.ledger.usable}) > 1
         source = f" --from {name_node(item)}" if has_copies else ""
         return f"run 'skep volume move {item.use.name} {target}{source}'"
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from skep.domain.base import NodeId
-from skep.domain.rows.copies import CopyState, LocalCopy
+from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Volume
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
-from skep.manager.orchestration.volumes.copies import find_copy
 from skep.manager.workloads.mounts.core.adoption.claims import Claim
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey, is_given_up
 
@@ -44,7 +44,8 @@ class Inventory:
         """
         copies = dict(self._reported.get((name, engine), {}))
         row = self._view.named(Volume, name)
-        for record in () if row is None else (c for c in row.copies if not c.is_unconfirmed):
+        records = () if row is None else (*row.ledger.held, *row.ledger.unknown)
+        for record in (copy for copy in records if copy.is_confirmed):
             is_silent = (record.node_id, engine) not in self._survey.volumes
             if record.engine == engine and is_silent and record.node_id in self.nodes:
                 copies[record.node_id] = LocalCopy(
@@ -65,9 +66,9 @@ class Inventory:
         known: list[NodeId] = []
         if copies and row is not None:
             known += (place.node_id for place in self.list_places(row, engine))
-            known += (place.node_id for place in row.former_locations)
-            known += (old.node_id for old in row.old_copies)
-            known += (copy.node_id for copy in row.copies if copy.state is not CopyState.UNKNOWN)
+            known += (place.node_id for place in row.ledger.former)
+            known += (old.node_id for old in row.ledger.old_copies)
+            known += (copy.node_id for copy in row.ledger.held if copy.is_confirmed)
         explained = self.with_shared_engines(known, engine)
         return {
             node_id: copy
@@ -83,9 +84,9 @@ class Inventory:
         available: dict[NodeId, LocalCopy] = {}
         for name in claim.names:
             copies, row = dict(self.find_unknown(name, engine)), self._view.named(Volume, name)
-            if row is not None and any(record.is_adopted for record in row.copies):
+            if row is not None and any(record.is_adopted for record in row.ledger.held):
                 taken = (place.node_id for place in self.list_slot_places(row, engine))
-                free = {record.node_id for record in row.copies if record.is_adopted}
+                free = {record.node_id for record in row.ledger.held if record.is_adopted}
                 free -= self.with_shared_engines(taken, engine)
                 free = self.with_shared_engines(free, engine)
                 copies |= {
@@ -98,19 +99,19 @@ class Inventory:
         """Return the rows of a claim's names."""
         return [row for name in claim.names if (row := self._view.named(Volume, name))]
 
-    def list_places(self, row: Volume, engine: str) -> list[VolumeLocation]:
+    def list_places(self, row: Volume, engine: str) -> list[Location]:
         """Return a volume's locations in an engine, except where tasks wait for an unknown copy."""
-        unknown = {copy.node_id for copy in row.unknown_copies if copy.engine == engine}
+        unknown = {copy.node_id for copy in row.ledger.unknown if copy.engine == engine}
         # A node gives an ID to each copy before a task uses it.
         unknown.update(
             node_id
             for node_id, copy in self._reported.get((row.name, engine), {}).items()
-            if has_data(copy) and not copy.id and find_copy(row, node_id, engine) is None
+            if has_data(copy) and not copy.id and not row.ledger.confirmed_on(node_id, engine)
         )
-        places = (place for place in row.locations if place.engine in ("", engine))
+        places = (place for place in row.ledger.usable if place.copy.engine in ("", engine))
         return [place for place in places if place.node_id not in unknown]
 
-    def list_slot_places(self, row: Volume, engine: str) -> list[VolumeLocation]:
+    def list_slot_places(self, row: Volume, engine: str) -> list[Location]:
         """Return the locations that pin a slot, unlike those of a global service."""
         places = self.list_places(row, engine)
         services = {

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.colocation import must_spread
 from skep.domain.messages.paths import PATHS_LIMIT
-from skep.domain.rows.copies import CopyState, LocalCopy, RecordedCopy
-from skep.domain.rows.objects import Service, Volume, VolumeLocation
+from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ENGINES, ServiceSpec
 from skep.explain.text import join_names, printable
@@ -21,7 +21,8 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.volumes.copies import find_copy, with_reported_backing
+from skep.manager.orchestration import ledger
+from skep.manager.orchestration.volumes.copies import with_reported_backing
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.mounts.core.adoption.claims import (
     Claim,
@@ -137,11 +138,11 @@ class _Adopter:
             for claim in list_claims(self._tx, spec, self._change.stack)
             if not self._probed.isdisjoint(claim.names)
             # Recovery and running operations decide where such a volume's data is.
-            and not any(row.lost or row.lock for row in self._inventory.list_rows(claim))
+            and not any(row.ledger.losses or row.lock for row in self._inventory.list_rows(claim))
         ]
         self._check_split(spec)
         for claim in claims:
-            if any(row.locations for row in self._inventory.list_rows(claim)):
+            if any(row.ledger.usable for row in self._inventory.list_rows(claim)):
                 self._check_recorded(spec, claim)
             if not self._has_places(spec, claim):
                 self._check_new(spec, claim)
@@ -161,8 +162,7 @@ class _Adopter:
     def _has_places(self, spec: ServiceSpec, claim: Claim) -> bool:
         rows = self._inventory.list_rows(claim)
         return any(
-            row.former_locations or self._inventory.list_places(row, spec.task.engine)
-            for row in rows
+            row.ledger.former or self._inventory.list_places(row, spec.task.engine) for row in rows
         )
 
     def _check_recorded(self, spec: ServiceSpec, claim: Claim) -> None:
@@ -173,7 +173,7 @@ class _Adopter:
             return
         for row in self._inventory.list_rows(claim):
             for node_id, copy in self._inventory.find(row.name, spec.task.engine).items():
-                if row.is_located_on(node_id):
+                if row.ledger.is_usable_on(node_id):
                     # The name of the container is not a deployer's business.
                     check_unused(self._inventory, node_id, copy, is_named=self._may_adopt)
 
@@ -211,7 +211,7 @@ class _Adopter:
         for name in list_unsplit_names(spec, self._change.stack):
             copies = self._inventory.find_unknown(name, engine)
             first = self._tx.named(Volume, f"{name}-1")
-            is_split = first is not None and (first.locations or first.lost or first.last_writer)
+            is_split = first is not None and (first.ledger.current or first.last_writer)
             if is_split or self._inventory.find(f"{name}-1", engine):
                 continue
             if nodes := [node_id for node_id, copy in copies.items() if has_data(copy)]:
@@ -248,7 +248,7 @@ class _Adopter:
         nodes: dict[str, list[NodeId]] = {}
         for item in assignments:
             row = with_reported_backing(self._ensure_row(item.copy.name), item.copy, (spec,))
-            self._tx.update(with_adopted(row, spec.name, item))
+            self._tx.update(ledger.adopt(row, item.node_id, item.copy, spec.name, item.slot))
             nodes.setdefault(row.name, []).append(item.node_id)
         is_pinned = spec.mode.is_counted and any(item.slot is not None for item in assignments)
         self.notes += (
@@ -282,47 +282,11 @@ class _Adopter:
 
     def _await_reports(self, row: Volume, nodes: Sequence[NodeId], engine: str) -> None:
         """Keep tasks off silent nodes, which are schedulable again just before they report."""
-        unconfirmed = tuple(
-            RecordedCopy(node_id=id_, engine=engine, state=CopyState.UNKNOWN, is_unconfirmed=True)
-            for id_ in nodes
-            if find_copy(row, id_, engine) is None
-        )
-        if unconfirmed and (self._may_adopt or row.stack == self._change.stack):
-            self._tx.update(replace(row, copies=(*row.copies, *unconfirmed)))
-
-
-def with_adopted(row: Volume, service_name: str, item: Assignment) -> Volume:
-    """Return a volume with a copy assigned to a slot."""
-    node_id, engine = item.node_id, item.copy.engine
-    old = find_copy(row, node_id, engine)
-    if old is None or old.state is CopyState.UNKNOWN:
-        record = RecordedCopy(
-            node_id=node_id,
-            engine=engine,
-            id=item.copy.id,
-            is_adopted=True,
-            handover=item.copy.handover,
-        )
-        copies = (*(copy for copy in row.copies if copy is not old), record)
-        row = replace(row, copies=copies, is_external=True)
-    place = VolumeLocation(
-        service_name=service_name, slot=item.slot or 0, node_id=node_id, engine=engine
-    )
-    if item.slot is None:
-        return replace(row, former_locations=(*row.former_locations, place))
-
-    def is_superseded(other: VolumeLocation) -> bool:
-        if other.node_id == node_id:
-            return not other.service_name or (other.service_name, other.slot) == (
-                service_name,
-                place.slot,
-            )
-        # The slot has been waiting for another unknown copy.
-        return other.service_name == service_name and (
-            item.slot == other.slot != 0 or bool(row.unknown_copy_on(other.node_id, engine))
-        )
-
-    return replace(row, locations=(*(at for at in row.locations if not is_superseded(at)), place))
+        changed = row
+        for node_id in nodes:
+            changed = ledger.await_report(changed, node_id, engine)
+        if changed != row and (self._may_adopt or row.stack == self._change.stack):
+            self._tx.update(changed)
 
 
 def check_unused(

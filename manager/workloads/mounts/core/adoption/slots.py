@@ -14,8 +14,9 @@ from functools import cached_property
 from skep.domain.base import NodeId
 from skep.domain.colocation import colocated_with, is_spread, list_mates, placed_with
 from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Volume, VolumeLocation
+from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, is_single_replica, storage_of, writable_storage_of
 from skep.manager.database.store.core.tables import View
@@ -108,7 +109,7 @@ class SlotAssigner:
         taken = {
             place.node_id
             for row in self._inventory.list_rows(claim)
-            for place in (*self._inventory.list_places(row, self._engine), *row.former_locations)
+            for place in (*self._inventory.list_places(row, self._engine), *row.ledger.former)
             if place.service_name == self._spec.name
         }
         for node_id in sorted(self._eligible & copies.keys() - taken):
@@ -221,7 +222,7 @@ class SlotAssigner:
         return pins
 
     def _list_mate_pins(
-        self, row: Volume, places: Sequence[VolumeLocation]
+        self, row: Volume, places: Sequence[Location]
     ) -> Iterator[tuple[str, frozenset[int] | None, frozenset[NodeId]]]:
         """Yield the pins of a volume that other members of the service's group keep using."""
         for mate in self._mates:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
-from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ENGINES
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.volumes.copies import without_copies
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes.divergence import diverged_reason
 from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
 from skep.manager.workloads.authorization.core.ownership import denied
@@ -22,9 +21,8 @@ from skep.manager.workloads.mounts.core.adoption.rule import (
     check_unused,
     describe_silence,
     describe_unknown,
-    with_adopted,
 )
-from skep.manager.workloads.mounts.core.adoption.slots import Assignment, Conflict
+from skep.manager.workloads.mounts.core.adoption.slots import Conflict
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core import volumes
 from skep.manager.workloads.resources.core.find import find
@@ -46,7 +44,7 @@ def create_volume(
 
 def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, ...]:
     row = tx.named(Volume, name)
-    if row is None or name not in survey.volume_names or row.locations or row.lost:
+    if row is None or name not in survey.volume_names or row.ledger.current:
         return ()
     inventory = Inventory(tx, survey)
     found = [
@@ -74,7 +72,7 @@ def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, 
     except Conflict as conflict:
         authorize(tx)
         raise failed_precondition(f"name: {conflict}", "name") from None
-    tx.update(with_adopted(row, "", Assignment(node_id, copy, 0)))
+    tx.update(ledger.adopt(row, node_id, copy, "", 0))
     return (f"note: adopted the existing volume {name} on {where}", *notes)
 
 
@@ -93,8 +91,8 @@ def renew_volume(
     """
     row = find(tx, Volume, request.ref)
     node = find(tx, Node, request.node) if request.node else None
-    unknown = None if node is None else row.unknown_copy_on(node.id)
-    is_switch = not (row.lost or request.empty or request.stop or request.accept_partial)
+    unknown = None if node is None else row.ledger.unknown_on(node.id)
+    is_switch = not (row.ledger.losses or request.empty or request.stop or request.accept_partial)
     if node is None or unknown is None or not is_switch:
         return volumes.renew_volume(tx, request, findings)
     if is_limited(tx.caller):
@@ -104,7 +102,7 @@ def renew_volume(
     if copy is None or node.id in inventory.list_silent(engine):
         raise failed_precondition(f"node {node.name} did not report its copy of {row.name}")
     places = inventory.list_slot_places(row, engine)
-    if any(place.engine not in ("", engine) for place in row.locations):
+    if any(place.copy.engine not in ("", engine) for place in row.ledger.usable):
         raise failed_precondition(f"only services with engine {engine!r} can mount that copy")
     sources = {
         place.node_id
@@ -117,14 +115,9 @@ def renew_volume(
     except Conflict as conflict:
         raise failed_precondition(str(conflict)) from None
     for source in sources:
-        old = RetainedCopy(node_id=source, engine=engine, retained_at_ns=tx.now_ns)
-        row = replace(
-            without_copies(row, source),
-            locations=tuple(place for place in row.locations if place.node_id != source),
-            retained_copies=(*row.without_old_copy(source), old),
-        )
+        row = ledger.leave(row, source, engine, tx.now_ns)
     for name, slot in [(place.service_name, place.slot) for place in places] or [("", 0)]:
-        row = with_adopted(row, name, Assignment(node.id, copy, slot))
+        row = ledger.adopt(row, node.id, copy, name, slot)
     tx.update(row)
     notes = [f"note: volume {row.name} now has the files on node {node.name}"]
     if sources:

@@ -100,8 +100,10 @@ def _had_image(history: list[StackRevision], spec: ServiceSpec) -> bool:
 
 
 def _is_adopted(old: Volume | None, new: Volume) -> bool:
-    known = {(copy.node_id, copy.id) for copy in old.copies if copy.is_adopted} if old else set()
-    return any(copy.is_adopted and (copy.node_id, copy.id) not in known for copy in new.copies)
+    known = (
+        {(copy.node_id, copy.id) for copy in old.ledger.held if copy.is_adopted} if old else set()
+    )
+    return any(copy.is_adopted and (copy.node_id, copy.id) not in known for copy in new.ledger.held)
 
 
 def _error(policy: str, message: str) -> CallError:

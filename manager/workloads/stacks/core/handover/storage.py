@@ -8,7 +8,7 @@ is scheduled where the data is stored, and starts when the old one has exited
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
@@ -30,6 +30,7 @@ from skep.domain.storage import (
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 from skep.manager.workloads.resources.core.checks import mark_removed
 
@@ -168,23 +169,15 @@ def reclaim_volumes(tx: Transaction, stack: StackSpec) -> None:
 
 def _pass_to(volume: Volume, mount: AnonymousMount, name: str) -> Volume:
     """Add a service to an anonymous volume's owners, with the locations of the latest one."""
-    old = mount.services[-1]
-    places = (replace(at, service_name=name) for at in volume.locations if at.service_name == old)
-    lost = (replace(at, service_name=name) for at in volume.lost if at.service_name == old)
+    volume = ledger.inherit(volume, mount.services[-1], name)
     return replace(
-        volume,
-        anonymous=replace(mount, services=(*mount.services, name)[-_NAMES_LIMIT:]),
-        locations=(*volume.locations, *places),
-        lost=(*volume.lost, *lost),
+        volume, anonymous=replace(mount, services=(*mount.services, name)[-_NAMES_LIMIT:])
     )
 
 
 def _copy_missing_locations(tx: Transaction, volume: Volume, source: str, target: str) -> None:
-    known = {at.slot for at in volume.locations if at.service_name == target}
-    known |= {at.slot for at in volume.lost if at.service_name == target}
-    missing = (at for at in volume.locations if at.service_name == source and at.slot not in known)
-    if added := tuple(replace(at, service_name=target) for at in missing):
-        tx.update(replace(volume, locations=volume.locations + added))
+    if (changed := ledger.inherit(volume, source, target)) != volume:
+        tx.update(changed)
 
 
 def may_give_up_storage(old: Service, target: ServiceSpec | None) -> bool:
@@ -251,16 +244,14 @@ def settle_owners(tx: Transaction, stack: Stack) -> None:
         if len(owners) == 1:
             former = tuple(name for name in mount.services if name not in owners)
             history = tuple(dict.fromkeys((*mount.former_services, *former)))[-_NAMES_LIMIT:]
-            tx.update(
-                replace(
-                    volume,
-                    anonymous=replace(mount, services=owners, former_services=history),
-                    locations=tuple(
-                        place for place in volume.locations if place.service_name not in former
-                    ),
-                    lost=tuple(place for place in volume.lost if place.service_name not in former),
-                )
-            )
+            mount = replace(mount, services=owners, former_services=history)
+            tx.update(replace(_unbind(volume, former), anonymous=mount))
+
+
+def _unbind(volume: Volume, names: Container[str], slots: Container[int] | None = None) -> Volume:
+    return ledger.unbind(
+        volume, lambda at: at.service_name in names and (slots is None or at.slot in slots)
+    )
 
 
 def _takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:
@@ -390,26 +381,11 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
         is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
         if not is_mounted and volume.id not in inherited:
             continue
-        if has_started and any(place.service_name == new for place in volume.locations):
+        if has_started and new in volume.ledger.services:
             continue
-        slots = {place.slot for place in volume.locations if place.service_name == old}
-        slots |= {place.slot for place in volume.lost if place.service_name == old}
-        is_kept = is_merge or not slots
-        places = [
-            place
-            for place in volume.locations
-            if place.service_name != new or (is_kept and place.slot not in slots)
-        ]
-        lost = [
-            place
-            for place in volume.lost
-            if place.service_name != new or (is_kept and place.slot not in slots)
-        ]
-        places += [
-            replace(place, service_name=new) for place in places if place.service_name == old
-        ]
-        lost += [replace(place, service_name=new) for place in lost if place.service_name == old]
-        changed = replace(volume, locations=tuple(places), lost=tuple(lost))
+        slots = {place.slot for place in volume.ledger.bound if place.service_name == old}
+        changed = _unbind(volume, (new,), slots if is_merge or not slots else None)
+        changed = ledger.inherit(changed, old, new)
         mount = volume.anonymous
         if mount is not None and volume.id in inherited:
             names = (*(name for name in mount.services if name not in (old, new)), old, new)

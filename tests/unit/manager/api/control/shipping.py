@@ -21,8 +21,7 @@ from skep.domain.messages.paths import MountState
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.messages.session import FileDependency, FileKind
 from skep.domain.project import part_name
-from skep.domain.rows.copies import RecordedCopy
-from skep.domain.rows.objects import Secret, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import Secret, Service, Volume
 from skep.domain.rows.shipments import FileChoices
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import DOCKER, StackSpec
@@ -40,6 +39,7 @@ from skep.manager.workloads.stacks.core.stack_rollback import fail_update
 from skep.worker.engine.docker.adapters import shipped
 from skep.worker.engine.docker.adapters.project import list_entries
 from skep.worker.volumes.adapters.backups import overwritten
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.control.memorystore import MemoryStore
 
 NODE = NodeId("n1")
@@ -205,9 +205,9 @@ class Site:
 
     def _start(self, mount: Mount) -> list[bytes]:
         assert mount.project is not None
-        place = VolumeLocation(node_id=NODE, service_name="app_web", slot=1)
-        copy = RecordedCopy(node_id=NODE, engine=DOCKER, id="copy", starts=1)
-        volume = replace(self.volume(mount.project.root), locations=(place,), copies=(copy,))
+        copy = copy_on(NODE, "app_web", engine=DOCKER, id="copy", starts=1)
+        volume = self.volume(mount.project.root)
+        volume = replace(volume, ledger=build_ledger(copy, *volume.ledger.retained))
         self.store.transact(lambda tx: tx.update(volume))
         files: dict[str, FileDependency] = {
             row.id: FileDependency(id=row.id, name="", kind=FileKind.SECRET, data=row.spec.data)

@@ -15,7 +15,7 @@ from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.paths import HostPathState, PathStatus
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.project import contains
-from skep.domain.rows.objects import Service, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.storage import BIND, MountKind
 from skep.errors import CallError
 from skep.manager.api.control.core.planning import plan_stack
@@ -24,6 +24,7 @@ from skep.manager.workloads.mounts.core.project_mounts import resolve_mounts
 from skep.manager.workloads.stacks.core.teardown import take_down
 from skep.stackfile import ParsedStack
 from skep.worker.engine.docker.core.project import as_read_only, as_seed
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.control.deployers import World
 from tests.unit.manager.api.control.project_mounts import deploy, mounts, parse, unpack
 from tests.unit.manager.api.control.shipping import Site
@@ -139,8 +140,8 @@ def test_only_the_files_that_are_used_in_place_get_no_warning(
 ) -> None:
     world, source = World(), str(project / "own")
     deploy(world, parse(project, f"{source}:/x"))
-    place = VolumeLocation(node_id=NodeId("home"), service_name="app_web", slot=1)
-    row = Volume(id=VolumeId("v"), name=source, driver=BIND, locations=(place,))
+    place = copy_on("home", "app_web", 1)
+    row = Volume(id=VolumeId("v"), name=source, driver=BIND, ledger=build_ledger(place))
     world.transact(lambda tx: tx.create(row))
     spec = parse(project, "./own:/x")
     status = PathStatus(state=HostPathState.CONTENT, identity=spec.local_paths[0].identity)

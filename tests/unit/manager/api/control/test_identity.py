@@ -27,7 +27,7 @@ from skep.domain.messages.joining import (
 )
 from skep.domain.rows.authority import Authority, Revocation
 from skep.domain.rows.nodes import Node, NodeRole
-from skep.domain.rows.objects import Cluster, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Cluster, Task, Volume
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Rejected
 from skep.identity import authority, certificates
@@ -41,6 +41,7 @@ from skep.manager.orchestration.dispatcher.core.nodes import ManagerRow, record_
 from skep.manager.workloads.authorization.core.audit import discard
 from skep.manager.workloads.nodes.core.nodes import remove_node
 from skep.runtime.env import LoopClock, WallNs, real_env
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.build import node, task
 from tests.unit.manager.fake_raft import FakeRaft
 
@@ -264,8 +265,8 @@ def test_leaving_with_only_copy_of_volume_requires_force() -> None:
     async def test() -> None:
         manager = Manager()
         await manager.start()
-        location = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n2"))
-        volume = Volume(id=VolumeId("v1"), name="data", locations=(location,))
+        location = copy_on("n2", "db", 1)
+        volume = Volume(id=VolumeId("v1"), name="data", ledger=build_ledger(location))
         await manager.store.update(lambda tx: tx.create(volume))
         for method in ("CheckLeave", "Leave"):
             with pytest.raises(CallError, match="only copy of volumes data \\(used by db\\)"):
@@ -276,7 +277,7 @@ def test_leaving_with_only_copy_of_volume_requires_force() -> None:
         assert manager.store.tables.get(Node, "n2") is None
         stored = manager.store.tables.get(Volume, "v1")
         assert stored is not None
-        assert [(lost.service_name, lost.slot) for lost in stored.lost] == [("db", 1)]
+        assert [(lost.service_name, lost.slot) for lost in stored.ledger.waiting] == [("db", 1)]
 
     asyncio.run(test())
 

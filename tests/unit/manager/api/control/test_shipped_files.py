@@ -70,7 +70,7 @@ def test_conflict_stops_until_a_side_is_chosen(tmp_path: Path, is_in_git: bool) 
     assert (file.read_text(), site.deploy().unchanged) == ("app", ("app_web",))
 
     assert site.deploy(use_local=["app.ini"]).updated == ("app_web",)
-    (copy,) = site.volume("app.ini").retained_copies
+    (copy,) = site.volume("app.ini").ledger.retained
     (retained,) = (site.node / "skep-retained").glob(f"*/_kept-{copy.id}/old")
     assert (file.read_text(), read_files(retained)) == ("3", {"app.ini": "app"})
     assert copy.remaining_ns is not None

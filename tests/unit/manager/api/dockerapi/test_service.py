@@ -14,15 +14,7 @@ from skep.domain.base import ClusterId, NodeId, RegistryId, TaskId, VolumeId, re
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.session import VolumeDeleted
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import (
-    Network,
-    Object,
-    Registry,
-    Service,
-    Task,
-    Volume,
-    VolumeLocation,
-)
+from skep.domain.rows.objects import Network, Object, Registry, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import ExposedPort, HealthCheck
@@ -33,6 +25,7 @@ from skep.manager.api.dockerapi.context import MAX_STALENESS_S, RETRY_INTERVAL_S
 from skep.manager.api.dockerapi.messages import Request, Response
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.nodes import record_volume_deletion
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.dockerapi.harness import Harness, with_harness
 from tests.unit.manager.build import node, service, service_spec
 
@@ -317,8 +310,8 @@ def test_waiting_for_removal_times_out() -> None:
 
 def test_volume_removal_waits_for_file_deletion() -> None:
     async def body(bench: Harness) -> None:
-        location = VolumeLocation(service_name="old", slot=1, node_id=NodeId("n1"))
-        volume = Volume(id=VolumeId("v1"), name="data", locations=(location,))
+        location = copy_on("n1", "old", 1)
+        volume = Volume(id=VolumeId("v1"), name="data", ledger=build_ledger(location))
         mounts = [{"Type": "volume", "Source": "data", "Target": "/data"}]
         task = {"ContainerSpec": {"Image": "db", "Command": ["db"], "Mounts": mounts}}
         for row in (node(), volume):

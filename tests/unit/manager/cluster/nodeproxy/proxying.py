@@ -24,7 +24,7 @@ from skep.domain.messages.execution import (
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.principal import Principal
-from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.states import TaskState
 from skep.errors import Rejected
@@ -44,6 +44,7 @@ from skep.runtime.env import Env
 from skep.runtime.env import Service as Served
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from tests.sim.environment.world import World, simulate
+from tests.support.ledger import build_ledger, copy_on, lost_with
 from tests.support.restores import NODE_ATTRIBUTES
 from tests.unit.manager.build import node, service, task
 from tests.unit.manager.fake_raft import FakeRaft
@@ -240,13 +241,11 @@ def _create_rows(tx: Transaction) -> None:
     tx.update(
         replace(storage_node, description=replace(storage_node.description, attributes=attributes))
     )
-    locations = tuple(
-        VolumeLocation(service_name="web", slot=1, node_id=NodeId(name)) for name in ("w1", "w2")
-    )
+    locations = tuple(copy_on(name, "web", 1) for name in ("w1", "w2"))
     tx.create(Volume(id=VolumeId("v1"), name="media", driver="shared"))
-    tx.create(Volume(id=VolumeId("v2"), name="data", locations=locations))
-    lost = LostVolume(service_name="web", slot=1, node_name="w9")
-    tx.create(Volume(id=VolumeId("v3"), name="lost", lost=(lost,)))
+    tx.create(Volume(id=VolumeId("v2"), name="data", ledger=build_ledger(*locations)))
+    lost = lost_with("w9", "web", 1)
+    tx.create(Volume(id=VolumeId("v3"), name="lost", ledger=build_ledger(lost)))
     tx.create(task("t1", TaskState.RUNNING, node_id="w1", slot=1))
     tx.create(task("t2", TaskState.COMPLETE, node_id="w1", slot=2))
     tx.create(task("t3", TaskState.RUNNING, node_id="w2", slot=3))

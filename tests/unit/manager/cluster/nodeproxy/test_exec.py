@@ -249,8 +249,10 @@ def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
             await cluster.volumes.import_("lost", [b"a"])
         # The store is updated before the client gets the response.
         [volume] = [row for row in harness.execs[0].store.tables.all(Volume) if row.name == "lost"]
-        assert volume.lost == ()
-        assert [(location.slot, location.node_id) for location in volume.locations] == [(1, "w1")]
+        assert volume.ledger.losses == []
+        assert [(location.slot, location.node_id) for location in volume.ledger.usable] == [
+            (1, "w1")
+        ]
         # The node creates it for the service's engine.
         assert {(job.volume, job.engine) for job in harness.backup_jobs} == {("lost", "process")}
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import NodeId, StackId, VolumeId, replace
+from skep.domain.base import StackId, VolumeId, replace
 from skep.domain.messages.control import DeployStackResponse, MountOutcome
-from skep.domain.rows.copies import RecordedCopy
 from skep.domain.rows.git import GitSource, GitSpec, PendingDeploy
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.stacks import Stack
@@ -17,6 +16,7 @@ from skep.manager.controllers.git.core.schedule import Schedule
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.following.unattended import check_deploy
+from tests.support.ledger import build_ledger, copy_on
 
 SOURCE = GitSource(id="shop", spec=GitSpec(url="https://example.com/a"), owner="admin admin")
 RESPONSE = DeployStackResponse(
@@ -26,8 +26,8 @@ RESPONSE = DeployStackResponse(
 
 def test_only_a_confirmed_commit_adopts_a_volume() -> None:
     tx, source = Transaction(Tables(), 1), replace(SOURCE, confirmed_commit="a")
-    copy = RecordedCopy(node_id=NodeId("w1"), engine="docker", id="c", is_adopted=True)
-    tx.create(Volume(id=VolumeId("v"), name="shop_data", copies=(copy,)))
+    copy = copy_on("w1", "shop_db", engine="docker", id="c", is_adopted=True)
+    tx.create(Volume(id=VolumeId("v"), name="shop_data", ledger=build_ledger(copy)))
     check_deploy(tx, source, PendingDeploy(commit="a", generation=1, digest=b""), RESPONSE)
     with pytest.raises(CallError, match="adopt the existing volume shop_data"):
         check_deploy(tx, source, PendingDeploy(commit="b", generation=1, digest=b""), RESPONSE)

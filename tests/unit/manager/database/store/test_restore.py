@@ -21,12 +21,12 @@ from skep.domain.rows.objects import (
     Task,
     TaskUser,
     Volume,
-    VolumeLocation,
 )
 from skep.domain.rows.users import User
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
 from skep.manager.database.raft.offline import bootstrap
 from skep.manager.database.store.core.command import Database
@@ -43,13 +43,12 @@ SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))))
 def backup_database() -> Database:
     database = Database()
     database.version, database.wall_ns = 40, 7
-    location = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
     for row in (
         Cluster(id=ClusterId("old"), block=32, task_history_limit=2),
         node(id=NodeId("n1"), name="w1"),
         Service(id=ServiceId("s1"), name="web", spec=SPEC),
         Task(id=TaskId("t1"), service_id=ServiceId("s1"), service_name="web", revision=1, slot=1),
-        Volume(id=VolumeId("v1"), name="data", locations=(location,)),
+        Volume(id=VolumeId("v1"), name="data"),
         # The new cluster also has an admin, with a different key.
         Certificate(id="admin/admin", key="old", expires_at_ns=9, authority_serial=1),
     ):
@@ -61,7 +60,7 @@ def test_objects_tied_to_old_machines_are_dropped() -> None:
     new = build_restored_database(backup_database(), ClusterId("new"), 64, 9)
     assert (new.version, new.wall_ns) == (40 + RECOVERY_BUMP, 7)
     assert [*new.tables.all(Cluster)] == [
-        Cluster(id=ClusterId("new"), block=64, task_history_limit=2)
+        Cluster(id=ClusterId("new"), block=64, task_history_limit=2, feature_level=FEATURE_LEVEL)
     ]
     assert [(user.id, user.created_at_ns) for user in new.tables.all(User)] == [("admin", 9)]
     assert [service.name for service in new.tables.all(Service)] == ["web"]

@@ -26,6 +26,7 @@ from skep.manager.operations.backups.adapters.backend import ResticBackend
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.core.sources import RunningTask
 from skep.runtime.env import Env
+from tests.support.ledger import build_ledger
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.support.simulated import in_simulation
 from tests.unit.manager.cluster.nodeproxy.proxying import M1, Harness, run_scenario
@@ -196,7 +197,7 @@ def test_old_copy_is_exported_without_commands() -> None:
     async def body(shop: Shop) -> None:
         await shop.deploy((1, "before"), backup=BackupSpec(dump="dump", restore="load"))
         old_copy = RetainedCopy(node_id=NodeId("w1"), engine="process", retained_at_ns=1)
-        moved = volume(("db", 1, "w2"), name="rows", retained_copies=(old_copy,))
+        moved = volume(("db", 1, "w2"), name="rows", ledger=build_ledger(old_copy))
         await shop.store.update(lambda tx: tx.update(moved))
         await shop.export(node="w1")
         assert not shop.commands

@@ -14,16 +14,18 @@ from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.execution import ExecOutput
 from skep.domain.messages.files import RenewVolumeRequest
-from skep.domain.rows.objects import Volume, VolumeLocation
+from skep.domain.rows.objects import Volume
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import outcomes
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes import restores
 from skep.manager.workloads.resources.core.losses import lose_volumes
 from skep.manager.workloads.resources.core.volumes import renew_volume
+from tests.support.ledger import build_ledger, copy_on, partial_on
 from tests.unit.manager.build import node
 from tests.unit.manager.cluster.nodeproxy.proxying import M1, Echo, Harness, run_scenario
 
@@ -171,19 +173,17 @@ def test_an_upload_cannot_finish_after_a_leader_change(
 
 def test_each_copy_of_local_volume_is_blocked_until_restored_or_node_removed() -> None:
     w1, w2, volume_id = NodeId("w1"), NodeId("w2"), VolumeId("v1")
-    locations = tuple(
-        VolumeLocation(service_name="web", slot=1, node_id=node_id) for node_id in (w1, w2)
-    )
+    locations = tuple(copy_on(node_id, "web", 1) for node_id in (w1, w2))
     tx = Transaction(Tables(), 0)
     tx.create(
         Volume(
             id=volume_id,
             name="data",
-            locations=locations,
-            partly_restored_on=(w1, w2),
+            ledger=build_ledger(*locations, partial_on(w1), partial_on(w2)),
         )
     )
-    volume = restores.release(tx, next(iter(tx.all(Volume))), w2)
+    volume = ledger.mark_complete(next(iter(tx.all(Volume))), w2)
+    tx.update(volume)
     assert "--node w1" in restores.unusable_reason(volume)
     assert not restores.incomplete_reason(volume, w2)
     lose_volumes(tx, node("w1"))

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest import mock
 
-from skep.domain.base import SECOND_NS, NodeId, VolumeId, pairs, replace
+from skep.domain.base import SECOND_NS, VolumeId, pairs, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
 from skep.domain.messages.catalog import RunBackupRequest
 from skep.domain.rows.backups import Backup, BackupDestination, BackupHealth
-from skep.domain.rows.objects import Object, Revision, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.operations import CancelOperationRequest, Operation
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
@@ -31,6 +31,7 @@ from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.settings import get_settings, save_settings
 from skep.runtime.env import Env
 from tests.support.fake_backups import FakeBackend, FakeSnapshot
+from tests.support.ledger import build_ledger, copy_on
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, service, task
@@ -44,11 +45,8 @@ DUMP = replace(SPEC, dump="dump db", restore="load")
 
 
 def volume(*slots: tuple[str, int, str], name: str = "data", **fields: Any) -> Volume:
-    locations = tuple(
-        VolumeLocation(service_name=user, slot=slot, node_id=NodeId(node_id))
-        for user, slot, node_id in slots
-    )
-    row = Volume(id=VolumeId(name), name=name, stack="shop", locations=locations)
+    locations = tuple(copy_on(node_id, user, slot) for user, slot, node_id in slots)
+    row = Volume(id=VolumeId(name), name=name, stack="shop", ledger=build_ledger(*locations))
     return replace(row, **fields)
 
 

@@ -9,14 +9,14 @@ import pytest
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.rows.backups import BackupKind, BackupSeries
-from skep.domain.rows.copies import CopyState, RecordedCopy
-from skep.domain.rows.objects import LostVolume
+from skep.domain.rows.ledger import CopyCondition
 from skep.explain.backup_status import describe_backup, describe_series
 from skep.manager.controllers.notifications.core.backups import observe_backups
 from skep.manager.controllers.notifications.core.conditions import State
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups import api
 from skep.manager.operations.backups.core import anomalies, catalog
+from tests.support.ledger import build_ledger, lost_with
 from tests.unit.manager.operations.backups.leader import (
     BOTH,
     DUMP,
@@ -29,8 +29,8 @@ from tests.unit.manager.operations.backups.leader import (
     with_leader,
 )
 
-LOST = volume(lost=(LostVolume(service_name="db", slot=1, node_name="n1"),))
-DIVERGED = (RecordedCopy(node_id=NodeId("n1"), engine="", id="a", state=CopyState.DIVERGED),)
+LOST = volume(ledger=build_ledger(lost_with("n1", "db", 1)))
+DIVERGED = build_ledger(replace(BOTH.ledger.current[0], id="a", condition=CopyCondition.DIVERGED))
 
 
 async def save(leader: Leader, *sizes: int) -> None:
@@ -210,7 +210,7 @@ async def test_lost_volume_of_a_stopped_service_is_not_ok_and_keeps_its_pin(lead
 
 @with_leader
 async def test_diverged_copy_saves_only_dumps(leader: Leader) -> None:
-    await leader.put(replace(BOTH, copies=DIVERGED))
+    await leader.put(replace(BOTH, ledger=DIVERGED))
     await leader.back_up()
     assert (list_saved(leader), get_status(leader)) == ([], "diverged")
     await leader.put(*database(DUMP))
@@ -220,7 +220,7 @@ async def test_diverged_copy_saves_only_dumps(leader: Leader) -> None:
     await leader.put(*database(DUMP, mount=part("pg")), *web(), BOTH)
     await leader.back_up()
     files_id = leader.backups[-1].snapshot_id
-    await leader.put(replace(BOTH, copies=DIVERGED))
+    await leader.put(replace(BOTH, ledger=DIVERGED))
     leader.backend.jobs.clear()
     await leader.back_up(3)
     assert list_saved(leader) == ["dump db"] * 3

@@ -11,7 +11,7 @@ from skep.domain.base import SECOND_NS, NodeId, StackId, replace
 from skep.domain.messages.catalog import ListBackupsRequest
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.rows.backups import BackupGarbage, BackupSeries, RepositoryLocation
-from skep.domain.rows.objects import LostVolume, Volume
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation, OperationKind, OperationPhase, WaitReason
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
@@ -26,6 +26,7 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.moves import driver as moves
 from skep.manager.workloads.authorization.core.permissions import check_service, stack_deployer
 from tests.support.fake_backups import FakeSnapshot
+from tests.support.ledger import build_ledger, lost_with
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.manager.operations.backups.leader import (
     HOUR_S,
@@ -131,7 +132,7 @@ async def test_series_follow_moves_and_renames_of_separate_copies(leader: Leader
 @with_leader
 async def test_backup_of_a_lost_or_removed_volume_is_pinned(leader: Leader) -> None:
     await leader.back_up()
-    await leader.put(volume(lost=(LostVolume(service_name="db", slot=1, node_name="n1"),)))
+    await leader.put(volume(ledger=build_ledger(lost_with("n1", "db", 1))))
     await leader.back_up()
     assert "skep service recover db" in leader.health.reason
     await leader.put(volume(("db", 1, "n2")))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.base import VolumeId, replace
 from skep.domain.rows.backups import (
     Backup,
     BackupDestination,
@@ -13,7 +13,7 @@ from skep.domain.rows.backups import (
     BackupSeries,
     RepositoryLocation,
 )
-from skep.domain.rows.objects import Object, Volume, VolumeLocation
+from skep.domain.rows.objects import Object, Volume
 from skep.domain.rows.recovery import ContinueRecoveryRequest, Recovery, ResumeClusterRequest
 from skep.domain.spec.service import RunSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
@@ -25,12 +25,13 @@ from skep.manager.operations.core.claims import list_active
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.recovery.core.database import OPERATION_ID
 from skep.manager.orchestration.pause import inherit_labels
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.build import node, service, service_spec
 
 S3 = BackupDestination(id="s3", endpoint=BackupEndpoint(url="s3:https://old/bucket"))
 LOCATION = RepositoryLocation(destination="s3", path="volumes/none/data")
-PLACE = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
-VOLUME = Volume(id=VolumeId("v1"), name="data", locations=(PLACE,))
+PLACE = copy_on("n1", "web", 1)
+VOLUME = Volume(id=VolumeId("v1"), name="data", ledger=build_ledger(PLACE))
 SERIES = BackupSeries(id="e1", volume="data", volume_id="v1", service="web", slot=1)
 BACKUP = Backup(
     id="b1",

@@ -89,7 +89,7 @@ def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
 
 def test_lost_volumes_count_as_pending_from_the_start_of_a_recovery() -> None:
     tx = restore(SETTINGS, node(), WEB, VOLUME, SERIES, BACKUP)
-    [lost] = find(tx, Volume, "data").lost
+    [lost] = find(tx, Volume, "data").ledger.losses
     assert "follow it with 'skep cluster restore'" in advise_pending(list_active(tx), "data", lost)
     advance(tx, "n1", "n2")
     ((child, _),) = list_states(tx, Restore)
@@ -135,7 +135,7 @@ def test_it_can_be_canceled_only_once_it_holds_no_service() -> None:
     advance(tx, "n1", "n2")
     transitions.cancel(get_step(tx), "admin olga", force=False)
     assert [row.phase for row in tx.all(Operation)] == [OperationPhase.CANCELED] * 2
-    assert find(tx, Volume, "data").lost
+    assert find(tx, Volume, "data").ledger.losses
     retry = continue_recovery(tx, RETRY, IDS.__next__)
     advance(tx)
     assert [row.parent_id for row, _ in list_states(tx, Restore)] == [retry.id]

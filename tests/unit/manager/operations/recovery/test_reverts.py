@@ -57,8 +57,8 @@ def test_resuming_follows_a_move_that_the_managers_have_lost() -> None:
         resume_cluster(Transaction(view, 1), RESUME, str)
     tx = Transaction(view, 1)
     assert resume_cluster(tx, replace(RESUME, force=True), str).nodes == ("n2",)
-    assert [place.node_id for place in find(tx, Volume, "data").locations] == ["n2"]
-    assert [copy.node_id for copy in find(tx, Volume, "data").old_copies] == ["n1"]
+    assert [place.node_id for place in find(tx, Volume, "data").ledger.usable] == ["n2"]
+    assert [copy.node_id for copy in find(tx, Volume, "data").ledger.old_copies] == ["n1"]
     assert not find(tx, Node, "n2").removed_volumes
     assert get_settings(tx).restored_at_ns == tx.now_ns, "later backups would be deleted"
 

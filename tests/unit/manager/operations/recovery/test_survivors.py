@@ -7,14 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, VolumeId, replace
-from skep.domain.rows.copies import (
-    CopyReport,
-    CopyWriter,
-    Handover,
-    LocalCopy,
-    RecordedCopy,
-    RetainedCopy,
-)
+from skep.domain.rows.copies import CopyReport, CopyWriter, Handover, LocalCopy, RetainedCopy
 from skep.domain.rows.objects import Object, Volume
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
@@ -31,6 +24,7 @@ from skep.manager.operations.restores.core.recovery import build_plan
 from skep.manager.orchestration.dispatcher.core.copies import read_report, record_comparison
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import resolve_loss
+from tests.support.ledger import build_ledger, copy_on, with_copies
 from tests.unit.manager.build import node
 from tests.unit.manager.operations.recovery import lost_cluster
 from tests.unit.manager.operations.recovery.lost_cluster import (
@@ -43,8 +37,8 @@ from tests.unit.manager.operations.recovery.lost_cluster import (
     get_step,
 )
 
-RECORD = RecordedCopy(node_id=NodeId("n1"), engine="process", id="c1", starts=2)
-VOLUME = replace(lost_cluster.VOLUME, copies=(RECORD,))
+RECORD = copy_on("n1", "web", engine="process", id="c1", starts=2)
+VOLUME = replace(lost_cluster.VOLUME, ledger=build_ledger(RECORD))
 BACKUP = replace(lost_cluster.BACKUP, snapshot_id="snap", copy_id="c1")
 WRITER = CopyWriter(service_id=WEB.id, service_name="web", revision=1)
 COPY = LocalCopy(name="data", engine="process", id="c1", last_writer=WRITER, backup_ids=("snap",))
@@ -64,7 +58,7 @@ def report(tx: Transaction, name: str, copy: LocalCopy = COPY) -> None:
 
 
 def list_nodes(tx: Transaction) -> list[str]:
-    return [place.node_id for place in find(tx, Volume, "data").locations]
+    return [place.node_id for place in find(tx, Volume, "data").ledger.usable]
 
 
 @pytest.mark.parametrize("name", ["n1", "renamed"])
@@ -73,7 +67,7 @@ def test_the_copy_that_the_backup_came_from_is_used(name: str, destination: obje
     tx = restore(destination=destination)
     report(tx, name)
     advance(tx)
-    assert (list_nodes(tx), find(tx, Volume, "data").lost) == ([name], ())
+    assert (list_nodes(tx), find(tx, Volume, "data").ledger.losses) == ([name], [])
     assert not list(list_states(tx, Restore))
 
 
@@ -105,7 +99,7 @@ def test_a_doubtful_copy_is_neither_used_nor_replaced(changes: dict[str, Any], d
 @pytest.mark.parametrize("was_known", [False, True])
 def test_another_copy_may_be_the_result_of_a_later_move(was_known: bool) -> None:
     old_copy = RetainedCopy(node_id=NodeId("n2"), engine="process", retained_at_ns=1)
-    tx = restore(replace(VOLUME, retained_copies=(old_copy,) if was_known else ()))
+    tx = restore(with_copies(VOLUME, old_copy) if was_known else VOLUME)
     report(tx, "n1")
     report(tx, "n2", replace(COPY, id="c2"))
     advance(tx)
@@ -145,7 +139,7 @@ def test_the_copy_that_a_restore_creates_is_not_a_survivor() -> None:
     ((child, state),) = list_states(tx, Restore)
     tx.update(replace(child, restore=replace(state, node_id=NodeId("n1"))))
     report(tx, "n1", LocalCopy(name="data", engine="process", id="fresh"))
-    assert not find(tx, Volume, "data").survivors
+    assert not find(tx, Volume, "data").ledger.survivors
 
 
 def test_a_copy_that_is_too_late_is_reported() -> None:
@@ -168,7 +162,7 @@ def test_the_late_target_of_a_move_is_reported() -> None:
 
 def test_one_survivor_makes_the_recovery_wait_for_other_machines() -> None:
     place = replace(PLACE, node_id=NodeId("n2"))
-    tx = restore(Volume(id=VolumeId("v2"), name="logs", locations=(place,)))
+    tx = restore(Volume(id=VolumeId("v2"), name="logs", ledger=build_ledger(place)))
     report(tx, "n1")
     advance(tx)
     assert "for n2 to rejoin" in describe(tx)
@@ -178,11 +172,11 @@ def test_one_survivor_makes_the_recovery_wait_for_other_machines() -> None:
 
 
 def test_bind_mounts_of_removed_stacks_are_only_a_warning() -> None:
-    place = replace(PLACE, service_name="gone")
-    tx = restore(Volume(id=VolumeId("v2"), name="/srv/gone", locations=(place,)))
+    place = copy_on("n1", "gone")
+    tx = restore(Volume(id=VolumeId("v2"), name="/srv/gone", ledger=build_ledger(place)))
     report(tx, "n1")
     advance(tx)
     operation = get_step(tx).operation
     assert operation.phase is OperationPhase.COMPLETED
     assert "/srv/gone" in operation.warning
-    assert find(tx, Volume, "/srv/gone").lost
+    assert find(tx, Volume, "/srv/gone").ledger.losses

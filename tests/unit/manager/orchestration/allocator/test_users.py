@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from skep.domain.base import NodeId, ServiceId, StackId, TaskId, VolumeId, pairs
+from skep.domain.base import ServiceId, StackId, TaskId, VolumeId, pairs
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import (
     TASK_UIDS,
@@ -16,7 +16,6 @@ from skep.domain.rows.objects import (
     TaskStatus,
     TaskUser,
     Volume,
-    VolumeLocation,
     revision_id,
 )
 from skep.domain.rows.stacks import Stack
@@ -31,6 +30,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.allocator.core.users import UserAllocator, unused_users
 from skep.runtime.env import Env
+from tests.support.ledger import build_ledger, copy_on
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import service
 from tests.unit.manager.build import task as new_task
@@ -135,8 +135,8 @@ def test_deployer_uid_is_released_with_last_service_and_volume() -> None:
 
 def test_services_without_a_stack_keep_their_user_id_while_their_volumes_exist() -> None:
     harness = Harness()
-    location = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
-    harness.tables.put(Volume(id=VolumeId("v"), name="data", locations=(location,)))
+    location = copy_on("n1", "web", 1)
+    harness.tables.put(Volume(id=VolumeId("v"), name="data", ledger=build_ledger(location)))
     for name in ("web", "db"):
         harness.allocate_uid(name, owner="dora")
         harness.tables.remove(Service, name)

@@ -23,13 +23,14 @@ from skep.domain.rows.nodes import (
     NodeDescription,
     RemovedVolume,
 )
-from skep.domain.rows.objects import Task, TaskStatus, Volume, VolumeLocation
+from skep.domain.rows.objects import Task, TaskStatus, Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.database.raft.core.model import ProposalUnknown
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.build import service, task
 from tests.unit.manager.orchestration.dispatcher.sessions import Setup, hello, with_setup
 from tests.unit.manager.streams import FakeStream
@@ -39,7 +40,7 @@ DATA = Mount(kind=MountKind.VOLUME, source="data", target="/srv/data")
 SPEC = ServiceSpec(
     name="web", task=TaskSpec(engine=ENGINE, run=RunSpec(command=("serve",), mounts=(DATA,)))
 )
-PLACE = VolumeLocation(service_name="web", slot=1, node_id=W1, engine=ENGINE)
+PLACE = copy_on(W1, "web", 1, engine=ENGINE)
 
 
 async def connect(setup: Setup) -> FakeStream:
@@ -60,7 +61,7 @@ async def place(setup: Setup, *, has_location: bool = True) -> None:
         revisions.create(tx, row)
         tx.create(replace(task(), service_id=row.id, node_id=W1))
         if has_location:
-            tx.create(Volume(id=VolumeId("v"), name="data", locations=(PLACE,)))
+            tx.create(Volume(id=VolumeId("v"), name="data", ledger=build_ledger(PLACE)))
 
     await setup.store.update(write)
     await asyncio.sleep(0.1)
@@ -96,7 +97,7 @@ def test_a_node_can_restrict_only_a_volume_that_it_holds(is_used_here: bool) -> 
         stream = await connect(setup)
         await place(setup, has_location=False)
         location = PLACE if is_used_here else replace(PLACE, node_id=NodeId("w2"))
-        volume = Volume(id=VolumeId("v"), name="data", locations=(location,))
+        volume = Volume(id=VolumeId("v"), name="data", ledger=build_ledger(location))
         await setup.store.update(lambda tx: tx.create(volume))
         copies = (LocalCopy(name="data", engine=ENGINE, id="x", is_admin_only=True),)
         stream.deliver(WorkerMessage(copies=CopyReport(engine=ENGINE, copies=copies)))
@@ -133,7 +134,7 @@ def test_a_start_is_recorded_with_its_status_if_possible(is_report_first: bool) 
         await asyncio.sleep(0.5)
         await report(stream, "x", 1)
         (volume,) = setup.store.tables.all(Volume)
-        assert [copy.starts for copy in volume.copies] == [1]
+        assert [copy.starts for copy in volume.ledger.copies] == [1]
         (row,) = setup.store.tables.all(Task)
         assert (volume.version == row.version) is is_report_first
 

@@ -9,7 +9,7 @@ import pytest
 
 from skep.domain.base import NodeId, ServiceId, StackId, TaskId, VolumeId, pairs, replace
 from skep.domain.rows.holds import ServiceHold, VolumeLock
-from skep.domain.rows.objects import LostVolume, Object, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
@@ -37,6 +37,7 @@ from skep.manager.orchestration.scheduler.core.requirements import (
 )
 from skep.manager.orchestration.scheduler.core.usage import Usage
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
+from tests.support.ledger import build_ledger, copy_on, lost_with
 from tests.unit.manager.build import GIB, node, task
 from tests.unit.manager.orchestration.scheduler.support import labeled
 
@@ -70,8 +71,8 @@ def pending(id_: str, *owners: str, **changes: Any) -> Task:
 
 
 def stored(name: str, service: str, node_id: str, slot: int = 1) -> Volume:
-    location = VolumeLocation(service_name=service, slot=slot, node_id=NodeId(node_id))
-    return Volume(id=VolumeId(name), name=name, locations=(location,))
+    location = copy_on(node_id, service, slot)
+    return Volume(id=VolumeId(name), name=name, ledger=build_ledger(location))
 
 
 def deploying(*services: Service, waiting: tuple[str, ...] = ()) -> Stack:
@@ -289,8 +290,8 @@ def test_dependent_never_starts_away_from_its_data() -> None:
 
 
 def test_root_waits_for_the_lost_data_of_a_dependent() -> None:
-    lost = LostVolume(service_name="app", slot=1, node_name="gone")
-    volume = Volume(id=VolumeId("data"), name="data", lost=(lost,))
+    lost = lost_with("gone", "app", 1)
+    volume = Volume(id=VolumeId("data"), name="data", ledger=build_ledger(lost))
     cluster = Cluster(node("n1"), member("vpn"), member("app", "vpn", volume="data"), volume)
     assert cluster.put(pending("vpn.1"))["vpn.1"].startswith("no suitable node (app: volume data")
     cause = cluster.task("vpn.1").status.cause

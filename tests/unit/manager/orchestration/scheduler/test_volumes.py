@@ -12,7 +12,7 @@ from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import LostVolume, Service, TaskStatus, Volume, VolumeLocation
+from skep.domain.rows.objects import Service, TaskStatus, Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.domain.spec.storage import Mount, MountKind, ProjectMount
@@ -23,6 +23,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.requirements import nodes_for
 from skep.manager.workloads.nodes.core.nodes import remove_node
 from skep.manager.workloads.resources.core.volumes import renew_volume
+from tests.support.ledger import build_ledger, copy_on, lost_with, partial_on, with_copies
 from tests.unit.manager.build import service
 from tests.unit.manager.orchestration.scheduler import support
 from tests.unit.manager.orchestration.scheduler.volumes import (
@@ -65,7 +66,7 @@ def test_no_task_gets_a_volume_that_is_being_restored(mount: Mount, mode: Servic
     pending = replace(waiting("a"), pinned_node_id=None if mode.is_counted else NodeId("n1"))
     result = SchedulerPass(storage_node("n1", "ready"), web(mount, mode=mode), locked, pending)
     assert "volume data is being restored" in result.placements["a"]
-    partial = replace(locked, lock=None, partly_restored_on=(NodeId("n1"),))
+    partial = with_copies(replace(locked, lock=None), partial_on("n1"))
     result = SchedulerPass(storage_node("n1", "ready"), web(mount, mode=mode), partial, pending)
     assert "restore of volume data was interrupted" in result.placements["a"]
 
@@ -81,9 +82,7 @@ def test_storage_named_after_its_node_pins_its_slot(kind: MountKind, prefix: str
 
     used = placed_at(f"{prefix}n3", ("web", 1, "n3"))
     assert SchedulerPass(*NODES, db, used, waiting("a")).placements == {"a": "n3"}
-    lost = replace(
-        used, locations=(), lost=(LostVolume(service_name="web", slot=1, node_name="n3"),)
-    )
+    lost = replace(used, ledger=build_ledger(lost_with("n3", "web", 1)))
     assert (
         f"skep volume recover {prefix}n3"
         in SchedulerPass(*NODES[:2], db, lost, waiting("a")).placements["a"]
@@ -98,15 +97,13 @@ def test_volume_bound_to_host_path_is_placed_where_that_path_has_data() -> None:
 
 def test_new_service_is_placed_with_writable_copy_not_read_only_copy() -> None:
     def place_reader(volume: Volume, node_id: str) -> Volume:
-        location = VolumeLocation(
-            service_name="all", slot=0, node_id=NodeId(node_id), is_read_only=True
-        )
-        return replace(volume, locations=(*volume.locations, location))
+        location = copy_on(node_id, "all", 0, is_read_only=True)
+        return with_copies(volume, location)
 
     data = place_reader(placed_at("data", ("old", 1, "n3")), "n1")
     assert SchedulerPass(*NODES, web(volume_mount()), data, waiting("a")).placements == {"a": "n3"}
-    lost = (LostVolume(service_name="old", slot=1, node_name="n3"),)
-    data = place_reader(replace(placed_at("data"), lost=lost), "n1")
+    lost = (lost_with("n3", "old", 1),)
+    data = place_reader(replace(placed_at("data"), ledger=build_ledger(*lost)), "n1")
     assert (
         "was lost"
         in SchedulerPass(*NODES[:2], web(volume_mount()), data, waiting("a")).placements["a"]
@@ -273,10 +270,10 @@ def test_removing_a_node_records_its_lost_volumes() -> None:
     for row in (NODES[0], down, placed_at("data", ("web", 1, "n2"), ("web", 2, "n1"))):
         tables.put(row)
     [volume] = remove_node_in_tx(tables, force=True).all(Volume)
-    assert [location.node_id for location in volume.locations] == ["n1"]
-    assert [(lost.service_name, lost.slot, lost.node_name) for lost in volume.lost] == [
-        ("web", 1, "n2")
-    ]
+    assert [location.node_id for location in volume.ledger.usable] == ["n1"]
+    assert [
+        (lost.service_name, lost.slot, lost.copy.node_name) for lost in volume.ledger.waiting
+    ] == [("web", 1, "n2")]
 
 
 @pytest.mark.parametrize(
@@ -316,12 +313,12 @@ def test_removing_node_with_only_copy_of_a_volume_requires_force(
             remove_node_in_tx(tables)
     tx = remove_node_in_tx(tables, force=is_refused)
     assert [row.name for row in tx.all(Node)] == ["n1"]
-    assert bool(data_volume(tx).lost) == is_refused
+    assert bool(data_volume(tx).ledger.losses) == is_refused
 
 
 def test_task_waits_for_lost_volume_until_user_intervenes() -> None:
-    lost = LostVolume(service_name="web", slot=1, node_name="n9")
-    volume = replace(placed_at("data"), lost=(lost,))
+    lost = lost_with("n9", "web", 1)
+    volume = replace(placed_at("data"), ledger=build_ledger(lost))
     explanation = (
         "no suitable node (volume data was lost with node n9: import an export with 'skep volume "
         "import data FILE', or use the files of a node that has rejoined with 'skep volume "
@@ -346,9 +343,9 @@ def test_task_waits_for_lost_volume_until_user_intervenes() -> None:
 
 def test_lost_volume_is_restored_on_the_node_of_its_slots_other_volumes() -> None:
     tables = Tables()
-    lost = (LostVolume(service_name="web", slot=1, node_name="n9"),)
+    lost = (lost_with("n9", "web", 1),)
     web_service = web(volume_mount(), volume_mount("logs"))
-    for row in (*NODES, web_service, replace(placed_at("data"), lost=lost)):
+    for row in (*NODES, web_service, replace(placed_at("data"), ledger=build_ledger(*lost))):
         tables.put(row)
     assert nodes_for(tables, [waiting("a")]) == {"n1", "n2", "n3"}
     tables.put(placed_at("logs", ("web", 1, "n2")))
@@ -357,9 +354,9 @@ def test_lost_volume_is_restored_on_the_node_of_its_slots_other_volumes() -> Non
 
 @pytest.mark.parametrize(("node", "where"), [("", "n1"), ("n3", "n3")])
 def test_lost_volume_can_be_renewed(node: str, where: str) -> None:
-    lost = LostVolume(service_name="web", slot=1, node_name="n9")
+    lost = lost_with("n9", "web", 1)
     tables = Tables()
-    for row in (*NODES, web(volume_mount()), replace(placed_at("data"), lost=(lost,))):
+    for row in (*NODES, web(volume_mount()), replace(placed_at("data"), ledger=build_ledger(lost))):
         tables.put(row)
     tx = Transaction(tables, 1)
     renew_volume(tx, RenewVolumeRequest(request_id="r", ref="data", node=node))

@@ -5,15 +5,16 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from skep.domain.base import NodeId, ServiceId, VolumeId, pairs, replace
+from skep.domain.base import ServiceId, VolumeId, pairs, replace
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.actor import place_pending
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.orchestration.scheduler.support import usage_of
 
@@ -36,10 +37,8 @@ def storage_node(name: str, status: str) -> Node:
 
 
 def placed_at(name: str, *where: tuple[str, int, str]) -> Volume:
-    locations = tuple(
-        VolumeLocation(service_name=s, slot=n, node_id=NodeId(node_id)) for s, n, node_id in where
-    )
-    return Volume(id=VolumeId(f"v-{name}"), name=name, locations=locations)
+    locations = tuple(copy_on(node_id, s, n) for s, n, node_id in where)
+    return Volume(id=VolumeId(f"v-{name}"), name=name, ledger=build_ledger(*locations))
 
 
 def waiting(id_: str, slot: int = 1, service_name: str = "web") -> Task:
@@ -61,11 +60,11 @@ class SchedulerPass:
             for placed in place_pending(tx, usage_of(self.tables), lambda: f"v{next(numbers)}")
         }
         self.volumes = {
-            volume.name: [(p.service_name, p.slot, p.node_id) for p in volume.locations]
+            volume.name: [(p.service_name, p.slot, p.node_id) for p in volume.ledger.usable]
             for volume in tx.all(Volume)
         }
         self.former_nodes = {
-            volume.name: [location.node_id for location in volume.former_locations]
+            volume.name: [location.node_id for location in volume.ledger.former]
             for volume in tx.all(Volume)
         }
         self.owners = {volume.owner for volume in tx.all(Volume)}

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from skep.api import codec
 from skep.api.methods import METHODS
-from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, Struct, VolumeId, replace
+from skep.domain.base import SECOND_NS, ClusterId, ServiceId, Struct, VolumeId, replace
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.calls import Call, CallBatch
 from skep.domain.messages.control import (
@@ -28,7 +28,7 @@ from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryS
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest, PlanTeardownRequest
 from skep.domain.messages.tables import GetTableRequest
-from skep.domain.rows.objects import Cluster, Object, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import Cluster, Object, Service, Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import GetPermissionsRequest, RenewUserRequest
 from skep.domain.spec.service import DOCKER, StackSpec
@@ -44,6 +44,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from skep.runtime.env import Env
+from tests.support.ledger import build_ledger, copy_on
 from tests.support.simulated import in_simulation
 from tests.unit.manager.api.control.deployers import ANNA, spec
 from tests.unit.manager.api.control.whole_api import (
@@ -122,10 +123,12 @@ class Manager:
             replace(run, id=RUN_ID, name=RUN_ID), replace(task("run-task"), service_id=RUN_ID)
         )
         running = task(TASK_ID, TaskState.RUNNING, node_id="n1")
-        location = VolumeLocation(service_name=service.name, slot=1, node_id=NodeId("n1"))
+        location = copy_on("n1", service.name, 1)
         await self.create(
             replace(running, service_id=service.id, service_name=service.name),
-            Volume(id=VolumeId("v1"), name="bank_data", stack="bank", locations=(location,)),
+            Volume(
+                id=VolumeId("v1"), name="bank_data", stack="bank", ledger=build_ledger(location)
+            ),
         )
         await self.store.update(partial(quote_output, output=quote(value)))
         at_s = self.env.wall() // SECOND_NS

@@ -11,7 +11,7 @@ from skep.domain.identity import Role
 from skep.domain.messages.control import RollbackServiceRequest
 from skep.domain.messages.execution import ExecMessage, TaskAction, TaskJob
 from skep.domain.options.option import with_value
-from skep.domain.rows.objects import Task, VolumeLocation
+from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import HttpRoute, Port, ServiceSpec
@@ -22,6 +22,7 @@ from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.orchestration.identity.permissions import PERMISSIONS
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.files import create_secret
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.control.deployers import ANNA, World, deployment, spec, update_request
 from tests.unit.manager.build import node, task
 from tests.unit.manager.server.bank import BACKUP, SERIES
@@ -181,8 +182,8 @@ def test_outdated_task_is_judged_by_its_own_spec() -> None:
 def test_volume_with_a_templated_name_is_judged_by_what_backs_it(source: str) -> None:
     world = World()
     world.deploy(spec("shop_web", mounts=(make_mount(source, driver_options=BIND),)))
-    place = VolumeLocation(service_name="shop_web", slot=1, node_id=node().id)
-    volume = make_volume("shop_host-1", locations=(place,))
+    place = copy_on(node().id, "shop_web", 1)
+    volume = make_volume("shop_host-1", ledger=build_ledger(place))
     world.transact(lambda tx: tx.create(volume))
     with pytest.raises(CallError, match="host directory"):
         permissions.check_volume(world.tables, ANNA, volume)

@@ -46,6 +46,7 @@ from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.workloads.images.core.registry import store_image
 from skep.manager.workloads.resources.core.retained import check_retained_quota
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
+from tests.support.ledger import build_ledger
 from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.workloads.quotas import (
     PREVIEW,
@@ -372,7 +373,7 @@ def test_retained_copies_are_limited_across_a_users_stacks() -> None:
     tx = Transaction(Tables(), 0)
     copy = RetainedCopy(node_id=NodeId("n1"), engine="", retained_at_ns=0, id="c", size_bytes=MIB)
     for stack in ("shop-a", "shop-b", "bank"):
-        tx.create(Volume(id=VolumeId(stack), name=stack, stack=stack, retained_copies=(copy,)))
+        tx.create(Volume(id=VolumeId(stack), name=stack, stack=stack, ledger=build_ledger(copy)))
     user = User(id="dora", role=UserRole.DEPLOYER, stacks=("shop*",))
     check_retained_quota(tx, replace(user, quota=Quota(disk_bytes=2 * MIB)))
     with pytest.raises(CallError, match=r"2\.0 MiB of retained copies"):

@@ -14,7 +14,7 @@ from skep.domain.messages.control import (
     DeployStackRequest,
 )
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest, SetRegistryRequest
-from skep.domain.rows.objects import Task, Volume, VolumeLocation
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import Permissions, UserRole
 from skep.domain.spec.container import ContainerSpec
@@ -38,6 +38,7 @@ from skep.manager.workloads.resources.core.files import (
 )
 from skep.manager.workloads.resources.core.networks import create_network
 from skep.manager.workloads.resources.core.volumes import remove_volume
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.control.deployers import (
     ANNA,
     EVERYWHERE,
@@ -94,8 +95,10 @@ def test_configs_secrets_and_volumes_belong_to_their_stack() -> None:
         create_secret, replace(secret, spec=SecretSpec(name="t", data=b"x"), stack="")
     )
     for id_, stack in (("v1", "shop"), ("v2", "bank")):
-        location = VolumeLocation(service_name=f"{stack}_db", slot=1, node_id=node().id)
-        volume = Volume(id=VolumeId(id_), name=f"{stack}_data", stack=stack, locations=(location,))
+        location = copy_on(node().id, f"{stack}_db", 1)
+        volume = Volume(
+            id=VolumeId(id_), name=f"{stack}_data", stack=stack, ledger=build_ledger(location)
+        )
         world.transact(lambda tx, row=volume: tx.create(row))
     # The node deletes the files.
     assert world.as_user(remove_volume, remove_request("shop_data")).nodes == ("n1",)

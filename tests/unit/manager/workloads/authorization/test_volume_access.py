@@ -15,7 +15,7 @@ from skep.domain.options.confinement import (
     find_unsafe_mount,
 )
 from skep.domain.options.templates import task_hostname
-from skep.domain.rows.objects import Revision, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import Revision, Service, Volume
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import RunSpec, ServiceSpec
@@ -39,6 +39,7 @@ from skep.worker.engine.docker.core.mounts import (
     to_engine_volume,
 )
 from skep.worker.storage.core.driver import MountSource
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.control.deployers import (
     ANNA,
     World,
@@ -193,8 +194,10 @@ def test_a_stored_volume_with_an_invalid_name_can_only_be_removed() -> None:
     world = World()
     world.deploy(spec("shop_web", mounts=(volume("shop_{{.Service.Labels.name}}"),)))
     host = node("n9")
-    location = VolumeLocation(service_name="shop_web", slot=1, node_id=host.id)
-    row = Volume(id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", locations=(location,))
+    location = copy_on(host.id, "shop_web", 1)
+    row = Volume(
+        id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", ledger=build_ledger(location)
+    )
     world.transact(lambda tx: tx.create(host))
     world.transact(lambda tx: tx.create(row))
     for action in VolumeAction:

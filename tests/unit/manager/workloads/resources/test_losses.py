@@ -59,7 +59,7 @@ def test_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reason:
 )
 def test_volumes_that_may_start_empty_need_no_decision(service: Object) -> None:
     [volume] = restored(service, placed_at("data", ("web", 1, "n2")))
-    assert volume.lost == ()
+    assert volume.ledger.losses == []
 
 
 def test_slots_with_separate_copies_are_restored_separately() -> None:
@@ -67,5 +67,5 @@ def test_slots_with_separate_copies_are_restored_separately() -> None:
     tables = Tables()
     tables.put(volume)
     volume = resolve_loss(Transaction(tables, 1), volume, NODES[1])
-    assert [(place.slot, place.node_id) for place in volume.locations] == [(2, "n2")]
-    assert [place.slot for place in volume.lost] == [1]
+    assert [(place.slot, place.node_id) for place in volume.ledger.usable] == [(2, "n2")]
+    assert [place.slot for place in volume.ledger.waiting] == [1]

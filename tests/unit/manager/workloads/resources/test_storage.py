@@ -44,8 +44,9 @@ from skep.domain.messages.session import (
     VolumeDeleted,
 )
 from skep.domain.principal import CLUSTER_PRINCIPAL
+from skep.domain.rows.ledger import Copy, CopyRole
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, Node, RemovedVolume
-from skep.domain.rows.objects import Config, Registry, Secret, Volume, VolumeLocation
+from skep.domain.rows.objects import Config, Registry, Secret, Volume
 from skep.domain.spec.service import DOCKER, PROCESS, ServiceSpec
 from skep.domain.spec.storage import (
     CONFIG_LIMIT_BYTES,
@@ -67,6 +68,7 @@ from skep.manager.workloads.resources.core.volumes import (
     volume_views,
 )
 from skep.runtime.env import Env
+from tests.support.ledger import build_ledger, copy_on
 from tests.support.simulated import in_simulation
 from tests.unit.manager.api.control.handlers import Setup, with_setup
 from tests.unit.manager.api.control.memorystore import MemoryStore
@@ -311,11 +313,11 @@ def test_volume_usage_matches_names_and_templates() -> None:
 
 
 def test_volume_can_be_removed_only_if_unused() -> None:
-    location = VolumeLocation(service_name="web", slot=1, node_id=node().id)
-    store = MemoryStore(Volume(id=VolumeId("v1"), name="data", locations=(location,)))
+    location = copy_on(node().id, "web", 1)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="data", ledger=build_ledger(location)))
     store.create(mounting("data"))
     [view] = volume_views(store.tables, store.tables.all(Volume))
-    assert (view.volume.locations, view.services) == ((location,), ("web",))
+    assert (view.volume.ledger.copies, view.services) == ((location,), ("web",))
     with pytest.raises(
         CallError, match="volume 'data' is used by service web; remove or update that s"
     ) as e:
@@ -333,8 +335,8 @@ def test_volume_can_be_removed_only_if_unused() -> None:
 
 
 def test_all_nodes_with_files_of_removed_volume_delete_them() -> None:
-    def at(name: str, engine: str = DOCKER) -> VolumeLocation:
-        return VolumeLocation(service_name="web", slot=1, node_id=NodeId(name), engine=engine)
+    def at(name: str, engine: str = DOCKER) -> Copy:
+        return copy_on(name, "web", 1, engine=engine)
 
     def running(name: str, engine_id: str) -> Node:
         attributes = pairs({ENGINE_ATTRIBUTE: engine_id, BOOT_ATTRIBUTE: "b"})
@@ -344,7 +346,9 @@ def test_all_nodes_with_files_of_removed_volume_delete_them() -> None:
 
     locations = (at("n1"), at("n1", PROCESS), at("gone"))
     volume = Volume(
-        id=VolumeId("v1"), name="data", locations=locations, former_locations=(at("n2"),)
+        id=VolumeId("v1"),
+        name="data",
+        ledger=build_ledger(*locations, replace(at("n2"), role=CopyRole.FORMER)),
     )
     store = MemoryStore(
         volume, running("n1", "e1"), running("n2", "e2"), running("n3", "e2"), running("n4", "e3")
@@ -379,7 +383,7 @@ def test_all_nodes_with_files_of_removed_volume_delete_them() -> None:
 
 def test_pending_volume_deletions_are_limited_per_deployer() -> None:
     """Removed volumes count toward no quota, and a task that never exits can retain their files."""
-    location = VolumeLocation(service_name="web", slot=1, node_id=node().id)
+    location = copy_on(node().id, "web", 1)
     pending = tuple(
         RemovedVolume(
             id=VolumeId(f"r{number}"),
@@ -392,7 +396,7 @@ def test_pending_volume_deletions_are_limited_per_deployer() -> None:
     store = MemoryStore(
         replace(node(), removed_volumes=pending),
         *(
-            Volume(id=VolumeId(name), name=name, locations=(location,), owner=owner)
+            Volume(id=VolumeId(name), name=name, owner=owner, ledger=build_ledger(location))
             for name, owner in (("a", "dora"), ("b", "dora"), ("c", "emil"), ("d", ""))
         ),
     )
@@ -438,8 +442,8 @@ def test_mount_inherits_driver_of_existing_volume() -> None:
 
 
 def test_shared_volume_is_created_on_first_use() -> None:
-    location = VolumeLocation(service_name="web", slot=1, node_id=node().id)
-    store = MemoryStore(Volume(id=VolumeId("v1"), name="local", locations=(location,)))
+    location = copy_on(node().id, "web", 1)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="local", ledger=build_ledger(location)))
 
     def sharing(source: str) -> ServiceSpec:
         spec = mounting(source)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import NodeId, VolumeId
+from skep.domain.base import VolumeId
 from skep.domain.messages.execution import VolumeAction, VolumeRequest
-from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
+from skep.domain.rows.objects import Volume
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.workloads.resources.core.volume_access import candidate_nodes
+from tests.support.ledger import build_ledger, copy_on, lost_with
 from tests.unit.manager.build import node, service
 
 RESTORE = VolumeRequest(volume="data", action=VolumeAction.IMPORT)
@@ -19,8 +20,7 @@ def test_a_lost_volume_is_not_restored_over_the_files_of_other_slots() -> None:
     volume = Volume(
         id=VolumeId("v"),
         name="data",
-        locations=(VolumeLocation(service_name="web", slot=2, node_id=NodeId("n1")),),
-        lost=(LostVolume(service_name="web", slot=1, node_name="n9"),),
+        ledger=build_ledger(copy_on("n1", "web", 2), lost_with("n9", "web", 1)),
     )
     tables = Tables()
     for row in (node("n1"), service("web"), volume):

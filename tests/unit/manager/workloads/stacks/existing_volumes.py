@@ -12,7 +12,7 @@ from skep.domain.identity import Caller
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.files import CreateVolumeRequest
 from skep.domain.options.option import with_value
-from skep.domain.rows.copies import CopyState, LocalCopy, RecordedCopy
+from skep.domain.rows.copies import LocalCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.users import User, UserRole
@@ -23,10 +23,11 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import Placement, place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
-from skep.manager.orchestration.scheduler.core.storage import write_locations
+from skep.manager.orchestration.scheduler.core.storage import store_bindings
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.workloads.mounts.core.adoption import create_volume, volumes_to_probe
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
+from tests.support.ledger import build_ledger, unknown_on
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import docker_node, task
 from tests.unit.stackfile.files import load
@@ -107,7 +108,7 @@ class Cluster(MemoryStore):
             loads = loads_by_node({row.id: row for row in tx.all(Node)})
             places = VolumeLocations(tx.all(Volume), loads)
             [placed] = place([new], loads, RequirementsReader(tx).read, places)
-            write_locations(tx, placed.volumes, self.new_id)
+            store_bindings(tx, placed.volumes, self.new_id)
             return placed
 
         return self.transact(write)
@@ -121,14 +122,14 @@ class Cluster(MemoryStore):
         return row
 
     def adopted(self, name: str = "shop_data") -> list[str]:
-        return sorted(copy.node_id for copy in self.volume(name).copies if copy.is_adopted)
+        return sorted(copy.node_id for copy in self.volume(name).ledger.copies if copy.is_adopted)
 
     def report_unknown(self, node: str) -> None:
         self.put("shop_data", node)
-        copy = RecordedCopy(node_id=NodeId(node), engine=DOCKER, state=CopyState.UNKNOWN)
+        copy = unknown_on(node, engine=DOCKER)
         row = self.volume()
-        others = (other for other in row.copies if other.node_id != node)
-        self.transact(lambda tx: tx.update(replace(row, copies=(*others, copy))))
+        others = (other for other in row.ledger.copies if other.node_id != node or other.bindings)
+        self.transact(lambda tx: tx.update(replace(row, ledger=build_ledger(*others, copy))))
 
     def change_node(self, name: str, path: str, value: object) -> None:
         row = self.tables.get(Node, name)

@@ -260,7 +260,7 @@ def test_slot_that_was_placed_before_its_node_reported_adopts() -> None:
     assert cluster.nodes_of() == ["n1"]
     cluster.put("shop_data", "n1")
     assert "adopted the existing volume shop_data on node n1" in cluster.apply(stack())
-    assert len(cluster.volume().locations) == 1
+    assert len(cluster.volume().ledger.usable) == 1
 
 
 def test_only_admins_use_or_delete_an_unknown_copy() -> None:
@@ -278,7 +278,7 @@ def test_only_admins_use_or_delete_an_unknown_copy() -> None:
         remove_retained_copy(tx, removal)
     cluster.transact(lambda tx: renew_volume(tx, switch, cluster.survey(switch)))
     assert cluster.nodes_of() == ["n3"]
-    assert [copy.node_id for copy in cluster.volume().old_copies] == ["n1"]
+    assert [copy.node_id for copy in cluster.volume().ledger.old_copies] == ["n1"]
 
 
 def test_external_volume_must_exist() -> None:
@@ -313,7 +313,7 @@ def test_volume_create_adopts() -> None:
     assert cluster.create_volume() == "note: adopted the existing volume shop_data on node n3"
     assert "only on node n3" in cluster.reject(stack(service(deploy=on("n1"))))
     cluster.apply(stack())
-    assert [(at.service_name, at.node_id) for at in cluster.volume().locations] == [
+    assert [(at.service_name, at.node_id) for at in cluster.volume().ledger.usable] == [
         ("shop_db", "n3")
     ]
 

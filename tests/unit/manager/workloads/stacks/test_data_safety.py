@@ -9,7 +9,7 @@ import pytest
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.handovers import ServiceHandover, Successor
-from skep.domain.rows.objects import AnonymousMount, LostVolume, Service, Volume, VolumeLocation
+from skep.domain.rows.objects import AnonymousMount, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
@@ -32,6 +32,7 @@ from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.manager.workloads.stacks.core.handover.steps import advance_handovers
 from skep.manager.workloads.stacks.core.previews import isolation, lifecycle
 from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback, fail_update
+from tests.support.ledger import build_ledger, copy_on, lost_with
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import (
     NOW_NS,
@@ -78,17 +79,11 @@ def make_anonymous_volume(*services: str, stack: str = "shop", **fields: Any) ->
 
 
 def make_places(*places: tuple[str, int, str]) -> dict[str, Any]:
-    """Return a volume's `locations` and `lost` fields for (service, slot, node) triples."""
-    return {
-        "locations": tuple(
-            VolumeLocation(service_name=name, slot=slot, node_id=NodeId(node_id))
-            for name, slot, node_id in places
-        ),
-        "lost": tuple(
-            LostVolume(service_name=name, slot=slot, node_name=node_id)
-            for name, slot, node_id in places
-        ),
-    }
+    """Return a `ledger` field with a usable and a lost copy for each (service, slot, node)."""
+    copies = (
+        build(node, name, slot) for build in (copy_on, lost_with) for name, slot, node in places
+    )
+    return {"ledger": build_ledger(*copies)}
 
 
 def renamed_to(*names: str) -> ServiceHandover:
@@ -97,8 +92,12 @@ def renamed_to(*names: str) -> ServiceHandover:
 
 
 def list_places(volume: Volume) -> set[tuple[str, int, str]]:
-    places = {(place.service_name, place.slot, str(place.node_id)) for place in volume.locations}
-    assert {(place.service_name, place.slot, place.node_name) for place in volume.lost} == places
+    places = {
+        (place.service_name, place.slot, str(place.node_id)) for place in volume.ledger.usable
+    }
+    assert {
+        (place.service_name, place.slot, place.copy.node_name) for place in volume.ledger.waiting
+    } == places
     return places
 
 

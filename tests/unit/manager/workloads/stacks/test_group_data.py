@@ -10,18 +10,19 @@ from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.rows.moves import MoveVolumesRequest
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import LostVolume
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.moves.core import creation, planning
 from skep.manager.operations.rebalance.core.eligibility import find_obstacle
 from skep.manager.operations.restores.core.lost import find_groups
+from skep.manager.orchestration import ledger
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, nodes_for
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
+from tests.support.ledger import build_ledger, lost_with
 from tests.unit.manager.build import task
 from tests.unit.manager.workloads.stacks.existing_volumes import NODES, Cluster, on, service, stack
 
@@ -38,7 +39,7 @@ def with_split_data() -> Cluster:
 
 
 def relocate(cluster: Cluster, name: str, source: str, target: str) -> None:
-    moved = planning.relocate(cluster.volume(name), NodeId(source), NodeId(target))
+    moved = ledger.move(cluster.volume(name), NodeId(source), NodeId(target))
     cluster.transact(lambda tx: tx.update(moved))
 
 
@@ -116,8 +117,8 @@ def test_move_takes_the_volumes_of_all_members_to_a_node_that_suits_them_all() -
 def test_lost_volumes_of_members_are_restored_together_where_the_group_can_run() -> None:
     cluster = with_group_on_n1("placement: {constraints: [node.hostname != n2]}")
     for name, user in (("shop_conf", "shop_vpn"), ("shop_data", "shop_db")):
-        lost = LostVolume(service_name=user, slot=1, node_name="gone")
-        cluster.tables.put(replace(cluster.volume(name), locations=(), lost=(lost,)))
+        lost = lost_with("gone", user, 1)
+        cluster.tables.put(replace(cluster.volume(name), ledger=build_ledger(lost)))
     (copies,) = find_groups(cluster.tables)
     assert [copy.volume.name for copy in copies] == ["shop_conf", "shop_data"]
     db = cluster.service("shop_db")

@@ -32,7 +32,7 @@ from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
-from skep.manager.orchestration.scheduler.core.storage import write_locations
+from skep.manager.orchestration.scheduler.core.storage import store_bindings
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.workloads.mounts.core.in_place import describe_copies
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey, paths_to_probe
@@ -111,7 +111,7 @@ class Cluster(MemoryStore):
             loads = loads_by_node({row.id: row for row in tx.all(Node)})
             places = VolumeLocations(tx.all(Volume), loads)
             [placed] = place([self.new_task(name)], loads, RequirementsReader(tx).read, places)
-            write_locations(tx, placed.volumes, self.new_id)
+            store_bindings(tx, placed.volumes, self.new_id)
             tx.create(replace(placed.task, node_id=placed.node_id, healthy_at_ns=1))
             return placed.node_id
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import replace
 from skep.domain.messages.control import (
     CreateServiceRequest,
     DeployStackRequest,
@@ -19,7 +19,7 @@ from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.docker import service_from_docker, service_to_docker
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume, VolumeLocation
+from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, StackSpec
@@ -32,6 +32,7 @@ from skep.manager.orchestration.volumes.member_data import record_writer
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.volumes import describe_usage, remove_volume
 from skep.manager.workloads.stacks.core.partial_rollback import plan_rollback
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import begin, make_volume
 from tests.unit.stackfile.files import load
@@ -73,11 +74,8 @@ class World:
 
     def write(self, name: str, *slots: int, on: str = "", **fields: Any) -> None:
         """Record that slots of the service have used a volume."""
-        places = tuple(
-            VolumeLocation(service_name="shop_db", slot=slot, node_id=NodeId(on or f"n{slot}"))
-            for slot in slots
-        )
-        self.tx.create(make_volume(name, locations=places, **fields))
+        places = tuple(copy_on(on or f"n{slot}", "shop_db", slot) for slot in slots)
+        self.tx.create(make_volume(name, ledger=build_ledger(*places), **fields))
         self.settle()
 
     def start(self, slot: int) -> Task:
@@ -150,7 +148,7 @@ def test_advice_for_a_single_member_leads_to_more_replicas(
         apart = STACKED.replace("node: 0", "node: 1")
         world.deploy(parse(MEMBERS, apart, HOSTNAME, volume=KEPT))
         [volume] = world.tx.all(Volume)
-        assert [(at.slot, at.node_id) for at in volume.locations] == [(1, "n1")]
+        assert [(at.slot, at.node_id) for at in volume.ledger.usable] == [(1, "n1")]
         assert [mount.source for mount in world.db.spec.task.run.mounts] == [volume.name]
     else:
         assert "remove the service and this storage, and then put {{.Task.Slot}}" in message
@@ -186,8 +184,10 @@ def test_requested_stack_rollback_does_not_return_to_an_empty_volume(
     world.deploy(parse(policy))
     world.settle()
     world.deploy(parse(MEMBERS, policy, volume=volume))
-    place = VolumeLocation(service_name="shop_db", slot=1, node_id=NodeId("n1"))
-    world.tx.create(make_volume("shop_data" if volume else "shop_data-1", locations=(place,)))
+    place = copy_on("n1", "shop_db", 1)
+    world.tx.create(
+        make_volume("shop_data" if volume else "shop_data-1", ledger=build_ledger(place))
+    )
     world.start(1)
     (stack,) = world.tx.all(Stack)
     assert stack.update is not None

@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 
 from skep.domain import bundles
-from skep.domain.base import NodeId, replace
+from skep.domain.base import replace
 from skep.domain.options.option import with_value
-from skep.domain.rows.objects import Secret, Volume, VolumeLocation
+from skep.domain.rows.objects import Secret, Volume
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import MountKind
 from skep.errors import CallError
 from skep.manager.workloads.mounts.core import stored_content
+from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.control.deployers import ANNA, World
 from tests.unit.manager.api.control.project_mounts import deploy, mounts, parse, unpack
 
@@ -70,8 +71,8 @@ def test_admins_service_does_not_get_a_volume_in_place_of_local_files(tmp_path: 
     deploy(world, project(tmp_path, "./run.sh:/run.sh"))
     # Its node does not confirm that the file is unchanged, so the path stays in the volume.
     [volume] = world.tables.all(Volume)
-    place = VolumeLocation(service_name="shop1_web", slot=1, node_id=NodeId("n1"))
-    world.transact(lambda tx: tx.update(replace(volume, locations=(place,))))
+    place = copy_on("n1", "shop1_web", 1)
+    world.transact(lambda tx: tx.update(replace(volume, ledger=build_ledger(place))))
     reader = project(tmp_path, "./run.sh:/run.sh:ro")
     assert mounts(deploy(world, reader))[0].kind is MountKind.VOLUME
 

@@ -13,36 +13,31 @@ from typing import NamedTuple
 from skep.domain.base import replace
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.copies import CopyWriter, RecordedCopy, Survivor
+from skep.domain.rows.copies import CopyWriter
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import (
-    LostVolume,
-    Revision,
-    Service,
-    Volume,
-    VolumeLocation,
-    revision_id,
-)
+from skep.domain.rows.objects import Revision, Service, Volume, revision_id
 from skep.explain.copies import name_storage
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.volumes.copies import without_copies
+from skep.manager.orchestration.ledger.commands import build_copy, install, is_abandoned
+from skep.manager.orchestration.ledger.transitions import Event
 
 
 class Finding(NamedTuple):
     """The surviving copy that best replaces the copy that was lost with one node."""
 
     node: Node
-    survivor: Survivor
+    survivor: Copy
     doubt: str
     """Why a user must decide, or ""."""
 
 
 def find_survivor(view: View, volume: Volume, node_name: str) -> Finding | None:
     """Return the best candidate for the copy that was lost with the node of this name, if any."""
-    losses = [lost for lost in volume.lost if lost.node_name == node_name and not lost.location]
+    losses = [lost for lost in volume.ledger.lost_on(node_name) if not lost.is_reported_lost]
     candidates = [
         (node, survivor)
-        for survivor in (volume.survivors if losses else ())
+        for survivor in (volume.ledger.survivors if losses else ())
         if (node := view.get(Node, survivor.node_id))
         and is_candidate(volume, losses[0], node, survivor)
     ]
@@ -71,46 +66,52 @@ def find_survivor(view: View, volume: Volume, node_name: str) -> Finding | None:
     return Finding(node, survivor, "; ".join(doubts))
 
 
-def is_candidate(volume: Volume, lost: LostVolume, node: Node, survivor: Survivor) -> bool:
+def is_candidate(volume: Volume, lost: Copy, node: Node, survivor: Copy) -> bool:
     """Return whether files on a node may be the data that a slot has lost, or a successor of it."""
-    if lost.location or not lost.node_name or lost.engine not in ("", survivor.engine):
+    if lost.is_reported_lost or not lost.node_name or lost.engine not in ("", survivor.engine):
         return False
     if _is_same(lost, survivor):
         return True
-    is_taken = volume.is_located_on(node.id) or any(_is_same(at, survivor) for at in volume.lost)
-    if is_taken or survivor.id in volume.abandoned_copy_ids:
+    is_taken = volume.ledger.is_usable_on(node.id) or any(
+        _is_same(at, survivor) for at in volume.ledger.losses
+    )
+    if is_taken or is_abandoned(volume, survivor.id):
         return False
     if node.name == lost.node_name:
         return True
     # Other nodes may use the same name for the data of other slots.
-    is_only_copy = not volume.locations and len({at.node_name for at in volume.lost}) == 1
-    return is_only_copy and bool(survivor.id) and node.name not in lost.old_copy_nodes
+    is_only_copy = (
+        not volume.ledger.usable and len({at.node_name for at in volume.ledger.losses}) == 1
+    )
+    return is_only_copy and bool(survivor.id) and node.name not in lost.policy.old_copy_nodes
 
 
-def _is_same(lost: LostVolume, survivor: Survivor) -> bool:
-    return bool(lost.copy_id) and lost.copy_id == survivor.id
+def _is_same(lost: Copy, survivor: Copy) -> bool:
+    return bool(lost.id) and lost.id == survivor.id
 
 
 def _list_doubts(
-    view: View, volume: Volume, losses: list[LostVolume], node: Node, survivor: Survivor
+    view: View, volume: Volume, losses: list[Copy], node: Node, survivor: Copy
 ) -> Iterator[str]:
-    if survivor.foreign_user:
-        yield f"container {survivor.foreign_user} is using it"
+    evidence = survivor.evidence
+    assert evidence is not None, survivor
+    if evidence.foreign_user:
+        yield f"container {evidence.foreign_user} is using it"
     if survivor.handover and survivor.handover.is_after(losses[0].handover):
         yield (
             f"it was later moved to node {survivor.handover.node_name}, so first join that node, "
             "which may have newer data"
         )
-    if survivor.starts is not None and survivor.starts < losses[0].starts:
+    if evidence.starts is not None and evidence.starts < losses[0].starts:
         yield "it has been reverted to an earlier state"
     series = {row.id for row in view.all(BackupSeries) if row.volume_id == volume.id}
     backups = (row for row in view.all(Backup) if row.series_id in series and not row.is_corrupt)
     own = (row for row in backups if row.copy_id == survivor.id)
     latest = max(own, key=lambda row: row.taken_at_ns, default=None)
-    if latest is not None and latest.snapshot_id not in survivor.backup_ids:
+    if latest is not None and latest.snapshot_id not in evidence.backup_ids:
         yield "it may be older than its latest backup"
-    writer, saved_at_ns = survivor.last_writer, losses[0].saved_at_ns
-    names = sorted({lost.service_name for lost in losses})
+    writer, saved_at_ns = evidence.last_writer, losses[0].policy.saved_at_ns
+    names = sorted({at.service_name for lost in losses for at in lost.bindings})
     services = [service for name in names if (service := view.named(Service, name))]
     if writer and services and saved_at_ns and not _is_known(view, writer, saved_at_ns):
         image = f" ({writer.image})" if writer.image else ""
@@ -135,34 +136,19 @@ def _is_known(view: View, writer: CopyWriter, saved_at_ns: int) -> bool:
     return revision.created_at_ns <= saved_at_ns
 
 
-def with_used_survivors(view: View, volume: Volume) -> Volume:
+def use_survivors(view: View, volume: Volume) -> Volume:
     """Return a volume whose slots use the surviving copies that need no decision."""
-    for node_name in sorted({lost.node_name for lost in volume.lost if lost.uses_survivor}):
+    for node_name in sorted(
+        {lost.node_name for lost in volume.ledger.losses if lost.policy.is_automatic}
+    ):
         finding = find_survivor(view, volume, node_name)
         if finding is None or finding.doubt:
             continue
-        node_id, survivor = finding.node.id, finding.survivor
-        losses = [lost for lost in volume.lost if lost.node_name == node_name]
-        places = (
-            VolumeLocation(
-                service_name=at.service_name, slot=at.slot, node_id=node_id, engine=survivor.engine
-            )
-            for at in losses
-        )
-        record = RecordedCopy(
-            node_id=node_id,
-            engine=survivor.engine,
-            id=survivor.id,
-            is_adopted=losses[0].is_adopted,
-            handover=survivor.handover,
-        )
-        volume = replace(
-            volume,
-            locations=(*volume.locations, *places),
-            copies=(*without_copies(volume, node_id).copies, record),
-            lost=tuple(lost for lost in volume.lost if lost not in losses),
-            survivors=tuple(other for other in volume.survivors if other.id != survivor.id),
-        )
+        found = finding.survivor
+        for lost in volume.ledger.lost_on(node_name):
+            new = build_copy(found.node_id, found.engine, lost.bindings, has_files=True)
+            new = replace(new, id=found.id, is_adopted=lost.is_adopted, handover=found.handover)
+            volume = install(volume, Event.CHOOSE, lost, new)
     return volume
 
 

@@ -1,0 +1,80 @@
+"""The owner of `Volume.ledger`. Its modules are private, so these are the only ways to change one.
+
+For the records and the queries, see `skep.domain.rows.ledger`.
+"""
+
+from skep.manager.orchestration.ledger.commands import (
+    abandon,
+    adopt,
+    await_data,
+    bind,
+    choose,
+    choose_empty,
+    decide,
+    delete_unknown,
+    drop_old_copy,
+    drop_retained,
+    fill,
+    forget_cluster,
+    forget_node,
+    give_up_node,
+    hand_over,
+    inherit,
+    leave,
+    mark_complete,
+    mark_partial,
+    move,
+    prefer_backup,
+    retain,
+    set_retained,
+    unbind,
+)
+from skep.manager.orchestration.ledger.reports import (
+    Observation,
+    await_report,
+    needs_data,
+    observe,
+    observe_start,
+)
+from skep.manager.orchestration.ledger.survivors import (
+    describe_choice,
+    find_survivor,
+    use_survivors,
+)
+from skep.manager.orchestration.ledger.transitions import check_invariants
+
+__all__ = [
+    "Observation",
+    "abandon",
+    "adopt",
+    "await_data",
+    "await_report",
+    "bind",
+    "check_invariants",
+    "choose",
+    "choose_empty",
+    "decide",
+    "delete_unknown",
+    "describe_choice",
+    "drop_old_copy",
+    "drop_retained",
+    "fill",
+    "find_survivor",
+    "forget_cluster",
+    "forget_node",
+    "give_up_node",
+    "hand_over",
+    "inherit",
+    "leave",
+    "mark_complete",
+    "mark_partial",
+    "move",
+    "needs_data",
+    "observe",
+    "observe_start",
+    "prefer_backup",
+    "retain",
+    "set_retained",
+    "unbind",
+    "use_survivors",
+]

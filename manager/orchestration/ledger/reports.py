@@ -1,0 +1,269 @@
+"""Compares what a node finds on its disk with a volume's ledger.
+
+A copy takes the ID that its node reports first. From then on, it is lost while it is missing, has
+another ID, has been reverted, or was moved without the managers' knowledge. A report changes only
+the copies of its own node.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from skep.domain.base import NodeId, replace
+from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.ledger import Copy, CopyCondition, CopyEvidence, CopyRole, Location
+from skep.domain.rows.nodes import Node, share_engine
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.operations import Operation, OperationKind
+from skep.domain.rows.restores import RestoreTarget
+from skep.domain.rows.states import DesiredState, TaskState, order
+from skep.domain.spec.service import DOCKER
+from skep.domain.spec.storage import LOCAL
+from skep.domain.storage import storage_of
+from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.ledger.commands import (
+    build_copy,
+    install,
+    is_abandoned,
+    list_found,
+    select,
+    with_condition,
+)
+from skep.manager.orchestration.ledger.survivors import is_candidate, use_survivors
+from skep.manager.orchestration.ledger.transitions import Event, apply
+
+# Each lost copy has few candidates, unless many nodes share one engine.
+EXTRA_SURVIVORS_LIMIT = 16
+
+
+class Observation(NamedTuple):
+    """What one engine of a node has under a volume's name."""
+
+    node: Node
+    engine: str
+    found: LocalCopy | None
+    is_new: bool
+    """False if the report may predate a copy without an ID, and so cannot contradict it."""
+
+
+def observe(view: View, volume: Volume, seen: Observation) -> Volume:
+    """Return a volume's row as it should be, given a node's disk. It may be unchanged."""
+    for lost in volume.ledger.losses:
+        if lost.is_on(seen.node.id, seen.engine):
+            volume = _observe_lost(view, volume, lost, seen.found)
+    for copy in volume.ledger.held_on(seen.node.id, seen.engine):
+        volume = _observe_held(view, volume, copy, seen)
+    volume = _observe_other(view, volume, seen)
+    if not volume.ledger.losses:
+        for copy in volume.ledger.survivors:
+            new = replace(copy, evidence=None) if copy.role is CopyRole.UNKNOWN else None
+            volume = apply(volume, Event.OBSERVE, copy, new)
+    if not volume.ledger.survivors or _is_being_replaced(view, volume):
+        return volume
+    # A recovery decides for itself, once all nodes have reported.
+    active = (row.kind for row in view.all(Operation) if not row.is_finished)
+    return volume if OperationKind.RECOVERY in active else use_survivors(view, volume)
+
+
+def observe_start(volume: Volume, node_id: NodeId, found: LocalCopy) -> Volume:
+    """Record only the number of starts that a node has reported."""
+    copy = volume.ledger.confirmed_on(node_id, found.engine)
+    if copy is None or copy.id != found.id:
+        return volume
+    new = replace(copy, starts=max(copy.starts, found.starts or 0))
+    return apply(volume, Event.OBSERVE, copy, new)
+
+
+def await_report(volume: Volume, node_id: NodeId, engine: str) -> Volume:
+    """Keep tasks off a node that has missed a probe, until it reports whether it has files."""
+    if volume.ledger.confirmed_on(node_id, engine) or list_found(volume, node_id, engine):
+        return volume
+    new = replace(build_copy(node_id, engine), role=CopyRole.UNKNOWN)
+    return apply(volume, Event.OBSERVE, None, new)
+
+
+def needs_data(view: View, volume: Volume, place: Location, *, with_node: bool = True) -> bool:
+    """Return whether a slot needs its data, now or after a later scale-up or deploy.
+
+    Global services have a volume on each node, and movable volumes may start empty. If the data is
+    lost `with_node`, a host path that backs a volume is handled together with that volume.
+    """
+    service = view.named(Service, place.service_name)
+    if service is None:
+        return True
+    is_exempt = any(
+        (storage.mount.is_movable or (with_node and storage.is_behind_volume))
+        and storage.may_be(volume.name)
+        for storage in storage_of(service.spec)
+    )
+    return service.spec.mode.is_counted and not is_exempt
+
+
+def _judge(copy: Copy, found: LocalCopy | None) -> CopyCondition:
+    """Return whether a node has a copy with its latest writes, or else what has happened to it."""
+    if found is None:
+        return CopyCondition.MISSING
+    # Without an ID, the files are all that distinguishes the copy from a new volume.
+    if found.id != copy.id or (found.is_empty and not found.id):
+        return CopyCondition.REPLACED
+    if found.is_behind(copy.starts):
+        return CopyCondition.OUTDATED
+    return CopyCondition.MOVED if found.is_superseded(copy.handover) else CopyCondition.PRESENT
+
+
+def _as_lost(copy: Copy, node_name: str, found: LocalCopy | None) -> Copy:
+    lost = replace(with_condition(copy, _judge(copy, found)), node_name=node_name)
+    handover = found.handover if found and lost.condition is CopyCondition.MOVED else None
+    return replace(lost, moved_to=handover.node_name) if handover else lost
+
+
+def _observe_lost(view: View, volume: Volume, lost: Copy, found: LocalCopy | None) -> Volume:
+    """Use a lost copy again if it is back, unless a user is replacing it."""
+    if _judge(lost, found) is not CopyCondition.PRESENT:
+        new = lost if volume.lock else _as_lost(lost, lost.node_name, found)
+        return apply(volume, Event.OBSERVE, lost, new)
+    if _is_being_replaced(view, volume):
+        return volume
+    return install(volume, Event.OBSERVE, lost, with_condition(lost, CopyCondition.PRESENT))
+
+
+def _observe_held(view: View, volume: Volume, copy: Copy, seen: Observation) -> Volume:
+    """Confirm a usable or former copy, or lose it."""
+    found, new = seen.found, copy
+    if _is_contradicted(volume, copy, seen):
+        if volume.lock is not None or not copy.is_usable:
+            # The operation's job fails, and the loss is recorded when the lock is released. A
+            # former copy is lost once a slot needs it.
+            return volume
+        if lost := _lose(view, volume, copy, seen):
+            return apply(volume, Event.OBSERVE, copy, lost)
+        new = build_copy(copy.node_id, copy.engine, copy.bindings)
+    elif copy.is_usable and found is not None and found.is_adopted:
+        volume = replace(volume, is_external=True)
+    others = list_found(volume, seen.node.id, seen.engine)
+    was_unknown = any(other.role is CopyRole.UNKNOWN for other in others)
+    # A node may be creating a new volume that has no ID yet.
+    if found and (new.is_confirmed or (new.is_usable and (found.id or was_unknown))):
+        new = replace(new, engine=seen.engine, is_adopted=new.is_adopted or was_unknown)
+        new = _confirm(view, new, found)
+    return apply(volume, Event.OBSERVE, copy, new)
+
+
+def _is_contradicted(volume: Volume, copy: Copy, seen: Observation) -> bool:
+    if not copy.is_confirmed:
+        return seen.found is not None and is_abandoned(volume, seen.found.id)
+    if not copy.id:
+        # A node does not know a host path until it has given it an ID.
+        return seen.found is None and seen.is_new and not volume.is_bind
+    return _judge(copy, seen.found) is not CopyCondition.PRESENT
+
+
+def _lose(view: View, volume: Volume, copy: Copy, seen: Observation) -> Copy | None:
+    """Return a copy as lost, or None if no slot needs it. Other slots are bound when they start."""
+    needed = select(
+        copy, lambda at: not at.is_network and needs_data(view, volume, at, with_node=False)
+    )
+    if volume.is_expired or not needed:
+        return None
+    return _as_lost(replace(copy, engine=seen.engine, bindings=needed), seen.node.name, seen.found)
+
+
+def _confirm(view: View, copy: Copy, found: LocalCopy) -> Copy:
+    """Return a copy with the details of a report that does not contradict it."""
+    handover = found.handover if found.is_superseded(copy.handover) else copy.handover
+    new = replace(with_condition(copy, CopyCondition.PRESENT), id=found.id, handover=handover)
+    if not found.live_directory:
+        is_due = (found.starts or 0) > copy.starts and not _is_starting(view, copy)
+        return replace(new, starts=found.starts) if is_due else new
+    # A decision applies only to the directories for which it was made.
+    is_same = (copy.directory, copy.live_directory) == (found.directory, found.live_directory)
+    return replace(
+        new,
+        condition=CopyCondition.DIVERGED,
+        directory=found.directory,
+        live_directory=found.live_directory,
+        is_live_empty=found.is_live_empty,
+        decision=copy.decision if is_same else new.decision,
+    )
+
+
+def _is_starting(view: View, copy: Copy) -> bool:
+    """Return whether a task is about to report its start, with which the count is stored."""
+    slots = {(at.service_name, at.slot) for at in copy.bindings}
+    return any(
+        (task.service_name, task.slot) in slots
+        and task.desired_state is DesiredState.RUNNING
+        and order(task.status.state) < order(TaskState.RUNNING)
+        and not task.is_extra
+        for task in view.tasks_of_node(copy.node_id)
+    )
+
+
+def _observe_other(view: View, volume: Volume, seen: Observation) -> Volume:
+    """Record the files that no slot uses, if they are unknown or may replace a lost copy."""
+    node, engine, found, _ = seen
+    old = next(iter(list_found(volume, node.id, engine)), None)
+    if found is None:
+        return apply(volume, Event.OBSERVE, old, None)
+    is_held = any(c.is_usable or c.is_confirmed for c in volume.ledger.held_on(node.id, engine))
+    # An operation may be writing these files.
+    if volume.lock and not is_held and old and old.role is CopyRole.UNKNOWN:
+        return volume
+    is_harmless = is_held or volume.lock or found.is_empty or found.is_remote
+    is_unknown = not (is_harmless or _is_accounted_for(view, volume, node, engine))
+    new = replace(
+        build_copy(node.id, engine, has_files=True),
+        role=CopyRole.UNKNOWN if is_unknown else CopyRole.CANDIDATE,
+        id=found.id,
+        handover=found.handover,
+    )
+    if (found.id or not found.is_empty) and _may_survive(view, volume, node, new):
+        evidence = CopyEvidence(
+            foreign_user=found.foreign_user,
+            last_writer=found.last_writer,
+            backup_ids=found.backup_ids,
+            starts=found.starts,
+        )
+        new = replace(new, evidence=evidence)
+    return apply(volume, Event.OBSERVE, old, new if is_unknown or new.evidence else None)
+
+
+def _may_survive(view: View, volume: Volume, node: Node, copy: Copy) -> bool:
+    losses = volume.ledger.losses
+    if not any(is_candidate(volume, lost, node, copy) for lost in losses):
+        return False
+    rivals = [other for other in volume.ledger.survivors if not other.is_on(node.id, copy.engine)]
+    if len(rivals) >= len(losses) + EXTRA_SURVIVORS_LIMIT:
+        return False
+    # Other files may stem from an attempt to restore the lost data on this node.
+    targets = (row.restore.node_id for row in _list_restores(view, volume) if row.restore)
+    return volume.ledger.was_current(copy) or node.id not in targets
+
+
+def _list_restores(view: View, volume: Volume) -> list[Operation]:
+    """Return the restores of a volume's lost data, including finished restores."""
+    return [
+        row
+        for row in view.all(Operation)
+        if row.restore and row.restore.target is RestoreTarget.LOST
+        if any(part.volume_id == volume.id for part in row.restore.parts)
+    ]
+
+
+def _is_being_replaced(view: View, volume: Volume) -> bool:
+    return bool(volume.lock) or not all(row.is_finished for row in _list_restores(view, volume))
+
+
+def _is_accounted_for(view: View, volume: Volume, node: Node, engine: str) -> bool:
+    """Return whether the ledger explains files on a node that no slot uses there."""
+    ledger = volume.ledger
+    if ledger.lost_on(node.name):
+        return False
+    left = {at.node_id for at in ledger.former} | {old.node_id for old in ledger.old_copies}
+    # Such a volume's files are not the engine's own, and may be the same on every node.
+    is_external = volume.driver not in ("", LOCAL) or bool(volume.driver_options)
+    if is_external or node.id in left:
+        return True
+    holders = left.union(copy.node_id for copy in ledger.current)
+    others = (view.get(Node, id_) for id_ in holders - {node.id} if engine == DOCKER)
+    return any(other is not None and share_engine(node, other) for other in others)
