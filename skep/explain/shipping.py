@@ -101,7 +101,7 @@ def describe_outdated(node: str) -> str:
     """Return the error for untracked files that are chosen, but that an agent would ignore."""
     return (
         f"is on node {node}, which must be upgraded before --use-local can copy files that Git "
-        f"does not track; see 'skep upgrade --help'"
+        f"does not track"
     )
 
 

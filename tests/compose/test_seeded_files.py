@@ -102,7 +102,7 @@ def test_database_that_is_mounted_on_its_own_moves_to_a_directory(cluster: Clust
     for name in ("app.db", "app.db-wal"):
         project.skep("cp", f"app:/data/{name}", f"db/{name}")
     declare(project, "./db:/data")
-    assert "SQLite" not in project.skep("deploy")
+    assert "SQLite" not in project.skep("deploy", "--accept-new-storage")
     query(project, "INSERT INTO t VALUES ('app')")
     project.skep("restart")
     assert query(project) == ["seed", "app"]

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from skep.manager.database.conversions import ledger
+from skep.manager.database.conversions import ledger, shipments
 
 FEATURE_LEVEL = 2
 """The level that this release supports."""
@@ -20,7 +20,13 @@ FEATURE_LEVEL = 2
 Conversion = Callable[[dict[str, Any]], None]
 """Changes the fields of a row in place. Fields that have their default value may be absent."""
 
-UPGRADES: Mapping[int, Mapping[str, Conversion]] = {2: {"volume": ledger.upgrade}}
+
+def _upgrade_volume(row: dict[str, Any]) -> None:
+    ledger.upgrade(row)
+    shipments.upgrade(row)
+
+
+UPGRADES: Mapping[int, Mapping[str, Conversion]] = {2: {"volume": _upgrade_volume}}
 """The conversions to each level, by table. They are never deleted, because backups need them."""
 
 DOWNGRADES: Mapping[str, Conversion] = {"volume": ledger.downgrade}

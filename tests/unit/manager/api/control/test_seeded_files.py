@@ -6,13 +6,19 @@ import contextlib
 import os
 import shutil
 import sqlite3
+import stat
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from skep.domain.base import replace
-from skep.domain.bundles import CONTENT_LIMIT_BYTES
+from skep.domain.base import encode, replace
+from skep.domain.bundles import CONTENT_LIMIT_BYTES, Entry
+from skep.domain.rows.objects import Volume
+from skep.domain.shipping import Content, merge_layers
+from skep.domain.spec.storage import FileReference, ProjectMount
 from skep.errors import CallError
+from skep.manager.database import conversions
 from skep.worker.engine.docker.adapters import shipped, trees
 from tests.unit.manager.api.control.shipping import (
     FIRST,
@@ -108,6 +114,43 @@ def test_untracked_file_that_is_mounted_on_its_own_survives_a_failed_release(
     site.start()
     site.fail("web")
     assert (site.start(), read_files(site.data("ignored"))) == ([], {"ignored": "2"})
+
+
+@pytest.mark.parametrize(
+    ("is_in_git", "fields"),
+    [
+        (True, {"scopes": [""], "is_rollback": True}),
+        (True, {"scopes": [""], "choices": {"use_local": [""]}}),
+        (True, {"scopes": ["ignored"]}),
+        (False, {"scopes": [""]}),
+    ],
+)
+def test_shipment_of_0_4_0_is_rolled_back_only_outside_git(
+    tmp_path: Path, is_in_git: bool, fields: dict[str, object]
+) -> None:
+    site = Site(tmp_path, is_in_git=is_in_git, web=["./d:/d"])
+    site.edit({"d/ignored": "1"})
+    first = site.deploy().stack.spec
+    site.edit({"d/ignored": "2"})
+    site.deploy(use_local=["d/ignored"])
+    row = msgspec.msgpack.decode(
+        conversions.downgrade("volume", msgspec.Raw(encode(site.volume("d"))))
+    )
+    row["shipments"][0] |= fields | {"untracked_version": "0123456789ab", "copied_paths": []}
+    converted = conversions.upgrade("volume", msgspec.Raw(msgspec.msgpack.encode(row)), 1)
+    site.store.transact(lambda tx: tx.update(msgspec.msgpack.decode(converted, type=Volume)))
+    site.roll_back(first)
+    assert read_files(site.data("d")) == {"ignored": "2" if is_in_git else "1"}
+
+
+def test_layers_of_0_4_0_still_make_up_a_seed() -> None:
+    def unpack(parts: Content) -> list[Entry]:
+        file = Entry(path=b"", mode=stat.S_IFREG, data=parts[0].name.encode())
+        return [replace(file, path=path) for path in (b"a", b"b")]
+
+    content = FileReference(name="seed"), FileReference(name="chosen", target="b")
+    entries = merge_layers(ProjectMount(path="d", content=content), unpack)
+    assert [entry.data for entry in entries] == [b"seed", b"chosen"]
 
 
 def test_agent_that_cannot_copy_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
