@@ -121,3 +121,23 @@ services:
     project.skep("service", "scale", "later_app=1")
     assert shell(project, "later_app", "echo c >>/app.ini; cat /app.ini").split() == ["a", "b", "c"]
     project.skep("stack", "rm", "--volumes", "--force", "later")
+
+
+def test_another_path_needs_a_confirmation_only_in_place_of_data(cluster: Cluster) -> None:
+    project = cluster.project("moving", {"conf/a": "1", "etc/a": "1"})
+
+    def deploy(*mounts: str, flags: tuple[str, ...] = (), code: int = 0) -> str:
+        project.write({"compose.yaml": f"services: {{app: {{{SERVICE}, volumes: {[*mounts]}}}}}"})
+        return project.skep("up", *flags, codes=(code,))
+
+    deploy("./conf:/conf", "./data:/data")
+    shell(project, "moving_app", "echo kept >/data/row")
+    deploy("./etc:/conf", "./data:/data")
+    for command in (("stop",), ("down", "--yes")):
+        project.skep(*command)
+        assert "mount ./data at /data again, instead of ./date" in deploy("./date:/data", code=2)
+    deploy("./date:/data", flags=("--accept-new-storage",))
+    assert shell(project, "moving_app", "ls /data").split() == []
+    deploy("./data:/data")
+    assert shell(project, "moving_app", "cat /data/row").split() == ["kept"]
+    project.skep("stack", "rm", "moving")
