@@ -20,7 +20,6 @@ from skep.restic.backend import find_executable, open_backend
 from skep.restic.errors import Failure, ResticError
 from skep.restic.process import Limits, ResticProcess, start_process
 from skep.runtime.confinement.grant import SCRATCH, Grant, locate_volume
-from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
 
 T = TypeVar("T")
@@ -32,6 +31,8 @@ FORGET_BATCH = 1000
 _SNAPSHOT_ID = re.compile(r"[0-9a-f]{64}")
 # Enough for 10,000 snapshots. Decoding needs far more memory for a short value than its text does.
 _JSON_VALUES_LIMIT = 500_000
+# With less space than this, restic runs without a cache.
+_CACHE_BYTES = 256 << 20
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -286,7 +287,7 @@ def _open_scratch(*, has_cache: bool = True) -> Iterator[_Scratch]:
         with contextlib.suppress(OSError):
             path = tempfile.mkdtemp(prefix="skep-restic-")
         try:
-            has_cache = has_cache and bool(path) and SpaceGuard(path).fits()
+            has_cache = has_cache and bool(path) and SpaceGuard(path).fits(_CACHE_BYTES)
         except OSError:
             has_cache = False
         yield _Scratch(path, has_cache)
@@ -299,7 +300,7 @@ def _open_scratch(*, has_cache: bool = True) -> Iterator[_Scratch]:
 @contextlib.asynccontextmanager
 async def _limit_cache(cache: str) -> AsyncIterator[None]:
     try:
-        async with SpaceGuard(cache, Pressure.CRITICAL).watch():
+        async with SpaceGuard(cache).watch():
             yield
     except NoSpace as error:
         raise ResticError(Failure.OTHER, f"its cache does not fit: {error}") from None

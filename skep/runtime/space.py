@@ -18,11 +18,16 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from skep.runtime.pressure import DiskUsage, Pressure, reserve_of
+from skep.runtime.pressure import FULL_BYTES, FULL_INODES, DiskUsage
 
 BLOCK_BYTES = 4096
 """The least space that a file with content takes on common file systems."""
-# A fast disk takes about 20 MB in this time, which is well within the reserve.
+RESERVE_BYTES = 256 << 20
+"""A manager stops writing at half of this, and could then neither finish nor undo the work."""
+SMALL_DISK_BYTES = 4 << 30
+SMALL_DISK_RESERVE_BYTES = 2 * FULL_BYTES
+RESERVE_INODES = 2 * FULL_INODES
+# A fast disk takes about 20 MB in this time, which is well within `RESERVE_BYTES`.
 POLL_S = 0.01
 _RESERVATION_RETRY_S = 0.2
 
@@ -50,26 +55,29 @@ def read_disk(path: Path | str) -> DiskUsage:
     )
 
 
+def get_reserve_bytes(usage: DiskUsage) -> int:
+    """Return the space that data work leaves free on a file system."""
+    return SMALL_DISK_RESERVE_BYTES if usage.size_bytes < SMALL_DISK_BYTES else RESERVE_BYTES
+
+
 @dataclass(frozen=True)
 class SpaceGuard:
-    """Keeps the pressure on the file system that contains `directory` below `level`.
+    """Keeps the reserve free on the file system that contains `directory`.
 
-    At HIGH, the node would start to delete logs and images. CRITICAL is for work without which a
-    service has no data at all. All methods but `watch` block, and raise OSError on failure.
+    All methods but `watch` block, and raise OSError on failure.
     """
 
     directory: str
-    level: Pressure = Pressure.HIGH
 
     def check(self, size_bytes: int = 0, inodes: int = 0) -> None:
         """Raise NoSpace unless this much fits. Negative amounts stand for files to be deleted."""
         usage = read_disk(self.directory)
-        kept_bytes, kept_inodes = reserve_of(usage, self.level)
+        kept_bytes = get_reserve_bytes(usage)
         if usage.size_bytes and usage.free_bytes - size_bytes < kept_bytes:
             amounts = [f"{n / 2**20:.1f} MiB" for n in (size_bytes, usage.free_bytes, kept_bytes)]
             raise self._describe("space", amounts, is_known=size_bytes > 0)
-        if usage.used_inodes and usage.free_inodes - inodes < kept_inodes:
-            amounts = [str(count) for count in (inodes, usage.free_inodes, kept_inodes)]
+        if usage.used_inodes and usage.free_inodes - inodes < RESERVE_INODES:
+            amounts = [str(count) for count in (inodes, usage.free_inodes, RESERVE_INODES)]
             raise self._describe("inodes", amounts, is_known=inodes > 0)
 
     def fits(self, size_bytes: int = 0, inodes: int = 0) -> bool:

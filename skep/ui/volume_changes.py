@@ -32,7 +32,7 @@ _NO_RETAIN = Field(
     name="no_retain",
     label="Delete the replaced data instead of retaining it",
     kind="checkbox",
-    help="Only if the disk has no space for both. This cannot be undone.",
+    help="If the backup fits only without the data, it is deleted first. This cannot be undone.",
     shown_if=("into", ("same",)),
 )
 _RESTORE_FIELDS = (

@@ -15,6 +15,7 @@ import pytest
 from skep.client import OperationFailed
 from skep.domain.rows.operations import OperationPhase
 from tests.backups.conftest import MakeCluster
+from tests.backups.node import mounted
 from tests.compose.cluster import Cluster
 from tests.support.dockerd import BUSYBOX
 from tests.support.file_trees import NET_RAW, create_all_kinds, describe_tree
@@ -93,6 +94,31 @@ def test_foreign_files_and_missing_space_fail_before_the_stop(cluster: LocalClus
         subprocess.run(["umount", target], check=True)
     assert (target / "foreign").exists()
     assert (db.node(), db.events()) == (db.source, ["start"])
+
+
+def test_no_retain_deletes_first_only_if_that_makes_the_move_fit(cluster: LocalCluster) -> None:
+    db = StatefulService(cluster, "tight")
+    move, large = ("volume", "move", db.volume), os.urandom(20 << 20)
+    (db.directory(db.source) / "large").write_bytes(large)
+    db.directory(db.target).parent.mkdir(exist_ok=True)
+    with mounted(db.directory(db.target), "-t", "tmpfs", "-o", "size=48m", "small") as target:
+        (target / "old").write_bytes(large)
+        eventually(lambda: f"unknown copy on {db.target}" in cluster.skep("volume", "ls"), WITHIN_S)
+        assert "pass --no-retain" in cluster.run(*move, db.target, "--overwrite").stderr
+        assert (target / "old").exists()
+        cluster.skep(*move, db.target, "--overwrite", "--no-retain")
+        assert sorted(os.listdir(target)) == ["large", "log"]
+
+        home = db.directory(db.source)
+        (home / "replaced").touch()
+        (target / "delay").touch()
+        back = cluster.sdk.moves.start(db.volume, db.source, overwrite=True, no_retain=True)
+        wait_for_phase(cluster, OperationPhase.STOPPING)
+        (replaced,) = home.parent.rglob("replaced")
+        (target / "delay").unlink()
+        cluster.sdk.operations.wait(back.id)
+        eventually(lambda: not replaced.exists(), WITHIN_S, "the deletion")
+        assert (home / "large").read_bytes() == large
 
 
 def test_each_old_copy_on_the_same_node_is_really_deleted(cluster: LocalCluster) -> None:

@@ -125,6 +125,9 @@ def test_data_work_stops_at_the_reserve(cluster: LocalCluster, tmp_path: Path) -
             write_archive(shop.file, imported)
             shop.transfer("import", "--no-retain")
         assert (volume / "orders").read_bytes() == imported
+        write_archive(shop.file, b"")
+        shop.transfer("import", "--no-retain")
+        assert shutil.disk_usage(disk).used < MIB
 
 
 def read_chunks(path: Path) -> Iterator[bytes]:

@@ -41,21 +41,27 @@ def test_reserve_is_where_pressure_starts(size: int, level: Pressure) -> None:
 
 
 def test_bytes_and_inodes_are_checked(disk: list[DiskUsage]) -> None:
-    SpaceGuard("/").check(99 * MIB, 400)
-    with pytest.raises(NoSpace, match=r"^not enough space on /: 101.0 MiB required, 200.0 MiB"):
-        SpaceGuard("/").check(101 * MIB)
+    SpaceGuard("/").check(184 * MIB, 700)
+    with pytest.raises(NoSpace, match=r"^not enough space on /: 185.0 MiB required, 200.0 MiB"):
+        SpaceGuard("/").check(185 * MIB)
     with pytest.raises(NoSpace, match="not enough inodes"):
-        SpaceGuard("/").check(MIB, 600)
-    SpaceGuard("/", Pressure.CRITICAL).check(150 * MIB, 600)
+        SpaceGuard("/").check(MIB, 800)
+
+
+@pytest.mark.parametrize("size", [4 * GIB, 4000 * GIB])
+def test_reserve_is_fixed(disk: list[DiskUsage], size: int) -> None:
+    disk.append(DiskUsage("/", 1, size - 257 * MIB, 257 * MIB))
+    assert SpaceGuard("/").fits(MIB)
+    assert not SpaceGuard("/").fits(MIB + 1)
 
 
 def test_work_is_stopped_at_the_reserve(disk: list[DiskUsage]) -> None:
     async def work() -> None:
         async with SpaceGuard("/").watch():
-            disk.append(replace(disk[0], used_bytes=101 * MIB, free_bytes=99 * MIB))
+            disk.append(replace(disk[0], used_bytes=185 * MIB, free_bytes=15 * MIB))
             await asyncio.Event().wait()
 
-    with pytest.raises(NoSpace, match=r"99\.0 MiB free"):
+    with pytest.raises(NoSpace, match=r"15\.0 MiB free"):
         asyncio.run(work())
 
 
@@ -66,14 +72,14 @@ def test_two_jobs_cannot_count_on_the_same_space(
     monkeypatch.setattr("time.sleep", lambda _: waiting.set())
 
     def run_second() -> None:
-        with guard.reserve(tmp_path, 60 * MIB, 0):
+        with guard.reserve(tmp_path, 100 * MIB, 0):
             pass
 
     (tmp_path / f"{tmp_path.stat().st_dev}-{GIB}-killed").touch()
     with ThreadPoolExecutor(1) as pool:
-        with guard.reserve(tmp_path, 60 * MIB, 0):
+        with guard.reserve(tmp_path, 100 * MIB, 0):
             second = pool.submit(run_second)
             assert waiting.wait(10.0)
-            disk.append(replace(disk[0], used_bytes=60 * MIB, free_bytes=140 * MIB))
+            disk.append(replace(disk[0], used_bytes=100 * MIB, free_bytes=100 * MIB))
         assert isinstance(second.exception(10.0), NoSpace)
     assert not list(tmp_path.iterdir())

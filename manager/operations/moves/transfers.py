@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from skep.api import codec
@@ -74,24 +74,42 @@ class Transfer:
 
     async def check(self) -> int:
         """Verify that the target can take the files, make way for them, and return their size."""
-        move, total_bytes, replaced = self._move, 0, dict[str, int]()
+        move, measure = self._move, VolumeTransfer(step=TransferStep.MEASURE)
+        sizes = {name: await self._run(move.source_id, name, measure) for name in move.names}
+        try:
+            replaced, retain = await self._check_target(sizes, retain=True), True
+        except CallError as error:
+            if error.code is not Code.FAILED_PRECONDITION:
+                raise
+            try:
+                replaced, retain = await self._check_target(sizes, retain=False), False
+            except CallError:
+                raise error from None
+            if not move.no_retain:
+                advice = "; free some space, or pass --no-retain to delete the node's files first"
+                raise CallError(error.code, error_text(error) + advice) from None
+        for name, size_bytes in replaced.items():
+            if size_bytes and retain:
+                await self._job.commit(partial(record_replaced, name=name, size_bytes=size_bytes))
+            if size_bytes:
+                await self._empty_target(name, retain=retain)
+        return sum(sizes.values())
+
+    async def _check_target(self, sizes: Mapping[str, int], *, retain: bool) -> dict[str, int]:
+        """Verify that volumes of these sizes fit, and return the sizes of what they replace."""
+        move, needed_bytes, replaced = self._move, 0, dict[str, int]()
         for volume in list_volumes(self._execs.store.tables, move):
-            measure = VolumeTransfer(step=TransferStep.MEASURE)
-            total_bytes += await self._run(move.source_id, volume.name, measure)
+            needed_bytes += sizes[volume.name]
             # An evacuation chooses its targets, so it may replace only the copies that are listed.
             is_listed = volume.ledger.old_copy_on(move.target_id) is not None
             check = VolumeTransfer(
                 step=TransferStep.CHECK,
-                size_bytes=max(total_bytes - (sum(replaced.values()) if move.no_retain else 0), 0),
-                no_retain=move.no_retain,
+                size_bytes=max(needed_bytes - (0 if retain else sum(replaced.values())), 0),
+                no_retain=not retain,
                 overwrite=is_listed or (move.overwrite and not self._job.operation.parent_id),
             )
             replaced[volume.name] = await self._run(move.target_id, volume.name, check)
-        for name, size_bytes in replaced.items():
-            if size_bytes and not move.no_retain:
-                await self._job.commit(partial(record_replaced, name=name, size_bytes=size_bytes))
-                await self._set_aside(name)
-        return total_bytes
+        return replaced
 
     async def check_as_shipped(self) -> None:
         """Verify that the volumes on the source still equal what was shipped to them."""
@@ -119,12 +137,12 @@ class Transfer:
                     f"'skep node update {node.name} --availability drain --move-volumes'",
                 )
 
-    async def _set_aside(self, name: str) -> None:
-        """Retain the target's files, by restoring an empty directory in their place."""
+    async def _empty_target(self, name: str, *, retain: bool) -> None:
+        """Retain or delete the target's files, by restoring an empty directory in their place."""
         engine, operation_id = dict(self._move.volumes)[name], self._job.operation.id
         for action in (BackupAction.STAGE, BackupAction.SWAP, BackupAction.COMMIT):
             job = BackupJob(action=action, operation_id=operation_id, volume=name, engine=engine)
-            job = replace(job, replaces_unknown=True)
+            job = replace(job, replaces_unknown=True, retain=retain)
             await run_job(self._execs, self._move.target_id, job, self._principal)
 
     async def copy(self, *, is_final: bool) -> None:

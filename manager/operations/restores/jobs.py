@@ -93,7 +93,7 @@ async def _must_discard(
 ) -> bool:
     part = restore.parts[restore.part_index]
     is_staged = bool(stage.retained_id) or (part.is_archive and restore.is_load_started)
-    if part.discards_previous or is_staged or not restore.no_retain:
+    if part.discards_previous or is_staged or not (restore.no_retain and stage.can_discard):
         return part.discards_previous
     assert restore.node_id is not None, stage.operation_id
     check = replace(stage, action=BackupAction.CHECK_SPACE)
@@ -133,6 +133,9 @@ def build_job(view: View, operation: Operation, restore: Restore) -> BackupJob:
         copy=volume.expect_copy(restore.node_id, part.engine),
         is_dump=part.is_dump,
         size_bytes=part.size_bytes,
+        # With several volumes, a later one might not fit. A cluster's recovery has no such flag.
+        can_discard=part.discards_previous
+        or (sum(other.has_data for other in restore.parts) == 1 and not operation.parent_id),
         discard_previous=part.discards_previous,
         requires_empty=restore.target in (RestoreTarget.NEW, RestoreTarget.SCRATCH)
         or (volume.driver == SHARED and _prefers_survivors(view, operation, part)),

@@ -208,7 +208,7 @@ def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
 
 def retention_waiver(command: Parser) -> None:
     """Add --no-retain to a command that replaces a volume's data."""
-    text = "delete the replaced data instead of retaining it, and do so first if space is short"
+    text = "do not retain the replaced data, and delete it first if the new data fits only then"
     command.switch("--no-retain", text)
 
 

@@ -108,7 +108,7 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     size_bytes: int = 0
     """For staging, the size of the backup or archive, or 0 if it is unknown."""
     discard_previous: bool = False
-    """For staging, whether to delete the volume's files first. No task may be using them."""
+    """For staging, whether to delete the unused volume's files first, if that makes space."""
     requires_empty: bool = False
     """Whether staging and SWAP fail if the volume has files, as when the restore creates it."""
     replaces_unknown: bool = False
@@ -121,6 +121,8 @@ class BackupJob(Struct, frozen=True, kw_only=True):
     """For LIST_RETAINED, the copies whose size is not needed."""
     link: PeerLink | None = None
     """The connection to the node that stores `repository`."""
+    can_discard: bool = True
+    """For staging, whether --no-retain could lead to `discard_previous`."""
 
 
 class RetainedFiles(Struct, frozen=True, kw_only=True):

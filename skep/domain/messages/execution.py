@@ -147,7 +147,7 @@ class VolumeTransfer(Struct, frozen=True, kw_only=True):
     overwrite: bool = False
     """For CHECK, whether existing files are acceptable."""
     no_retain: bool = False
-    """Whether existing files are overwritten, rather than set aside before the first pass."""
+    """Whether existing files may be deleted, so that CHECK counts them as free space."""
 
 
 class VolumeJob(Struct, frozen=True, kw_only=True):

@@ -17,9 +17,16 @@ from skep.errors import Code
 from skep.manager.operations.restores.core import retention
 from skep.manager.orchestration import ledger
 from tests.support.inprocess import Exit
-from tests.support.inprocess.restores import Nodes, get_volume, is_running, nodes
+from tests.support.inprocess.restores import (
+    Nodes,
+    get_volume,
+    is_running,
+    kill_database_node,
+    nodes,
+)
 from tests.support.inprocess.shell import Shell, fail, succeed
 from tests.support.ledger import with_copies
+from tests.support.restores import add_backup
 
 __all__ = ["nodes"]
 
@@ -146,3 +153,13 @@ def test_nodes_are_searched_for_copies_after_a_cluster_restore(shell: Shell) -> 
     (settings,), volume = shell.cluster.all(BackupSettings), get_volume(shell)
     shell.cluster.put(settings, restored_at_ns=volume.created_at_ns + 1)
     assert set(list_nodes()) == {volume.ledger.usable[0].node_id}
+
+
+@pytest.mark.slow
+def test_recovery_of_several_volumes_deletes_nothing_first(shell: Shell, nodes: Nodes) -> None:
+    nodes.must_discard = True
+    shell.cluster.write(lambda tx: add_backup(tx, name="shop_logs", backup_id="logs"))
+    succeed(shell, f"node rm --force {kill_database_node(shell)}")
+    succeed(shell, "service recover shop_db --latest -y --no-retain")
+    assert nodes.actions.count("stage") == 2
+    assert not any(job.can_discard or job.discard_previous for job in nodes.jobs)

@@ -17,7 +17,6 @@ from skep.domain.tasktext import Text
 from skep.errors import Retryable
 from skep.runtime.confinement.grant import DATA, SOURCE, Grant, confine
 from skep.runtime.env import Env
-from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
 from skep.worker.engine.adapters.generator_execution import Outputs
 from skep.worker.engine.adapters.sizes import directory_bytes
@@ -100,8 +99,7 @@ class ConfinedFiller:
         script = _mount_script(subpath) + 'shift 4\nexec "$@"'
         args = (script, "sh", *_arguments(volume), directory, *tool)
         if "bind" in volume.options.split(","):
-            # The task cannot start without these files, so they may use more of the disk.
-            guard = SpaceGuard(volume.device, Pressure.CRITICAL)
+            guard = SpaceGuard(volume.device)
             try:
                 if size_bytes := await self._work.in_thread(directory_bytes, Path(directory)):
                     await self._work.in_thread(guard.check, size_bytes)

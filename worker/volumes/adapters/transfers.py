@@ -24,8 +24,7 @@ from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.rpc.peers import CHUNK_BYTES, PeerStreams, relay
 from skep.runtime.confinement.grant import Grant, confine
 from skep.runtime.env import Env, Stream
-from skep.runtime.pressure import Pressure
-from skep.runtime.space import NoSpace, SpaceGuard
+from skep.runtime.space import SpaceGuard
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import quote_error
@@ -167,18 +166,7 @@ class VolumeTransfers:
                 )
             used_bytes = max(await self._read_size(directory), 1)
         needed_bytes = step.size_bytes - (used_bytes if step.no_retain else 0)
-        try:
-            await self._work.in_thread(
-                SpaceGuard(directory, Pressure.CRITICAL if step.no_retain else Pressure.HIGH).check,
-                needed_bytes,
-            )
-        except NoSpace as error:
-            if step.no_retain or not used_bytes:
-                raise
-            raise NoSpace(
-                f"{error}; free some space, or pass --no-retain to overwrite the node's files "
-                "instead of retaining them"
-            ) from None
+        await self._work.in_thread(SpaceGuard(directory).check, needed_bytes)
         report(used_bytes)
 
     async def _send(self, step: Send, directory: str, report: Report) -> None:
@@ -219,7 +207,7 @@ class VolumeTransfers:
             relaying = self._env.spawn("transfer/relay", process.relay(stream))
             stack.callback(relaying.cancel)
             # The source can send more than it has announced.
-            async with SpaceGuard(directory, Pressure.CRITICAL).watch():
+            async with SpaceGuard(directory).watch():
                 while not (await asyncio.wait([process.exited], timeout=PROGRESS_S))[0]:
                     report(process.copied_bytes)
             await process.check_result(is_final=step.is_final)

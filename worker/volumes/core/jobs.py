@@ -148,6 +148,7 @@ class Stage(_Action, frozen=True, tag="stage"):
     size_bytes: int
     emptied_paths: tuple[str, ...]
     is_dump: bool
+    can_discard: bool
     discard_previous: bool
     requires_empty: bool
     replaces_unknown: bool

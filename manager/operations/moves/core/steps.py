@@ -411,6 +411,9 @@ def _await_start(step: Step[VolumeMove]) -> None:
         ):
             if (copy := volume.ledger.old_copy_on(move.source_id)) is not None:
                 delete_old_copy(tx, volume, copy)
+        for volume in planning.list_volumes(tx, move) if move.no_retain else ():
+            for copy in (row for row in volume.ledger.retained if row.id == step.id):
+                tx.update(ledger.retain(volume, replace(copy, is_deleting=True)))
         step.finish(problem and "the data was moved, but " + problem)
     else:
         step.wait(OperationWait(reason=WaitReason.TASK_HEALTH, subject=min(starting)))

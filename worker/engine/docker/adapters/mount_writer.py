@@ -19,7 +19,6 @@ from skep.domain.shipping import (
 )
 from skep.domain.three_way import DIRECTORY, MISSING, Differences
 from skep.errors import Retryable
-from skep.runtime.pressure import Pressure
 from skep.runtime.space import BLOCK_BYTES, SpaceGuard
 from skep.worker.engine.docker.adapters.mount_tree import MountTree, without_set_id
 from skep.worker.engine.docker.adapters.shipped_record import Record
@@ -122,7 +121,7 @@ def stage(data: Path, entries: Sequence[Entry]) -> Iterator[Mapping[bytes, Path]
     delete(staging)
     if entries:
         size_bytes = sum(len(entry.data) + BLOCK_BYTES for entry in entries)
-        SpaceGuard(str(data.parent), Pressure.CRITICAL).check(size_bytes, len(entries))
+        SpaceGuard(str(data.parent)).check(size_bytes, len(entries))
     staging.mkdir(0o700)
     try:
         for entry in (entry for entry in entries if not stat.S_ISDIR(entry.mode)):

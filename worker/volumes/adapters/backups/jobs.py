@@ -33,7 +33,6 @@ from skep.rpc.peers import PeerStreams
 from skep.rpc.tunnel import open_tunnel
 from skep.runtime.confinement.grant import OPT_OUT
 from skep.runtime.env import Env
-from skep.runtime.pressure import Pressure
 from skep.runtime.space import NoSpace, SpaceGuard
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -205,7 +204,7 @@ class BackupJobs:
             yield
             return
         try:
-            async with SpaceGuard(location.source.device, Pressure.CRITICAL).watch():
+            async with SpaceGuard(location.source.device).watch():
                 yield
         except NoSpace as error:
             # A database would continue with its current statement, such as building an index.

@@ -77,6 +77,7 @@ def _copy_tree(
                 continue
             stack.callback(os.close, fd)
             status, opened, copy = os.fstat(fd), f"/proc/self/fd/{fd}", target / name
+            guard.check(status.st_size)
             is_directory = not copy.is_symlink() and copy.is_dir()
             if os.path.lexists(copy) and not (is_directory and stat.S_ISDIR(listed.st_mode)):
                 delete_tree(str(copy.parent), copy.name)
@@ -89,7 +90,6 @@ def _copy_tree(
                 os.symlink(os.readlink("", dir_fd=fd), copy)
                 os.lchown(copy, status.st_uid, status.st_gid)
             elif stat.S_ISREG(status.st_mode):
-                guard.check(status.st_size)
                 _copy_file(opened, copy, status.st_size)
                 apply_attributes(str(copy), status, read_xattrs(opened, follow_symlinks=True))
     for directory, status, xattrs in reversed(directories):

@@ -14,15 +14,14 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from skep.domain.messages.peers import StoreJob
 from skep.errors import Rejected
 from skep.explain.text import data_size
 from skep.runtime.diskwork import make_directory, sync_directory
-from skep.runtime.pressure import DEFAULT_DISK_PERCENT, Pressure, pressure_of
-from skep.runtime.space import read_disk
+from skep.runtime.pressure import Pressure, reserve_of
+from skep.runtime.space import RESERVE_INODES, get_reserve_bytes, read_disk
 
 KINDS = ("data", "index", "keys", "locks", "snapshots")
 DEFAULT_LIMIT_PERCENT = 25
@@ -99,12 +98,12 @@ class RepositoryStore:
         # Managers write volume data only to repack it, which frees more than it uses.
         is_pruning = job.has_full_access and bool(parent)
         disk, added = read_disk(self.root), self._pending_bytes + size_bytes
-        after = replace(
-            disk, used_bytes=disk.used_bytes + added, free_bytes=disk.free_bytes - added
-        )
-        # At high pressure, the node would start to delete logs and images.
-        ceiling = Pressure.CRITICAL if is_pruning else Pressure.HIGH
-        if pressure_of(after, DEFAULT_DISK_PERCENT) >= ceiling:
+        kept_bytes = get_reserve_bytes(disk)
+        if not is_pruning:
+            # Backups accumulate unattended, so they leave more space to this node's tasks.
+            kept_bytes = max(kept_bytes, reserve_of(disk, Pressure.CRITICAL)[0])
+        is_out_of_inodes = disk.used_inodes and disk.free_inodes < RESERVE_INODES
+        if is_out_of_inodes or (disk.size_bytes and disk.free_bytes - added < kept_bytes):
             raise StoreFull(
                 f"its disk has only {data_size(disk.free_bytes)} free, which is reserved for "
                 "tasks; free some space or use another destination"

@@ -105,7 +105,7 @@ def test_limits_protect_other_stacks_and_allow_pruning(tmp_path: Path) -> None:
 def test_backups_leave_disk_space_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(node: StoreNode) -> None:
         await node.create(SHOP)
-        set_free_space(monkeypatch, 10 * GIB + 50 * KIB)
+        set_free_space(monkeypatch, 2 * GIB + 50 * KIB)
         async with node.open(SHOP) as worker:
             assert await worker.save("data", bytes(40 * KIB)) == 200
             assert await worker.save("data", bytes(60 * KIB)) == 507
