@@ -35,7 +35,7 @@ def test_the_number_of_commands_and_flags_is_bounded() -> None:
         if (names := action.option_strings)
     }
     assert len(commands) <= 148
-    assert len(flags) <= 344
+    assert len(flags) <= 345
 
 
 @pytest.mark.parametrize(
