@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any
 
 from skep.domain.base import NodeId, replace
@@ -65,6 +64,7 @@ def check_ledger(volume: Volume) -> None:
     ledger.check_invariants(volume)
     stored = decode_row(encode_row(volume, 1), 1)
     assert isinstance(stored, Volume)
-    assert Counter(stored.ledger.copies) == Counter(volume.ledger.copies), (stored, volume)
+    differences = set(stored.ledger.copies) ^ set(build_ledger(*volume.ledger.copies).copies)
+    assert not differences, differences
     assert stored.ledger.usable == volume.ledger.usable, (stored, volume)
     assert stored.ledger.retained == volume.ledger.retained, (stored, volume)

@@ -63,7 +63,7 @@ def _read_held(current: list[Fields], former: list[Fields], records: list[Fields
 
 
 def _read_lost(losses: list[Fields]) -> list[Fields]:
-    copies: dict[object, Fields] = {}
+    copies: dict[str, Fields] = {}
     for lost in losses:
         location, cause = lost.get("location") or {}, lost.get("cause", "node")
         copy = _pick(lost, *_LOSS) | _pick(location, *_PLACE)
@@ -74,9 +74,8 @@ def _read_lost(losses: list[Fields]) -> list[Fields]:
             "policy": _pick(lost, *_POLICY) | {"is_automatic": lost.get("uses_survivor", False)},
             "bindings": [],
         }
-        copy = copies.setdefault(
-            (lost["node_name"], copy.get("engine", ""), copy["id"], cause), copy
-        )
+        # The slots that have lost the same copy agree in all other fields.
+        copy = copies.setdefault(repr(sorted(copy.items())), copy)
         if lost["node_name"]:
             # A rename has changed the name in the loss, but not that in its location.
             copy["bindings"].append(_pick(location | lost, *_BINDING))

@@ -552,3 +552,10 @@ def test_env_file_error_names_the_referencing_line(
     path = shell.file("services:\n  web:\n    command: x\n    env_file: web.env\n")
     assert shell.skep(f"stack deploy -c {path}") == 2
     assert shell.err == f"skep: error: {path}:4:15: {shell.directory}/web.env: {message}\n"
+
+
+def test_volume_rm_asks_before_it_gives_up_a_lost_copy(shell: Shell) -> None:
+    lost = build_ledger(lost_with("w9", "db"))
+    shell.cluster.put(Volume(id=VolumeId("data"), name="data", ledger=lost))
+    assert shell.skep("volume rm data") == 2
+    assert "Delete all data in volume data on w9 (lost)?" in shell.err
