@@ -301,6 +301,16 @@ def test_accepted_files_become_the_recorded_copy(stage: Stage) -> None:
     assert [lost.id for lost in volume(stage).ledger.losses] == ["y"]
 
 
+def test_a_report_that_predates_accepted_files_does_not_lose_them_for_good(stage: Stage) -> None:
+    stop_and_prune(stage)
+    renew(stage, CONTENT, node="n1")
+    report(stage)
+    report(stage, copy("y", is_empty=True))
+    assert not start(stage)
+    report(stage, copy("y"))
+    assert nodes(stage) == {"n1"}
+
+
 def test_an_empty_start_sets_other_files_aside(stage: Stage) -> None:
     stop_and_prune(stage)
     report(stage, copy("y"))

@@ -119,6 +119,9 @@ def _as_lost(copy: Copy, node_name: str, found: LocalCopy | None) -> Copy:
 
 def _observe_lost(view: View, volume: Volume, lost: Copy, found: LocalCopy | None) -> Volume:
     """Use a lost copy again if it is back, unless a user is replacing it."""
+    if found and not (lost.id or found.is_empty or is_abandoned(volume, found.id)):
+        # The report that lacked the files may have predated them, and they have an ID by now.
+        found = replace(found, id="")
     if _judge(lost, found) is not CopyCondition.PRESENT:
         new = lost if volume.lock else _as_lost(lost, lost.node_name, found)
         return apply(volume, Event.OBSERVE, lost, new)
