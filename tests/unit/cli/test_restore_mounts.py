@@ -56,7 +56,7 @@ def make_mixed(shell: Shell) -> None:
 
 @pytest.mark.parametrize("name", ["db", "renamed"])
 def test_files_are_staged_and_each_dump_is_loaded_in_isolation(shell: Shell, name: str) -> None:
-    succeed(shell, f"stack deploy shop --prune -c {shell.file(MIXED % name)}")
+    succeed(shell, f"stack deploy --accept-new-storage shop --prune -c {shell.file(MIXED % name)}")
     make_mixed(shell)
     steps: list[object] = []
 
@@ -102,7 +102,7 @@ def test_dump_is_rejected_if_no_service_mounts_its_path(shell: Shell) -> None:
 
 
 def test_lone_dump_does_not_delete_files_that_were_added_since(shell: Shell) -> None:
-    succeed(shell, f"stack deploy shop --prune -c {shell.file(MIXED % 'db')}")
+    succeed(shell, f"stack deploy --accept-new-storage shop --prune -c {shell.file(MIXED % 'db')}")
     line = "backup restore shop_data -y --backup dump"
     remedy = fail(shell, line).partition(", add ")[2].strip()
     assert "restored shop_data-restored" in succeed(shell, f"{line} {remedy}")

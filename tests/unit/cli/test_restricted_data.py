@@ -72,7 +72,7 @@ def backend(shell: Shell) -> Iterator[FakeBackend]:
 
 
 def deploy(shell: Shell, text: str, stack: str = "files") -> None:
-    succeed(shell, f"stack deploy {stack} -c {shell.file(text)}")
+    succeed(shell, f"stack deploy --accept-new-storage {stack} -c {shell.file(text)}")
 
 
 def back_up(shell: Shell, name: str = "files_data") -> Backup:

@@ -15,6 +15,7 @@ from skep.manager.api.dockerapi.messages import Request, Response
 from skep.manager.api.dockerapi.service import DockerApiRouter
 from skep.manager.cluster.leader.bootstrap import ManagerConfig
 from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.members import Members
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env
@@ -58,7 +59,7 @@ class Harness:
         return response.status, json.loads(response.body) if response.body else None
 
     async def bootstrap(self) -> None:
-        await self.store.update(lambda tx: tx.create(Cluster(id="c1")))
+        await self.store.update(lambda tx: tx.create(Cluster(id="c1", feature_level=FEATURE_LEVEL)))
 
 
 def with_harness(body: Callable[[Harness], Awaitable[None]]) -> None:

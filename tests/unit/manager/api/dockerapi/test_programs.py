@@ -22,6 +22,7 @@ from skep.manager.api.dockerapi.exec import (
 )
 from skep.manager.api.dockerapi.messages import Request, Response, Upgrade
 from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env, Service, Stream
 from tests.support.simulated import in_simulation
@@ -85,7 +86,7 @@ def exit_code_after(client: Client, other_execs: int = 0) -> int | None:
             data = b"" if body is None else json.dumps(body).encode()
             return await handlers[path](Request("", "", {}, data), ref)
 
-        await store.update(lambda tx: tx.create(Cluster(id="c1")))
+        await store.update(lambda tx: tx.create(Cluster(id="c1", feature_level=FEATURE_LEVEL)))
         await store.update(lambda tx: tx.create(service()))
         await store.update(lambda tx: tx.create(task("t1", TaskState.RUNNING)))
         created = await call("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"], "Tty": True})

@@ -25,6 +25,7 @@ from skep.manager.api.dockerapi.messages import Request, Response, Upgrade
 from skep.manager.api.dockerapi.service import DockerApiRouter
 from skep.manager.api.dockerapi.task_ops import COPY, FILE_HEADER, OBSERVE
 from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env, Service, Stream
@@ -106,7 +107,7 @@ def send_request(
         router = DockerApiRouter(
             create_context(env, store, leader, CONFIG, Service(streams=streams))
         )
-        await store.update(lambda tx: tx.create(Cluster(id="c1")))
+        await store.update(lambda tx: tx.create(Cluster(id="c1", feature_level=FEATURE_LEVEL)))
         await store.update(lambda tx: tx.create(service("s1", "web")))
         for id_, state in (("t1", TaskState.RUNNING), ("t2", TaskState.FAILED)):
             row = task(id_, state, node_id="w1", slot=int(id_[1]))

@@ -40,6 +40,7 @@ from skep.manager.api.dockerapi.messages import Request, Response
 from skep.manager.api.dockerapi.service import DockerApiRouter
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.timeseries.core.annotations import CRASH
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.permissions import PERMISSIONS
@@ -107,7 +108,9 @@ class Manager:
         """Store `value` in every secret of the bank as an admin, then switch the caller to Anna."""
         act_as(Role.ADMIN, "root")
         description = replace(node().description, engines=(DOCKER,))
-        await self.create(Cluster(id="c1"), ANNA, node("n1", description=description))
+        await self.create(
+            Cluster(id="c1", feature_level=FEATURE_LEVEL), ANNA, node("n1", description=description)
+        )
         for name, request in secret_writes(value):
             await self.call(name, request)
         await self.call("CreateConfig", replace(CREATED["CreateConfig"], request_id="config"))

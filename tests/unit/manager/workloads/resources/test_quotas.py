@@ -31,6 +31,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import ConfigSpec, Mount, MountKind
+from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.quotas import count_of
@@ -219,7 +220,9 @@ def test_volumes_are_counted_before_tasks_create_them(monkeypatch: pytest.Monkey
 
 def test_deployer_cannot_exhaust_address_pool(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(api: QuotaApi) -> None:
-        await api.store.update(partial(Transaction.create, row=Cluster(id="c1", block=32)))
+        await api.store.update(
+            partial(Transaction.create, row=Cluster(id="c1", block=32, feature_level=FEATURE_LEVEL))
+        )
 
         async def network(user: str, name: str, subnet: str) -> None:
             network_spec = NetworkSpec(name=name, subnet=subnet)
