@@ -11,6 +11,7 @@ import hashlib
 import posixpath
 import re
 from collections.abc import Iterator
+from urllib.parse import quote, unquote
 
 from skep.domain.base import Pairs, lookup
 from skep.domain.spec.storage import Mount, MountKind, content_of
@@ -68,6 +69,24 @@ def volume_name(stack: str, path: str) -> str:
     """Return the name of the volume for a project path, such as "shop_data-3a6eb079"."""
     stem = re.sub("[^A-Za-z0-9]+", "-", path)[-32:].strip("-") or "project"
     return f"{stack}_{stem}-{_hash(path)}"
+
+
+def display_volume(name: str, path: str) -> str:
+    """Return what users call a volume, given the project path that it holds, if any.
+
+    For "shop_data-3a6eb079" and "data", that is "shop:./data". Spaces and other special characters
+    are percent-encoded, so that the result can be pasted into a command.
+    """
+    if not path or (stack := name.removesuffix(volume_name("", path))) == name:
+        return name
+    return stack + ":" + re.sub(r"[^\w./@+-]", lambda match: quote(match[0]), display(path))
+
+
+def parse_volume(ref: str) -> str:
+    """Return the name for a result of `display_volume`. Any other reference is unchanged."""
+    stack, _, path = ref.partition(":")
+    is_relative = path.startswith(".") and "/" not in stack
+    return volume_name(stack, posixpath.normpath(unquote(path))) if is_relative else ref
 
 
 def part_name(stack: str, path: str, number: int) -> str:

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from skep.domain.base import Struct, lookup, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.options.templates import may_expand_to
+from skep.domain.project import display_volume
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task, TaskRole, Volume
 from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
@@ -62,6 +63,11 @@ class Storage(Struct, frozen=True):
     """Whether this is the host path that backs a volume through `driver_opts`. The volume itself is
     listed separately.
     """
+
+    @property
+    def display_name(self) -> str:
+        """See `Volume.display_name`."""
+        return display_volume(self.name, self.mount.project.root if self.mount.project else "")
 
     @property
     def is_writable(self) -> bool:

@@ -174,6 +174,6 @@ def describe_contention(spec: ServiceSpec, storage: Storage, *, had_members: boo
     elif not spec.has_members:
         remedies.append(CONCURRENT_WRITERS)
     return (
-        f"{subject} ({storage.name[:200]}): a second writer would corrupt a database, or see a "
-        f"different copy; {', or '.join(remedies)}"
+        f"{subject} ({storage.display_name[:200]}): a second writer would corrupt a database, or "
+        f"see a different copy; {', or '.join(remedies)}"
     )

@@ -6,6 +6,7 @@ import posixpath
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from skep.domain.project import parse_volume
 from skep.domain.rows.ledger import Copy, CopyCondition
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation, OperationPhase
@@ -117,14 +118,14 @@ def advise_losses(operations: Collection[Operation], name: str, losses: Sequence
 
     One pending restore replaces all commands, because `--empty` gives up every lost copy.
     """
-    pending = (advise_pending(operations, name, lost) for lost in losses)
+    pending = (advise_pending(operations, parse_volume(name), lost) for lost in losses)
     commands = f"restore a backup, or {advise_recovery(name, losses[0].node_name)}"
     return next(filter(None, pending), commands)
 
 
 def describe_diverged(volume: Volume, copy: Copy, node_name: str) -> str:
     """State where the live and the stale files of a diverged copy are."""
-    subject = f"{name_storage(volume.name)} on node {node_name}"
+    subject = f"{name_storage(volume.display_name)} on node {node_name}"
     if copy.live_directory == copy.directory:
         return (
             f"the directory {copy.directory} of {subject} was removed, replaced or mounted over "
@@ -146,7 +147,7 @@ def list_diverged_steps(
 ) -> list[str]:
     """Return the instructions for a diverged copy. The commands are the indented lines."""
     stop, accept = (
-        f"    skep volume recover {shlex.quote(volume.name)} {flag} --node {node_name}"
+        f"    skep volume recover {shlex.quote(volume.display_name)} {flag} --node {node_name}"
         for flag in ("--stop", "--existing")
     )
     lines = []

@@ -31,7 +31,7 @@ def ask_to_replace(restore: Restore) -> str:
         return ""
     part = restore.parts[0]
     restarts = f", and restart {', '.join(restore.services)}" if restore.services else ""
-    question = f"Replace all data in {part.volume} with {describe_source(part)}{restarts}?"
+    question = f"Replace all data in {part.display_name} with {describe_source(part)}{restarts}?"
     return f"{question} The current data will not be retained." if restore.no_retain else question
 
 

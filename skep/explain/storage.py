@@ -89,7 +89,7 @@ def drain_notes(
     """Warn about slots that remain down during a drain because they use node-local data."""
     slots = {(task.service_name, task.slot) for task in tasks if task.is_wanted}
     pinned = {
-        f"{spec.name}.{place.slot}": volume.name
+        f"{spec.name}.{place.slot}": volume.display_name
         for spec in specs
         if spec.mode is ServiceMode.REPLICATED
         for volume, place in _pins(spec, volumes)
@@ -110,7 +110,7 @@ def sleeper_drain_note(
         if place.node_id in names and (place.slot == 1 or is_single_replica(spec)):
             return (
                 f"{spec.name} cannot wake until {names[place.node_id]} is active again, because "
-                f"{volume.name} exists only on that node"
+                f"{volume.display_name} exists only on that node"
             )
     rules = spec.task.placement.constraints
     if any(are_met(rules, n) for n in drained) and not any(are_met(rules, n) for n in others):
@@ -137,8 +137,8 @@ def _pinning_conflicts(
         if node is not None and not are_met(spec.task.placement.constraints, node):
             yield (
                 f"warning: {spec.name}.{place.slot} cannot move to a node that meets its "
-                f"constraints, because {volume.name} is only on {node.name}; no new task will "
-                "start until the constraints allow that node"
+                f"constraints, because {volume.display_name} is only on {node.name}; no new task "
+                "will start until the constraints allow that node"
             )
 
 
@@ -147,8 +147,8 @@ def loss_notes(
 ) -> list[str]:
     """Warn about volumes that were lost with a removed node, and explain how to recover."""
     return [
-        f"warning: {volume.name} was lost with {node_name}, so tasks that mount it cannot start: "
-        f"{advise_losses(operations, volume.name, losses)}"
+        f"warning: {volume.display_name} was lost with {node_name}, so tasks that mount it cannot "
+        f"start: {advise_losses(operations, volume.display_name, losses)}"
         for volume in volumes
         if (losses := volume.ledger.lost_on(node_name))
     ]
@@ -218,8 +218,8 @@ def _slot_sharing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
         if not (spec.has_members or spec.mode.is_job):
             remedies.append(CONCURRENT_WRITERS)
         problem = (
-            f"warning: {spec.name}: {writers} write to the same files in {storage.name}, which "
-            "corrupts a database"
+            f"warning: {spec.name}: {writers} write to the same files in {storage.display_name}, "
+            "which corrupts a database"
         )
         yield "; ".join((problem, *remedies))
 
@@ -239,7 +239,7 @@ def _separate_copies(
         is_network = storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name)
         is_ignored = storage.mount.is_movable or "{{" in storage.name
         if is_ignored and storage.kind is not StorageKind.SHARED and not is_network:
-            yield f"{subject} {storage.name}: each node has a separate copy"
+            yield f"{subject} {storage.display_name}: each node has a separate copy"
 
 
 def _list_local_storage(
@@ -265,7 +265,7 @@ def _split_storage(
         is_relative = storage.kind is StorageKind.LOCAL and storage.mount.project is not None
         if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
             yield (
-                f"warning: {names}: tasks will not see the same files in {storage.name}: "
+                f"warning: {names}: tasks will not see the same files in {storage.display_name}: "
                 "containers and processes have separate local volumes; use 'driver: shared'"
             )
         elif reason := _split_reason(users, group, volumes, nodes, is_relative=is_relative):
@@ -278,8 +278,8 @@ def _split_storage(
                 )
             )
             yield (
-                f"warning: {names}: tasks will not see the same files in {storage.name}: each "
-                f"node has a separate copy, and {reason}; {remedy}"
+                f"warning: {names}: tasks will not see the same files in {storage.display_name}: "
+                f"each node has a separate copy, and {reason}; {remedy}"
             )
 
 

@@ -97,7 +97,7 @@ def volumes(
     return [
         view
         for view in views
-        if matches(filters, view.volume.name, "")
+        if any(matches(filters, name, "") for name in (view.volume.name, view.volume.display_name))
         and (
             nodes is None
             or any(

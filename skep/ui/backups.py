@@ -64,7 +64,8 @@ async def _has_own_volume(cluster: Cluster, views: Sequence[VolumeView]) -> bool
 def list_concerns(catalog: ListBackupsResponse) -> list[str]:
     """Return the catalog's warnings, and explain the status "possibly inconsistent"."""
     warnings = list_warnings(catalog)
-    names = [row.volume for row in catalog.health if row.is_possibly_inconsistent]
+    ids = {row.series_id for row in catalog.health if row.is_possibly_inconsistent}
+    names = sorted(row.display_name for row in catalog.series if row.id in ids)
     if names := list(dict.fromkeys(names)):
         warnings.append(
             f"the latest backup of {join_names(names)} is possibly inconsistent, because a task "
@@ -101,12 +102,12 @@ def build_series(
     """Return the row of a series."""
     offers = []
     if health.is_lost:
-        path = get_volume_path(series.volume)
+        path = get_volume_path(series.display_name)
         offers.append(Offer("Recover", "recover-service", stack=series.stack, href=path))
     elif series.policy is not None and (series.volume or is_admin):
-        offers.append(offer_backup(series.volume or CLUSTER_SERIES, series.stack))
+        offers.append(offer_backup(series.display_name or CLUSTER_SERIES, series.stack))
     return {
-        "volume": series.volume,
+        "volume": series.display_name,
         "stack": series.stack,
         "node": series.node_name,
         "schedule": series.policy.schedule if series.policy else "",
@@ -130,8 +131,8 @@ def _build_backup(backup: Backup, series: BackupSeries) -> dict[str, object]:
         Offer(
             label,
             change,
-            {"ref": series.volume, "backup": backup.id},
-            title=f"{label} backup {short_id(backup.id)} of {series.volume}",
+            {"ref": series.display_name, "backup": backup.id},
+            title=f"{label} backup {short_id(backup.id)} of {series.display_name}",
             stack=series.stack,
             restriction=backup.restriction,
         )
@@ -140,7 +141,7 @@ def _build_backup(backup: Backup, series: BackupSeries) -> dict[str, object]:
     ]
     return {
         "id": short_id(backup.id),
-        "volume": series.volume,
+        "volume": series.display_name,
         "slot": series.slot,
         "taken": to_seconds(backup.taken_at_ns),
         "kind": backup.kind.value,
@@ -192,9 +193,9 @@ def _describe_outcome(operation: Operation, backup: Backup | None) -> dict[str, 
             details.insert(0, describe_verified(restore))
         elif restore is not None and operation.kind is OperationKind.RESTORE:
             details[:0] = (
-                f"restored {part.volume} from {describe_source(part)}"
+                f"restored {part.display_name} from {describe_source(part)}"
                 if part.backup_id or part.retained
-                else f"{part.volume} starts empty"
+                else f"{part.display_name} starts empty"
                 for part in restore.parts
             )
         if operation.warning and severity == "good":
@@ -220,7 +221,7 @@ def _offer_reversal(operation: Operation, volumes: dict[str, Volume]) -> list[Of
         Offer(
             "Undo",
             "restore-retained",
-            {"ref": restore.parts[0].volume, "retained": short_id(copy.id)},
+            {"ref": restore.parts[0].display_name, "retained": short_id(copy.id)},
             title=f"Undo the {operation.title}",
             stack=operation.stack,
             restriction=copy.restriction,

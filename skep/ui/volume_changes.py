@@ -13,6 +13,7 @@ from urllib.parse import quote
 from skep.client import Cluster
 from skep.client.volume_data import use_old_files
 from skep.domain.messages.restores import RecoveryChoice, RecoveryPlan
+from skep.domain.project import parse_volume
 from skep.domain.rows.backups import CLUSTER_SERIES
 from skep.domain.rows.restores import RestoreTarget
 from skep.domain.rows.users import UserRole
@@ -100,7 +101,9 @@ def _then_show(
 async def back_up(cluster: Cluster, params: Params) -> Plan:
     """Plan to back up the volume `ref`, the cluster's database, or everything."""
     ref = _read(params, "ref")
-    views = [view for view in await cluster.volumes.list() if ref in ("", view.volume.name)]
+    views = [
+        view for view in await cluster.volumes.list() if parse_volume(ref) in ("", view.volume.name)
+    ]
     users = {name for view in views for name in view.services}
     stopped = sorted(
         view.service.name
@@ -167,7 +170,7 @@ async def restore(cluster: Cluster, params: Params) -> Plan:
     effects = [
         *list_doubts(part),
         question
-        or f"{describe_source(part)} will be restored into the {state} volume {part.volume}",
+        or f"{describe_source(part)} will be restored into the {state} volume {part.display_name}",
     ]
     if question and not no_retain:
         effects.append("The current data is retained for three days, so you can undo this.")
@@ -280,7 +283,8 @@ async def move(cluster: Cluster, params: Params) -> Plan:
     assert plan is not None
     origin = (await cluster.nodes.get(plan.source_id)).name
     views = [view for view in await cluster.volumes.list() if view.volume.name in plan.names]
-    effects = [f"{', '.join(plan.names)} will be copied from {origin} to {node}"]
+    names = ", ".join(view.volume.display_name for view in views)
+    effects = [f"{names} will be copied from {origin} to {node}"]
     if users := sorted({name for view in views for name in view.services}):
         effects.append(
             f"warning: the tasks of {join_names(users)} on {origin} will be down during the last "

@@ -11,6 +11,7 @@ from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.messages.files import VolumeView
 from skep.domain.messages.restores import RecoveryPlan
 from skep.domain.principal import DataRestriction, merge_restrictions
+from skep.domain.project import parse_volume
 from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -51,7 +52,7 @@ async def volumes(cluster: Cluster, params: Params) -> dict[str, object]:
 
 async def volume(cluster: Cluster, params: Params) -> dict[str, object]:
     """Return a volume with its operations, retained copies and backups, which outlive it."""
-    name, role = require_str(params, "ref"), params["role"]
+    name, role = parse_volume(require_str(params, "ref")), params["role"]
     nodes = {str(node.id): node for node in await cluster.nodes.list()}
     catalog = _select(await cluster.backups.list(name), name)
     views = [v for v in await cluster.volumes.list(bind_mounts=True) if v.volume.name == name]
@@ -98,7 +99,7 @@ def _select(catalog: ListBackupsResponse, name: str) -> ListBackupsResponse:
         series=tuple(row for row in catalog.series if row.id in ids),
         health=tuple(row for row in catalog.health if row.series_id in ids),
         backups=tuple(row for row in catalog.backups if row.series_id in ids) if ids else (),
-        uncovered=tuple(row for row in catalog.uncovered if row.name == name),
+        uncovered=tuple(row for row in catalog.uncovered if parse_volume(row.name) == name),
     )
 
 
@@ -109,13 +110,13 @@ def _build_volume(
     located = sorted({names.get(at.node_id, at.node_id) for at in row.ledger.usable})
     offers = []
     if _list_stranded(view, nodes):
-        path = get_volume_path(row.name)
+        path = get_volume_path(row.display_name)
         offers.append(Offer("Recover", "recover-service", stack=row.stack, href=path))
     elif not row.is_bind:
-        offers += [backups.offer_backup(row.name, row.stack)] if view.services else []
+        offers += [backups.offer_backup(row.display_name, row.stack)] if view.services else []
         offers += _offer_move(row, located, nodes)
     return {
-        "name": row.name,
+        "name": row.display_name,
         "stack": row.stack,
         "nodes": located,
         "is_shared": row.driver == SHARED,
@@ -135,7 +136,7 @@ def _rate_volume(row: Volume, nodes: Nodes, names: Mapping[str, str]) -> tuple[s
         node.name for at in row.ledger.usable if _is_down(node := nodes.get(at.node_id)) and node
     )
     problems = (
-        *(copies.describe_lost(row.name, lost) for lost in row.ledger.losses),
+        *(copies.describe_lost(row.display_name, lost) for lost in row.ledger.losses),
         *(f"node {name} is down" for name in down),
         state,
     )
@@ -151,11 +152,11 @@ def _list_advice(view: VolumeView, nodes: Nodes, operations: Sequence[Operation]
     """Explain how to resolve the states for which the page has no recovery choices."""
     row = view.volume
     diverged = (nodes.get(copy.node_id) for copy in row.ledger.diverged)
-    advice = [copies.advise_diverged(row.name, node.name) for node in diverged if node]
+    advice = [copies.advise_diverged(row.display_name, node.name) for node in diverged if node]
     if row.ledger.losses and (
         _has_pending_restore(row, operations) or not _list_stranded(view, nodes)
     ):
-        advice.append(copies.advise_losses(operations, row.name, row.ledger.losses))
+        advice.append(copies.advise_losses(operations, row.display_name, row.ledger.losses))
     if row.ledger.partial_nodes and not row.lock:
         advice.append("no task can use this volume until you restore a backup or a retained copy")
     return advice
@@ -190,9 +191,9 @@ def _offer_move(row: Volume, located: list[str], nodes: Nodes) -> list[Offer]:
     targets = [name for name in _list_targets(nodes) if name not in located]
     if not (located and targets) or row.driver == SHARED or row.driver_options:
         return []
-    params = {"ref": row.name} | ({} if len(located) > 1 else {"source": ""})
+    params = {"ref": row.display_name} | ({} if len(located) > 1 else {"source": ""})
     options = {"source": located, "node": targets}
-    return [Offer("Move", "move-volume", params, title=f"Move {row.name}", options=options)]
+    return [Offer("Move", "move-volume", params, title=f"Move {row.display_name}", options=options)]
 
 
 def _build_copy(row: Volume, copy: RetainedCopy, nodes: Nodes) -> dict[str, object]:
@@ -202,7 +203,7 @@ def _build_copy(row: Volume, copy: RetainedCopy, nodes: Nodes) -> dict[str, obje
         Offer(
             label,
             change,
-            {"ref": row.name, "retained": name},
+            {"ref": row.display_name, "retained": name},
             title=f"{label} the retained copy {name}",
             stack=row.stack,
             restriction=copy.restriction,
@@ -229,7 +230,7 @@ async def find_recovery_path(cluster: Cluster, service: str) -> str:
     """Return the path of the page on which a service's lost data is recovered."""
     nodes: Nodes = {node.id: node for node in await cluster.nodes.list()}
     views = await cluster.volumes.list(bind_mounts=True)
-    names = (view.volume.name for view in views if service in _list_stranded(view, nodes))
+    names = (view.volume.display_name for view in views if service in _list_stranded(view, nodes))
     return next(map(get_volume_path, names), "/volumes")
 
 

@@ -49,7 +49,7 @@ def test_next_up_finds_directories_and_volumes_that_had_left_the_file(cluster: C
     mark(project, "uploads", "assets", "cache", "old", "bound")
     write(project, *mounts, "bound:/bound", assets={}, bound=bound)
     for _ in range(2):
-        assert "which holds ./uploads" in project.skep("down", "-v", "--yes")
+        assert "kept volume tube:./uploads" in project.skep("down", "-v", "--yes")
         assert find_marks(cluster, project) == {"uploads", "old"}
         assert home.path("/srv/tube/tube.bound").exists()
 

@@ -23,7 +23,7 @@ services:
     (project.path / "site/large").write_bytes(random.Random(0).randbytes(3_000_000))
     plan = project.run("plan", "-p", "ship")
     assert "./site: read-only copy" in plan.stdout
-    assert "./cache: new volume ship_cache-" in plan.stdout
+    assert "./cache: new volume ship:./cache" in plan.stdout
     project.skep("deploy", "-p", "ship")
     script = (
         "/site/link; cat /app.ini /site/etc/app.ini; ls /site/empty; echo; wc -c </site/large; "
@@ -40,7 +40,7 @@ services:
     assert shell(project, "ship_web", "cat /app.ini").strip() == "hunter2"
     project.skep("stack", "rm", "--volumes", "--force", "ship")
     (kept,) = (row["name"] for row in project.rows("volume", "ls") if "ship_" in str(row))
-    assert kept.startswith("ship_cache-")
+    assert kept.startswith("ship:./cache")
     project.skep("volume", "rm", "--force", kept)
     for node in cluster.nodes:
         assert b"/project " not in node.run("cat", "/proc/mounts").stdout

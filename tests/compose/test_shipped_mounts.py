@@ -121,7 +121,7 @@ def test_read_only_makes_a_copy_only_of_a_mount_without_data(cluster: Cluster) -
     project.write({"compose.yaml": stack.format(SERVICE, ":ro"), "conf": "two\n"})
     output = project.skep("deploy")
     assert "./conf: read-only copy" in output
-    assert "./data stays in volume" in output
+    assert "./data stays in its volume" in output
     assert "without its data" not in output
     found = shell(project, "released_web", "cat /conf; ls -1 /data | cat").split()
     assert found == ["two", "seed", "written"]

@@ -52,6 +52,7 @@ from skep.manager.cluster.context import ApiContext
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.database.store.store import NotLeading, Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.identity.responses import RESPONSES, Shape
@@ -216,11 +217,15 @@ class Control:
                 if error.code is Code.PERMISSION_DENIED:
                     request = codec.decode(METHODS[method].request, data)
                     self._note(method, audit.subject_of(request), error.message)
-                raise
+                raise self._display_volumes(error) from None
 
         if method in FEATURES and FEATURES[method].type is MethodType.CALL:
             return self._leader.call_handlers(method, handle, deadline_s=CALL_DEADLINE_S)
         return self._leader.call_handlers(method, handle)
+
+    def _display_volumes(self, error: CallError) -> CallError:
+        message = display_volumes(self._store.tables, error.message)
+        return error if message == error.message else CallError(error.code, message, error.details)
 
     def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
         hints = _hints(change)

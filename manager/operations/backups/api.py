@@ -11,6 +11,7 @@ from skep.domain.messages.catalog import (
     RunBackupRequest,
 )
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.project import parse_volume
 from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupRun, BackupSeries, UncoveredData
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import ListOperationsResponse, Operation
@@ -41,7 +42,7 @@ from skep.manager.workloads.resources.core.volumes import uses
 
 async def list_backups(context: ApiContext, request: ListBackupsRequest) -> ListBackupsResponse:
     """Return the series and backups of the caller's stacks, and the data that is not covered."""
-    view, user, ref = context.store.tables, context.user, request.ref
+    view, user, ref = context.store.tables, context.user, parse_volume(request.ref)
     coverage, owners = Coverage(view), Owners(view)
     gaps: list[UncoveredData] = []
     rows: list[Volume | Service] = [*view.all(Volume), *view.all(Service)]
@@ -131,7 +132,7 @@ def _request(
 
 
 def _select_volumes(view: View, ref: str, user: User | None) -> list[Volume]:
-    if (volume := view.named(Volume, ref)) is not None:
+    if (volume := view.named(Volume, parse_volume(ref))) is not None:
         return [volume]
     volumes = [row for row in view.all(Volume) if user is None or user.covers(row.stack)]
     if not ref:

@@ -16,6 +16,7 @@ from skep.domain.tasktext import Text
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.operations.core import claims
 from skep.manager.workloads.resources.core import holds
 
@@ -111,7 +112,7 @@ class Step(Generic[S]):
 
     def wait(self, wait: OperationWait | None) -> None:
         """Record what the operation is waiting for, or with None, that it no longer waits."""
-        self.write(waiting_for=wait and replace(wait, detail=wait.detail[:TEXT_LIMIT]))
+        self.write(waiting_for=wait and replace(wait, detail=self._to_stored(wait.detail)))
 
     def claim(self, wanted: Iterable[OperationClaim]) -> bool:
         """Replace the operation's claims, and return whether it holds all of them.
@@ -136,7 +137,10 @@ class Step(Generic[S]):
         claims.request(self.tx, self.operation, ())
         failure = OperationPhase.CANCELED if self.operation.canceled_by else OperationPhase.FAILED
         self.enter(failure if error else OperationPhase.COMPLETED)
-        self.write(error=error[:TEXT_LIMIT], warning=warning[:TEXT_LIMIT])
+        self.write(error=self._to_stored(error), warning=self._to_stored(warning))
+
+    def _to_stored(self, message: Text) -> Text:
+        return display_volumes(self.tx, message[:TEXT_LIMIT])[:TEXT_LIMIT]
 
     def within(self, tx: Transaction) -> Step[S]:
         """Return the same operation in a nested transaction, to try a change."""
@@ -151,7 +155,8 @@ def create(tx: Transaction, operation: Operation, new_id: NewId) -> Step[Any]:
     """Store a new operation. Its author defaults to its parent's, or else to the caller."""
     parent = tx.get(Operation, operation.parent_id)
     author = operation.author or (author_of(tx) if parent is None else parent.author)
-    tx.create(replace(operation, author=author, phase_started_at_ns=tx.now_ns))
+    subject = str(display_volumes(tx, operation.subject))
+    tx.create(replace(operation, author=author, subject=subject, phase_started_at_ns=tx.now_ns))
     return Step(tx, operation.id, new_id)
 
 

@@ -155,6 +155,6 @@ def use_survivors(view: View, volume: Volume) -> Volume:
 def describe_choice(volume: Volume, finding: Finding) -> str:
     """Describe a surviving copy that is not used automatically, and the command that uses it."""
     doubt = f", but {finding.doubt}" if finding.doubt else ""
-    node, subject = finding.node.name, name_storage(volume.name)
-    command = f"skep volume recover {shlex.quote(volume.name)} --existing --node {node}"
+    node, subject = finding.node.name, name_storage(volume.display_name)
+    command = f"skep volume recover {shlex.quote(volume.display_name)} --existing --node {node}"
     return f"node {node} has a copy of {subject}{doubt}; to use it, run '{command}'"

@@ -184,7 +184,7 @@ def place_pending(
         if placement.problem and placement.task.id not in unschedulable and key not in rejected:
             _cache_failure(placement, usage, requirements_of)
             rejected.add(key)
-        task = apply_placement(placement, tx.now_ns)
+        task = apply_placement(tx, placement, tx.now_ns)
         if task is not None and task.node_id is None and placement.task.status.error:
             message_updates += 1
             if message_updates > MESSAGE_UPDATES_PER_PASS:

@@ -28,7 +28,9 @@ def diverged_reason(view: View, volume: Volume, node_id: NodeId | None = None) -
     for copy in list_diverged(volume, node_id):
         node = view.get(Node, copy.node_id)
         name = copy.node_id if node is None else node.name
-        return f"{describe_diverged(volume, copy, name)}; {advise_diverged(volume.name, name)}"
+        return (
+            f"{describe_diverged(volume, copy, name)}; {advise_diverged(volume.display_name, name)}"
+        )
     return ""
 
 

@@ -8,7 +8,11 @@ from skep.domain.rows.objects import Volume
 
 def locked_reason(volume: Volume) -> str:
     """Return why a volume is locked by a running operation, or "" if it is not."""
-    return "" if volume.lock is None else f"volume {volume.name} is being {volume.lock.activity}"
+    return (
+        ""
+        if volume.lock is None
+        else f"volume {volume.display_name} is being {volume.lock.activity}"
+    )
 
 
 def unusable_reason(volume: Volume) -> str:
@@ -27,7 +31,7 @@ def incomplete_reason(volume: Volume, node_id: NodeId) -> str:
         return ""
     node = f" --node {node_id}" if is_per_node else ""
     return (
-        f"an import or restore of volume {volume.name} was interrupted, so its files may be "
-        f"incomplete: run 'skep volume import {volume.name} FILE{node}', or accept them as they "
-        f"are with 'skep volume recover {volume.name} --existing{node}'"
+        f"an import or restore of volume {volume.display_name} was interrupted, so its files may "
+        f"be incomplete: run 'skep volume import {volume.display_name} FILE{node}', or accept them "
+        f"as they are with 'skep volume recover {volume.display_name} --existing{node}'"
     )

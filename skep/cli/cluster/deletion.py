@@ -79,11 +79,11 @@ async def describe_volume_data(
         nodes = sorted(names[node_id] for node_id in node_ids if node_id in names)
         nodes += sorted({f"{at.copy.node_name} (lost)" for at in volume.ledger.waiting})
         if nodes and not volume.is_bind:
-            descriptions.append(f"{volume.name} on {', '.join(nodes)}")
+            descriptions.append(f"{volume.display_name} on {', '.join(nodes)}")
         elif volume.driver == SHARED:
-            descriptions.append(f"{volume.name} (shared by all nodes)")
+            descriptions.append(f"{volume.display_name} (shared by all nodes)")
         elif is_complete:
-            descriptions.append(volume.name)
+            descriptions.append(volume.display_name)
     return descriptions
 
 
@@ -100,18 +100,20 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
         await _wait_until_deleted(cluster, volume, removed.nodes, timeout_s)
     for copy in volume.ledger.unknown:
         node = await cluster.nodes.get(copy.node_id)
-        output.note(f"{volume.name}: the unknown copy on {node.name} was not deleted")
+        output.note(f"{volume.display_name}: the unknown copy on {node.name} was not deleted")
     if volume.is_bind:
         output.note(
-            f"{volume.name}: its files remain on the node, but new services are no longer pinned "
-            "to that node"
+            f"{volume.display_name}: its files remain on the node, but new services are no longer "
+            "pinned to that node"
         )
     elif volume.driver not in ("", LOCAL, SHARED):
-        output.note(f"{volume.name}: its files remain in the storage of driver '{volume.driver}'")
+        output.note(
+            f"{volume.display_name}: its files remain in the storage of driver '{volume.driver}'"
+        )
     if volume.driver_options and any(copy.id for copy in volume.ledger.retained):
         output.note(
-            f"{volume.name}: its retained copies remain with its files, in a directory whose name "
-            "starts with .skep-restore"
+            f"{volume.display_name}: its retained copies remain with its files, in a directory "
+            "whose name starts with .skep-restore"
         )
     print(removed.name, flush=True)
 
@@ -123,7 +125,7 @@ async def remove_retained(
     removed = await cluster.volumes.remove_retained(volume.id, ref)
     copy = next((row for row in volume.ledger.retained if ref in (row.id, short_id(row.id))), None)
     if timeout_s is not None and copy is None:
-        old_copy = Volume(id=volume.id, name=f"{volume.name} (old copy)")
+        old_copy = Volume(id=volume.id, name=f"{volume.display_name} (old copy)")
         await _wait_until_deleted(cluster, old_copy, removed.nodes, timeout_s)
     elif timeout_s is not None and copy is not None:
         node = await cluster.nodes.get(removed.nodes[0])
@@ -146,8 +148,8 @@ async def _wait_until_dropped(
                 await asyncio.sleep(POLL_INTERVAL_S)
     except TimeoutError:
         raise Failure(
-            f"the retained copy of {volume.name} was not deleted within {timeout_s:g} s; its node "
-            "will keep retrying",
+            f"the retained copy of {volume.display_name} was not deleted within {timeout_s:g} s; "
+            "its node will keep retrying",
             Exit.TIMED_OUT,
         ) from None
 
@@ -165,11 +167,11 @@ async def _wait_until_deleted(
                 if len(pending) == len(down):
                     break
                 problems = _problems(pending, volume)
-                progress.update(f"deleting data of volume {volume.name}: {problems}")
+                progress.update(f"deleting data of volume {volume.display_name}: {problems}")
                 await asyncio.sleep(POLL_INTERVAL_S)
     except TimeoutError:
         raise Failure(
-            f"volume {volume.name} was removed, but its data was not fully deleted within "
+            f"volume {volume.display_name} was removed, but its data was not fully deleted within "
             f"{timeout_s:g} s: {_problems(pending, volume)}; the nodes will keep retrying",
             Exit.TIMED_OUT,
         ) from None
@@ -179,15 +181,16 @@ async def _wait_until_deleted(
     unconfirmed = {at.node_id for at in volume.ledger.usable if not at.copy.is_confirmed}
     finished = [node for node in members if node not in pending]
     if names := sorted(node.name for node in finished if node.id not in unconfirmed):
-        output.note(f"{volume.name}: files deleted on {', '.join(names)}")
+        output.note(f"{volume.display_name}: files deleted on {', '.join(names)}")
     if names := sorted(node.name for node in finished if node.id in unconfirmed):
         output.note(
-            f"{volume.name}: no data was recorded on {', '.join(names)}; any files there that Skep "
-            "did not create were kept"
+            f"{volume.display_name}: no data was recorded on {', '.join(names)}; any files there "
+            "that Skep did not create were kept"
         )
     for name in sorted(down):
         output.note(
-            f"{volume.name}: node {name} is down; it will delete its files when it reconnects"
+            f"{volume.display_name}: node {name} is down; it will delete its files when it "
+            "reconnects"
         )
 
 

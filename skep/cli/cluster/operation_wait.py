@@ -70,16 +70,16 @@ async def follow(  # noqa: PLR0913
 async def _note_retained(cluster: Cluster, operation: Operation) -> None:
     """Name the copies that a restore, import or move has retained, and the commands for them."""
     move, parts = operation.move, operation.restore.parts if operation.restore else ()
-    for name in move.names if move else [part.volume for part in parts]:
+    for ref in move.names if move else [part.volume for part in parts]:
         try:
-            volume = (await cluster.volumes.get(name)).volume
+            volume = (await cluster.volumes.get(ref)).volume
         except (NotFound, PermissionDenied):
             continue
         copies = [copy for copy in volume.ledger.retained if copy.id == operation.id]
         copies += filter(None, [volume.ledger.old_copy_on(move.source_id)] if move else ())
         nodes = {node.id: node.name for node in await cluster.nodes.list()} if copies else {}
         for copy in copies:
-            node = nodes.get(copy.node_id, copy.node_id)
+            name, node = volume.display_name, nodes.get(copy.node_id, copy.node_id)
             output.note(f"the previous data of {name} is retained: {describe_copy(copy, node)}")
             output.note(describe_commands(name, copy, node))
 

@@ -196,10 +196,10 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
         services = sorted({place.service_name for place in volume.ledger.waiting} - {""})
         tasks = ", ".join(services) if services else "tasks that mount it"
         print(
-            f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; {tasks} "
-            "will not start until its machine rejoins with the data, or you run one of:"
+            f"  {'bind mount' if volume.is_bind else 'volume'} {volume.display_name} {where}; "
+            f"{tasks} will not start until its machine rejoins with the data, or you run one of:"
         )
-        commands = list_recovery_commands(volume.name, min(nodes, default=""))
+        commands = list_recovery_commands(volume.display_name, min(nodes, default=""))
         for effect, command in commands.items():
             print(f"    {command}  # {effect}")
 

@@ -99,7 +99,9 @@ def _print_contents(database: Database) -> None:
     for series in sorted(view.all(BackupSeries), key=lambda row: (row.volume, row.slot)):
         if (row := latest.get(series.id)) and view.get(Volume, series.volume_id):
             note = ", possibly inconsistent" if row.is_possibly_inconsistent else ""
-            print(f"  volume {series.volume}: backup of {_format_time(row.taken_at_ns)}{note}")
+            print(
+                f"  volume {series.display_name}: backup of {_format_time(row.taken_at_ns)}{note}"
+            )
 
 
 def _format_time(time_ns: int) -> str:

@@ -24,4 +24,5 @@ async def move(cluster: Cluster, options: VolumeMoveOptions) -> None:
         print(display_id(started))
         return
     await follow_moves(cluster, [started])
-    print(*(started.move.names if started.move else ()), sep="\n")
+    for name in started.move.names if started.move else ():
+        print((await cluster.volumes.get(name)).volume.display_name)

@@ -95,7 +95,8 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         return _list_retained(view.volume, names)
 
     fields: Fields[VolumeView] = (
-        Field("name", "NAME", lambda view: view.volume.name),
+        Field("name", "", lambda view: view.volume.name),
+        Field("", "NAME", lambda view: view.volume.display_name),
         Field("driver", "DRIVER", lambda view: view.volume.driver or LOCAL),
         Field("locations", "NODES", places, _text),
         Field("services", "SERVICES", lambda view: len(view.services)),
@@ -158,7 +159,7 @@ async def _size(cluster: Cluster, view: VolumeView) -> int | None:
     try:
         return await measure_copies(cluster, view.volume)
     except (client.FailedPrecondition, client.NotFound) as error:
-        output.note(f"skep: note: cannot measure {view.volume.name}: {error}")
+        output.note(f"skep: note: cannot measure {view.volume.display_name}: {error}")
         return None
 
 
@@ -195,5 +196,5 @@ def note_lost(view: VolumeView) -> None:
     for place in view.volume.ledger.waiting:
         output.note(
             f"{place.service_name}.{place.slot} is still waiting for its copy of "
-            f"{view.volume.name} from {place.copy.node_name}; recover that copy too"
+            f"{view.volume.display_name} from {place.copy.node_name}; recover that copy too"
         )

@@ -82,7 +82,7 @@ def export(options: VolumeExportOptions) -> None:
         assert run is not None
         assert run.export is not None
         content = f"a dump of {run.service}" if run.export.is_dump else "a tar archive of its files"
-        output.note(printable(f"exported {run.volume} as {content}"))
+        output.note(printable(f"exported {reporter.operation.subject} as {content}"))
         await operation_wait.follow(cluster, reporter.operation)
 
     session.run(options, script)

@@ -50,7 +50,8 @@ def _format_time(at_s: float | None) -> str:
 
 _BACKUP_FIELDS: Fields[_BackupRow] = (
     Field("id", "ID", lambda row: row.backup.id),
-    Field("volume", "VOLUME", lambda row: row.series.volume, lambda name: name or "(cluster)"),
+    Field("volume", "", lambda row: row.series.volume),
+    Field("", "VOLUME", lambda row: row.series.display_name or "(cluster)"),
     Field("slot", "SLOT", lambda row: row.series.slot, lambda slot: str(slot or "")),
     Field("taken", "TAKEN", lambda row: to_seconds(row.backup.taken_at_ns), _format_time),
     Field("kind", "KIND", lambda row: row.backup.kind.value),
@@ -67,7 +68,8 @@ _BACKUP_FIELDS: Fields[_BackupRow] = (
 
 _SERIES_FIELDS: Fields[_SeriesRow] = (
     Field("id", "", lambda row: row.series.id),
-    Field("volume", "VOLUME", lambda row: row.series.volume, lambda name: name or "(cluster)"),
+    Field("volume", "", lambda row: row.series.volume),
+    Field("", "VOLUME", lambda row: row.series.display_name or "(cluster)"),
     Field("node", "NODE", lambda row: row.series.node_name),
     Field("schedule", "SCHEDULE", lambda row: row.policy.schedule),
     Field("destination", "DESTINATION", lambda row: row.policy.destination),

@@ -40,13 +40,14 @@ async def _recover_lost(cluster: Cluster, view: VolumeView, options: VolumeRecov
     volume, node = view.volume, options.node or ""
     if options.existing and not node and volume.ledger.waiting:
         raise Failure(
-            f"--existing requires --node, to identify the node that has {volume.name}", Exit.USAGE
+            f"--existing requires --node, to identify the node that has {volume.display_name}",
+            Exit.USAGE,
         )
     may_conflict = options.empty and node and volume.ledger.old_copies
     if may_conflict and volume.ledger.old_copy_on((await cluster.nodes.get(node)).id):
         raise Failure(
-            f"node {node} has an old copy of {volume.name}; use it with --existing, or, "
-            f"{advise_deletion(volume.name, node)}",
+            f"node {node} has an old copy of {volume.display_name}; use it with --existing, or, "
+            f"{advise_deletion(volume.display_name, node)}",
             Exit.REFUSED,
         )
     if options.existing and volume.ledger.losses and not volume.is_bind:

@@ -42,7 +42,7 @@ async def restore(cluster: Cluster, options: BackupRestoreOptions) -> None:
         print(started.id)
         return
     finished = await restore_wait.follow(cluster, started)
-    print(f"restored {part.volume} from {describe_source(part)}", flush=True)
+    print(f"restored {part.display_name} from {describe_source(part)}", flush=True)
     view = await cluster.volumes.get(part.volume)
     names = {*finished.services, *view.services}
     if previews := names & await _list_preview_services(cluster, view.volume.stack):

@@ -6,6 +6,7 @@ import enum
 
 from skep.domain.base import NodeId, Pairs, Struct, redacted_repr
 from skep.domain.principal import DataRestriction
+from skep.domain.project import display_volume
 from skep.domain.rows.objects import Object
 from skep.domain.spec.backups import BackupPolicy
 from skep.domain.tasktext import Text
@@ -255,11 +256,18 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """Why `garbage` could not be deleted."""
     verified_at_ns: int = 0
     """When a verification last restored one of the backups, or 0 if the latest one failed."""
+    project_path: str = ""
+    """The path in the project directory, if the volume holds a relative mount."""
+
+    @property
+    def display_name(self) -> str:
+        """See `Volume.display_name`."""
+        return display_volume(self.volume, self.project_path)
 
     @property
     def title(self) -> str:
         """A name for messages, such as "shop_data on w1"."""
-        return " on ".join(filter(None, (self.volume, self.node_name))) or "the cluster"
+        return " on ".join(filter(None, (self.display_name, self.node_name))) or "the cluster"
 
 
 class Backup(Object, frozen=True, kw_only=True):

@@ -30,6 +30,7 @@ from skep.domain.confidential import Confidential
 from skep.domain.logs import LogRetention
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
 from skep.domain.principal import UNKNOWN_PRINCIPAL, DataRestriction, Principal
+from skep.domain.project import display_volume
 from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.autoscale import AutoscaleStatus
 from skep.domain.rows.busy_stops import BusyStops
@@ -910,6 +911,11 @@ class Volume(Object, frozen=True, kw_only=True):
         """Whether each node has a separate copy of the files."""
         has_slots = any(copy.bindings for copy in self.ledger.current)
         return has_slots or not (self.driver or self.driver_options)
+
+    @property
+    def display_name(self) -> str:
+        """What messages and lists call the volume. Requests accept it in place of the name."""
+        return display_volume(self.name, self.project_path)
 
     @property
     def is_bind(self) -> bool:

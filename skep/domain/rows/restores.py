@@ -7,6 +7,7 @@ import enum
 from skep.domain.base import NodeId, Struct, VolumeId
 from skep.domain.confidential import Confidential
 from skep.domain.principal import DataRestriction
+from skep.domain.project import display_volume
 from skep.domain.rows.backups import SavedDump
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.tasktext import Text
@@ -64,6 +65,13 @@ class RestorePart(Struct, frozen=True, kw_only=True):
     """That of the previous files, which their retained copy takes over."""
     discards_previous: bool = False
     """Whether the data fits only after the previous files are deleted, as `no_retain` allows."""
+    project_path: str = ""
+    """The path in the project directory, if the volume holds a relative mount."""
+
+    @property
+    def display_name(self) -> str:
+        """See `Volume.display_name`."""
+        return display_volume(self.volume, self.project_path)
 
     @property
     def has_data(self) -> bool:

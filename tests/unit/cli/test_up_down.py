@@ -202,7 +202,7 @@ def test_project_directory_is_kept(project: Shell, line: str) -> None:
 def test_project_directory_of_a_preview_is_deleted_with_it(project: Shell) -> None:
     deploy(project, "name: shop\nservices: {web: {image: web, volumes: [./a:/a]}}", "--preview pr")
     assert project.skep("down -p shop-pr -v -y") == 0, project.err
-    assert "which holds ./a" in project.err
+    assert ":./a, which is a relative mount" in project.err
     assert project.skep("stack rm shop-pr -v -y") == 0, project.err
     assert names(project, Volume) == ["data", "media"]
 

@@ -151,11 +151,11 @@ def _check_backups(evidence: Evidence) -> Iterator[_Finding]:
         yield _failed(problem, "skep backup key --confirm")
     oldest_ns = max(evidence.now_ns - MAX_VERIFICATION_AGE_DAYS * DAY_NS, 0)
     if untested := [row for row in series if row.volume and row.verified_at_ns <= oldest_ns]:
-        first, names = untested[0], sorted({row.volume for row in untested})
+        first, names = untested[0], sorted({row.display_name for row in untested})
         has_siblings = sum(row.volume == first.volume for row in active.values()) > 1
         selector = f" --backup {latest[first.id].id}" if has_siblings else ""
         problem = f"no successful restore test in {MAX_VERIFICATION_AGE_DAYS} days"
-        command = f"skep backup verify {first.volume}{selector}"
+        command = f"skep backup verify {first.display_name}{selector}"
         yield _failed(f"{problem}: {join_names(names)}", command)
     saved = {row.volume_id for row in view.all(BackupSeries) if row.id in latest}
     for gap in _find_gaps(view, coverage, volumes, saved):

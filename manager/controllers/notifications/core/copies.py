@@ -19,16 +19,18 @@ LOSS_DELAY_S = 15.0
 def observe_copies(view: View) -> Iterator[Condition]:
     """Yield a failing condition for each such copy. It is resolved once it is no longer yielded."""
     for volume in tuple(view.all(Volume)):
-        subject = copies.name_storage(volume.name)
+        subject = copies.name_storage(volume.display_name)
         by_node = {lost.node_name: lost for lost in volume.ledger.losses if lost.is_reported_lost}
         for node_name, lost in by_node.items():
             waiting = (at for at in volume.ledger.waiting if at.node_id == lost.node_id)
             names = sorted({at.service_name for at in waiting})
             has_service = view.named(Service, lost.owner.service_name) is not None
             details = [
-                _as_sentence(copies.describe_lost(volume.name, lost)),
+                _as_sentence(copies.describe_lost(volume.display_name, lost)),
                 f"No task starts with it: {join_names(names)}",
-                _as_sentence(copies.advise_lost(volume.name, lost, has_service=has_service)),
+                _as_sentence(
+                    copies.advise_lost(volume.display_name, lost, has_service=has_service)
+                ),
             ]
             title = f"The data of {subject} is missing on node {node_name}"
             key = f"lost/{volume.id}/{node_name}"
@@ -38,7 +40,7 @@ def observe_copies(view: View) -> Iterator[Condition]:
                 details = [
                     _as_sentence(copies.describe_diverged(volume, copy, node.name)),
                     "Restarts, file backups and moves are rejected until an administrator decides.",
-                    _as_sentence(copies.advise_diverged(volume.name, node.name)),
+                    _as_sentence(copies.advise_diverged(volume.display_name, node.name)),
                 ]
                 title = f"The directory of {subject} has changed on node {node.name}"
                 key = f"diverged/{volume.id}/{node.id}"
@@ -52,9 +54,11 @@ def _observe_unknown(view: View, volume: Volume) -> Iterator[Condition]:
         if (node := view.get(Node, copy.node_id)) is not None:
             details = [
                 "No task uses these files. They may be the data that the services should have.",
-                _as_sentence(copies.advise_unknown(volume.name, node.name)),
+                _as_sentence(copies.advise_unknown(volume.display_name, node.name)),
             ]
-            title = _as_sentence(copies.describe_unknown(volume.name, node.name)).rstrip(".")
+            title = _as_sentence(copies.describe_unknown(volume.display_name, node.name)).rstrip(
+                "."
+            )
             key = f"unknown/{volume.id}/{node.id}"
             yield Condition(key, State.FAILING, title, details.copy)
 

@@ -187,7 +187,9 @@ def _record_source(step: Step[BackupRun], source: Source) -> None:
     if user is not None and source.retained is not None:
         check_retained(user, source.volume, source.retained)
     if user is not None and _is_unknown(source):
-        raise denied(f"only admins can export an unknown copy of volume {source.volume.name}")
+        raise denied(
+            f"only admins can export an unknown copy of volume {source.volume.display_name}"
+        )
     step.restrict(
         restriction_of_files(tx, source.volume, source.node.id)
         if source.retained is None

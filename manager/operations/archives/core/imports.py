@@ -32,7 +32,7 @@ def start_import(tx: Transaction, request: VolumeRequest, operation_id: str, new
     for other, state in list_states(tx, Restore):
         if other.kind is OperationKind.IMPORT and state.parts[0].volume_id == volume.id:
             raise failed_precondition(
-                f"volume {volume.name} is being imported (operation {other.id})"
+                f"volume {volume.display_name} is being imported (operation {other.id})"
             )
     restore = (
         _plan_dump(tx, volume, request) if request.is_dump else _plan_files(tx, volume, request)
@@ -51,7 +51,9 @@ def start_import(tx: Transaction, request: VolumeRequest, operation_id: str, new
 
 def _plan_files(view: View, volume: Volume, request: VolumeRequest) -> Restore:
     node = volume_access.choose_node(view, volume, request, lambda node_id: True)
-    part = RestorePart(volume=volume.name, volume_id=volume.id, is_archive=True)
+    part = RestorePart(
+        volume=volume.name, volume_id=volume.id, project_path=volume.project_path, is_archive=True
+    )
     if volume_access.is_import_of_lost_copy(view, volume, request):
         lost = min(volume.ledger.losses, key=lambda lost: lost.node_name != node.name)
         part = replace(
@@ -80,13 +82,14 @@ def _plan_dump(view: View, volume: Volume, request: VolumeRequest) -> Restore:
     )
     if copy is None or not copy.spec.restore:
         raise failed_precondition(
-            f"the file is a dump, but no service that uses volume {volume.name} has a command that "
-            "loads it; set x-backup.restore and deploy the stack"
+            f"the file is a dump, but no service that uses volume {volume.display_name} has a "
+            "command that loads it; set x-backup.restore and deploy the stack"
         )
     service = copy.service
     part = RestorePart(
         volume=volume.name,
         volume_id=volume.id,
+        project_path=volume.project_path,
         is_dump=True,
         engine=service.spec.task.engine,
         service=service.name,

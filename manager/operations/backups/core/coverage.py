@@ -151,7 +151,7 @@ class Coverage:
         if row.is_bind or row.is_from_preview or row.is_expired or self._is_preview(row.stack):
             return
         copies, uses = self.list_copies(row), self._list_uses(row)
-        gap = UncoveredData(name=row.name, stack=row.stack, reason="no task uses it")
+        gap = UncoveredData(name=row.display_name, stack=row.stack, reason="no task uses it")
         if not copies:
             yield gap
         for copy in copies:

@@ -22,6 +22,7 @@ from skep.domain.tasktext import Text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.operations.backups.core import anomalies, catalog, queue
 from skep.manager.operations.backups.core.destinations import get_destination
 from skep.manager.operations.backups.core.series import find_copy
@@ -201,7 +202,7 @@ def record_outcome(tx: Transaction, run: BackupRun, failure: BackupFailed | None
         attempted_at_ns=run.started_at_ns,
         due_at_ns=due_at_ns,
         failures=series.failures + 1 if failure and due_at_ns else 0,
-        error=failure.message[:ERROR_LIMIT] if failure else "",
+        error=display_volumes(tx, failure.message[:ERROR_LIMIT]) if failure else "",
         error_detail=failure.detail[-ERROR_LIMIT:] if failure else "",
         error_restriction=failure.restriction if failure else None,
     )

@@ -111,6 +111,7 @@ def _follow(tx: Transaction, series: BackupSeries, copy: VolumeCopy) -> BackupSe
         series,
         volume=copy.volume.name,
         volume_id=copy.volume.id,
+        project_path=copy.volume.project_path,
         stack=copy.volume.stack,
         service=copy.service.name,
         service_stack=stack_name(tx, copy.service),

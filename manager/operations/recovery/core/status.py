@@ -97,7 +97,9 @@ def list_warnings(step: Step[Recovery]) -> list[str]:
     """Return the data that is not in use, but that no service is waiting for."""
     view = step.tx
     unused = sorted(
-        row.name for row in view.all(Volume) if row.ledger.losses and not _is_missed(view, row)
+        row.display_name
+        for row in view.all(Volume)
+        if row.ledger.losses and not _is_missed(view, row)
     )
     warning = f"not restored, and not used by any service: {join_names(unused)}"
     return [*survivors.list_bypassed_copies(view), *([warning] if unused else [])]
@@ -192,15 +194,17 @@ def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> Text:
         ):
             other = f"for the other choices, run 'skep service recover {lost.owner.service_name}'"
             return f"{ledger.describe_choice(volume, finding)}; {other}"
-    advice = advise_recovery(volume.name, min(lost.node_name for lost in volume.ledger.losses))
+    advice = advise_recovery(
+        volume.display_name, min(lost.node_name for lost in volume.ledger.losses)
+    )
     if volume.is_bind:
-        return f"bind mount {volume.name} of {nodes} is not part of the backup; {advice}"
+        return f"bind mount {volume.display_name} of {nodes} is not part of the backup; {advice}"
     if volume.ledger.is_lost_entirely and volume.driver != SHARED:
-        return f"volume {volume.name} is on external storage; {advice}"
+        return f"volume {volume.display_name} is on external storage; {advice}"
     reason = _find_restore_error(view, volume)
     reason = reason or (recovery.storage_error if volume.driver == SHARED else "")
     return (
-        f"volume {volume.name}{f' of {nodes}' if nodes else ''} was not restored: "
+        f"volume {volume.display_name}{f' of {nodes}' if nodes else ''} was not restored: "
         + (reason or "it has no usable backup outside the old cluster")
         + f"; its tasks wait until you restore it, or {advice}"
     )

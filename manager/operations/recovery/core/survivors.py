@@ -94,6 +94,6 @@ def describe_bypassed(volume: Volume, node: Node, *, is_original: bool = False) 
     """Describe a node's copy that no slot uses, and the commands that use or delete it."""
     text = (
         f"node {node.name} has {'the original' if is_original else 'another'} copy of "
-        f"{name_storage(volume.name)}, which may be newer than the data in use"
+        f"{name_storage(volume.display_name)}, which may be newer than the data in use"
     )
-    return text if volume.is_bind else f"{text}; {advise_unknown(volume.name, node.name)}"
+    return text if volume.is_bind else f"{text}; {advise_unknown(volume.display_name, node.name)}"

@@ -126,7 +126,9 @@ def start_restore(
     restore_id, parts = new_id(), []
     for copy, backup in sources:
         mark_lost(tx, copy)
-        part = RestorePart(volume=copy.volume.name, volume_id=copy.volume.id)
+        part = RestorePart(
+            volume=copy.volume.name, volume_id=copy.volume.id, project_path=copy.volume.project_path
+        )
         if (lost := copy.reported_loss) is not None:
             part = replace(part, engine=lost.engine, is_emptied=part.volume in occupied)
         if backup is not None:
@@ -140,7 +142,7 @@ def start_restore(
         if not _is_serving(tx, service)
         for dependent in holds.find_dependents(tx, service)
     ]
-    reason = f"volume {parts[0].volume} is being restored"
+    reason = f"volume {parts[0].display_name} is being restored"
     holds.hold_services(tx, (service.id for service in dependents), restore_id, reason)
     restore = Restore(
         target=RestoreTarget.LOST,

@@ -49,7 +49,7 @@ def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
     backups = {copy.volume.name: _list_backups(view, copy, user) for copy in group}
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
-    notes = [describe_lost(c.volume.name, lost) for c in group if (lost := c.reported_loss)]
+    notes = [describe_lost(c.volume.display_name, lost) for c in group if (lost := c.reported_loss)]
     findings = [(c.volume, ledger.find_survivor(view, c.volume, c.node_name)) for c in group]
     notes += [ledger.describe_choice(volume, finding) for volume, finding in findings if finding]
     notes += [
@@ -193,16 +193,17 @@ def _describe_old_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
     for kept in () if copy.down_node_id else reversed(copy.volume.ledger.retained):
         if kept.id and kept.is_available and not kept.is_partial:
             yield (
-                f"{copy.volume.name} has a retained copy from {format_time(kept.retained_at_ns)}; "
-                f"{advise_use(copy.volume.name, kept, '')}"
+                f"{copy.volume.display_name} has a retained copy from "
+                f"{format_time(kept.retained_at_ns)}; "
+                f"{advise_use(copy.volume.display_name, kept, '')}"
             )
             break
     for old in copy.volume.ledger.old_copies:
         node = view.get(Node, old.node_id)
         if node is not None and node.name != copy.node_name and not old.is_partial:
             yield (
-                f"node {node.name} has an old copy of {copy.volume.name}, without the changes "
-                f"since the volume left that node; to use it, {first}run this command with "
+                f"node {node.name} has an old copy of {copy.volume.display_name}, without the "
+                f"changes since the volume left that node; to use it, {first}run this command with "
                 f"--existing --node {node.name}"
             )
 

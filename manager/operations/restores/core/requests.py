@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.messages.restores import RestoreBackupRequest
+from skep.domain.project import parse_volume
 from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
@@ -47,6 +48,7 @@ def restore_backup(tx: Transaction, request: RestoreBackupRequest, new_id: NewId
             restore cannot work.
     """
     _check_request(request)
+    request = replace(request, volume=parse_volume(request.volume))
     user = permissions.limited_user(tx, tx.caller)
     attempt = Transaction(tx, tx.now_ns)
     attempt.caller = tx.caller

@@ -81,5 +81,7 @@ def restrict_target(step: Step[Restore], part: RestorePart) -> None:
         return
     step.tx.update(replace(volume, restriction=restriction))
     if step.state.target is not RestoreTarget.SCRATCH:
-        warning = f"like {part.source}, volume {volume.name} is only for {restriction.audience}"
+        warning = (
+            f"like {part.source}, volume {volume.display_name} is only for {restriction.audience}"
+        )
         step.write(warning=join_text("\n", filter(None, (step.operation.warning, warning))))

@@ -33,6 +33,7 @@ def plan_restore(view: View, request: RestoreBackupRequest) -> Restore:
     part = RestorePart(
         volume=volume.name,
         volume_id=volume.id,
+        project_path=volume.project_path,
         retained=copy,
         size_bytes=copy.size_bytes or 0,
         engine=copy.engine,

@@ -104,6 +104,7 @@ def build_part(view: View, backup: Backup, volume: Volume, slots: Sequence[Slot]
     return RestorePart(
         volume=volume.name,
         volume_id=volume.id,
+        project_path=volume.project_path,
         backup_id=backup.id,
         taken_at_ns=backup.taken_at_ns,
         is_dump=backup.kind in (BackupKind.DUMP, BackupKind.MIXED),

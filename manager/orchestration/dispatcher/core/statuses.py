@@ -20,6 +20,7 @@ from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.rows.stop_checks import StopCheckResult
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.orchestration.dispatcher.core.busy_stops import record_busy_stop
 from skep.manager.orchestration.dispatcher.core.kills import choose_kill_delay_ns
 from skep.manager.orchestration.services.listening import record_listening
@@ -67,8 +68,8 @@ def store_reports(
         status = replace(
             report.status,
             session_id=session_id,
-            message=report.status.message[:TEXT_LIMIT],
-            error=report.status.error[:TEXT_LIMIT],
+            message=display_volumes(tx, report.status.message[:TEXT_LIMIT]),
+            error=display_volumes(tx, report.status.error[:TEXT_LIMIT]),
             written_file=report.status.written_file[:TEXT_LIMIT],
             check_error=report.status.check_error[:TEXT_LIMIT],
             # Without an error, the worker repeats the managers' verdict (see `outages`).

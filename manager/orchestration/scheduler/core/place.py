@@ -14,6 +14,8 @@ from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, TaskId, pairs
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.problems import Cause, Problem, ProblemCode, TaskReason
 from skep.domain.rows.states import TaskState, Writer, check_transition
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.orchestration.scheduler.core.devices import (
     Grants,
     describe_absent,
@@ -386,14 +388,14 @@ def _describe_devices(
     return busy or sorted(absent)[:_SHOWN_NODES]
 
 
-def apply_placement(placement: Placement, now_ns: int) -> Task | None:
+def apply_placement(view: View, placement: Placement, now_ns: int) -> Task | None:
     """Return the task with a placement applied, or None if that changes nothing."""
     task = placement.task
     if placement.node_id is None:
         problem = placement.problem
-        if problem is None or task.status.error == problem.text:
+        if problem is None or task.status.error == (text := display_volumes(view, problem.text)):
             return None
-        return replace(task, status=replace(task.status, error=problem.text, cause=problem.cause))
+        return replace(task, status=replace(task.status, error=text, cause=problem.cause))
     check_transition(task.id, task.status.state, TaskState.ASSIGNED, Writer.SCHEDULER)
     status = replace(
         task.status,

@@ -27,6 +27,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.files import CreateVolumeRequest, SetRegistryRequest
 from skep.domain.messages.restores import RestoreBackupRequest
+from skep.domain.project import parse_volume
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.git import StackKeys
 from skep.domain.rows.images import Image, builtin_images
@@ -203,7 +204,7 @@ def _restored(view: View, request: RestoreBackupRequest) -> Iterable[Object]:
     """Return the volume or preview. Backups of a removed volume are filtered by their stack."""
     if request.retained:
         return (find(view, Volume, request.volume),)
-    volume = view.named(Volume, request.volume)
+    volume = view.named(Volume, parse_volume(request.volume))
     if volume is None:
         return ()
     return _stacks(f"{volume.stack}-{request.preview}") if request.preview else (volume,)
@@ -228,7 +229,7 @@ def _removed_image(view: View, request: RemoveRequest) -> Iterator[Object]:
 
 
 def _backed_up(view: View, request: RunBackupRequest) -> Iterable[Object]:
-    row = view.named(Volume, request.ref) or view.named(Service, request.ref)
+    row = view.named(Volume, parse_volume(request.ref)) or view.named(Service, request.ref)
     return _stacks(request.ref) if row is None else (row,)
 
 

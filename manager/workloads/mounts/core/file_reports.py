@@ -26,6 +26,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.services import shipments
@@ -118,11 +119,11 @@ def read_report(view: View, survey: PathSurvey, name: str, subpath: str, path: s
 
 def _find_obstacle(view: View, volume: Volume) -> str:
     if volume.ledger.losses or not volume.ledger.usable:
-        return f"no node has volume {volume.name}; see 'skep volume ls'"
+        return f"no node has volume {volume.display_name}; see 'skep volume ls'"
     lock = volume.lock
     operation = None if lock is None else view.get(Operation, lock.operation_id)
     if lock is not None and (operation is None or operation.kind not in _READING):
-        return f"volume {volume.name} is being {lock.activity}; try again after that"
+        return f"volume {volume.display_name} is being {lock.activity}; try again after that"
     return ""
 
 
@@ -247,13 +248,13 @@ def _expect_retained(tx: Transaction, mount: Mount, nodes: Sequence[NodeId], cop
 
 
 def with_retained_notes(
-    outcomes: Iterable[MountOutcome], retained_ids: Mapping[str, str], *, is_plan: bool
+    view: View, outcomes: Iterable[MountOutcome], retained_ids: Mapping[str, str], *, is_plan: bool
 ) -> tuple[MountOutcome, ...]:
     """Say in the first outcome of each volume where its overwritten data is retained."""
     remaining, result = dict(retained_ids), []
     for outcome in outcomes:
         if copy_id := remaining.pop(outcome.source, ""):
             note = explain.describe_retained(outcome.source, "" if is_plan else copy_id)
-            outcome = replace(outcome, summary=f"{outcome.summary}; {note}")
+            outcome = replace(outcome, summary=f"{outcome.summary}; {display_volumes(view, note)}")
         result.append(outcome)
     return tuple(result)

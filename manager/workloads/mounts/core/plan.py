@@ -199,7 +199,7 @@ def _ship_files(tx: Transaction, change: StorageChange, new_id: NewId) -> tuple[
         deliveries = file_reports.check_rollback(tx, specs, change.choices, change.survey)
         outcomes += file_reports.describe_rollback(specs, deliveries)
     retained_ids = file_reports.deliver(tx, specs, deliveries, new_id)
-    return file_reports.with_retained_notes(outcomes, retained_ids, is_plan=change.is_dry_run)
+    return file_reports.with_retained_notes(tx, outcomes, retained_ids, is_plan=change.is_dry_run)
 
 
 def _claim_storage(

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import replace
 from skep.domain.bundles import EMPTY_DIGEST
 from skep.domain.messages.paths import FileVerdict, MountState
-from skep.domain.project import display
+from skep.domain.project import display, display_volume
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.shipments import ALL_FILES, FileChoices, Shipment
 from skep.domain.shipping import covers, list_layers, unpack_manifest
@@ -158,7 +158,9 @@ class VolumeFiles:
         if local.state is not LocalPathState.CONTENT:
             selection.warnings.append("is not a file here, so the deployed file stays as it is")
         elif selection.choices != _KEEP_ALL:
-            problem = explain.describe_other_type(selection.root.source, is_file=local.is_file)
+            problem = explain.describe_other_type(
+                display_volume(selection.root.source, selection.root.path), is_file=local.is_file
+            )
             raise self._contents.error(local.path, problem)
         return False
 
@@ -269,7 +271,7 @@ class VolumeFiles:
         """Return the summary and the warning for a path, after its files have been selected."""
         selection, local = self.selections[path], self._contents.find_local(path)
         root, project = selection.root, selection.project
-        summary = f"volume {root.source}"
+        summary = f"volume {display_volume(root.source, root.path)}"
         if path != root.path:
             summary = f"{locate(root, path)} in {summary}, shared with {display(root.path)}"
         if not selection.report.is_new:

@@ -279,7 +279,7 @@ def check_read_only_paths(
                 tx,
                 failed_precondition(
                     f"service {name!r} has privileges that only admins can grant, but would read "
-                    f"{display(mount.project.path)} from volume {mount.source!r}, which "
+                    f"{display(mount.project.path)} from its volume, which "
                     "deployers can write to, instead of the local files; rename the path, remove "
                     "that volume or, to use its data, deploy a service that mounts the path "
                     "without ':ro'"

@@ -73,7 +73,7 @@ class ReadOnlyPaths:
     def warn_of_hidden(self, outcome: MountOutcome) -> MountOutcome:
         """Add to an outcome the volumes below its path that hide local files."""
         warnings = [
-            f"{display(root.path)} stays in volume {root.source}, so local edits to it are not "
+            f"{display(root.path)} stays in its volume, so local edits to it are not "
             "deployed; to deploy them, also mount it by itself"
             for root, report in self._enclosed.items()
             if root.path not in self._layout.released and contains(outcome.path, root.path)
@@ -85,15 +85,15 @@ class ReadOnlyPaths:
         """Add to an outcome what `:ro` has done for its path, or would do."""
         if (path := outcome.path) not in self._found:
             return outcome
-        (root, report), summary = self._found[path], outcome.summary
+        (_, report), summary = self._found[path], outcome.summary
         if outcome.kind is MountKind.TMPFS:
-            summary += f", instead of the unchanged files in volume {root.source}, which is kept"
+            summary += ", instead of the unchanged files in its volume, which is kept"
         elif self._layout.is_writable(path) and is_as_shipped(report):
             summary += "; if it is never written to, add ':ro' so that tasks can run on any node"
         elif outcome.kind is MountKind.VOLUME and not self._is_in_use(path):
             reason = report.unknown or "it has data that was not shipped"
             if self._was_writable(path):
-                warning = f"{display(path)} stays in volume {root.source}, because {reason}"
+                warning = f"{display(path)} stays in its volume, because {reason}"
                 return replace(outcome, warning="; ".join(filter(None, (warning, outcome.warning))))
         return replace(outcome, summary=summary)
 

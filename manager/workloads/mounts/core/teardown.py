@@ -16,7 +16,6 @@ from skep.domain.messages.planning import (
     PlanTeardownResponse,
 )
 from skep.domain.options.templates import may_expand_to
-from skep.domain.project import display
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
@@ -56,7 +55,7 @@ def plan_teardown(view: View, request: PlanTeardownRequest) -> PlanTeardownRespo
         elif is_foreign:
             reason = f"which belongs to stack {volume.stack}"
         elif volume.project_path and (mounts is not None or volume.stack not in previews):
-            reason = f"which holds {display(volume.project_path)}"
+            reason = "which is a relative mount"
         elif volume.is_external or not volume.stack:
             reason = "which is external, or was not created by the stack"
         elif not volume.is_stack_owned:
@@ -69,7 +68,7 @@ def plan_teardown(view: View, request: PlanTeardownRequest) -> PlanTeardownRespo
             deleted.append(volume)
             continue
         is_removable = not is_foreign and set(item.services) <= removed
-        kept.append(KeptVolume(name=volume.name, reason=reason, is_removable=is_removable))
+        kept.append(KeptVolume(name=volume.display_name, reason=reason, is_removable=is_removable))
     return PlanTeardownResponse(deleted=tuple(deleted), kept=tuple(kept))
 
 

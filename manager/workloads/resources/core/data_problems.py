@@ -42,7 +42,8 @@ def _describe(view: View, service: Service, volume: Volume, is_waiting: bool) ->
     if not (volume.anonymous or any(item.may_be(volume.name) for item in storage_of(service.spec))):
         return
     for lost in () if is_waiting else losses:
-        yield f"{describe_lost(volume.name, lost)}: {advise_lost(volume.name, lost)}"
+        name = volume.display_name
+        yield f"{describe_lost(name, lost)}: {advise_lost(name, lost)}"
     for copy in list_diverged(volume):
         if copy.node_id in nodes:
             yield diverged_reason(view, volume, copy.node_id)

@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from typing import TypeVar, cast
 
 from skep.domain.base import ID_SHOWN, matches_id
-from skep.domain.rows.objects import Object, Service, Task
+from skep.domain.project import parse_volume
+from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.tables import KINDS, NAMED, View
@@ -41,7 +42,7 @@ def find(view: View, kind: type[R], ref: str, *, any_prefix: bool = False) -> R:
     if exact is not None:
         return exact
     if kind in NAMED:
-        named = view.named(kind, ref)
+        named = view.named(kind, parse_volume(ref) if kind is Volume else ref)
         if named is not None:
             return named
     prefixed = [row for row in view.all(kind) if row.id.startswith(ref)]

@@ -57,7 +57,9 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
     users = [task for task in users if not is_queue_watcher(view.get(Service, task.service_id))]
     for task in users:
         if task.node_id is not None and not _is_restartable(view, task) and _may_run(view, task):
-            detail = f"{task.name} is using volume {volume.name}; wait for that run to finish"
+            detail = (
+                f"{task.name} is using volume {volume.display_name}; wait for that run to finish"
+            )
             return OperationWait(reason=WaitReason.RUN, subject=task.name, detail=detail)
     stopped: list[Task] = []
     sleepers = find_sleepers(view, volume, node_id)
@@ -136,7 +138,9 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     volume = find(tx, Volume, volume_id)
     lock = volume.lock
     if lock is None or lock.operation_id != operation_id:
-        raise failed_precondition(f"the operation no longer has the lock on volume {volume.name}")
+        raise failed_precondition(
+            f"the operation no longer has the lock on volume {volume.display_name}"
+        )
     is_whole = node_id is None or (lock.is_held and not lock.held_nodes)
     nodes = () if is_whole or node_id is None else tuple(sorted({*lock.held_nodes, node_id}))
     held = replace(lock, is_held=True, held_nodes=nodes, released_services=())

@@ -235,7 +235,7 @@ def _is_leaving(service: Service) -> bool:
 def _list_storage(spec: ServiceSpec, writer: Service | None = None) -> Iterator[Storage]:
     """Yield what each slot writes to. With `writer`, only what that service is alone to write."""
     for storage in writable_storage_of(spec):
-        source = f"{storage.name}/{storage.mount.subpath}"
+        source = f"{storage.display_name}/{storage.mount.subpath}"
         if storage.name in ("", "/") or any(word in source for word in (".Stack.", ".Service.")):
             continue
         if writer is None or is_single_writer(writer, storage):
@@ -303,7 +303,7 @@ def _describe_rejection(service: Service, overlap: _Overlap, *, is_named: bool) 
     return (
         f"service {spec.name!r} would be a second instance of {writer}, because "
         f"{storage.mount.target[:80]} is that service's single-writer storage "
-        f"({storage.name[:200]}): a second writer would corrupt a database; "
+        f"({storage.display_name[:200]}): a second writer would corrupt a database; "
         f"{', or '.join(remedies)}"
     )
 
@@ -315,6 +315,6 @@ def _describe_warning(service: Service, overlap: _Overlap, *, is_named: bool) ->
         else "this is safe only if both expect another writer"
     )
     return (
-        f"warning: {service.name} writes to {overlap.storage.name[:200]}, and so does "
+        f"warning: {service.name} writes to {overlap.storage.display_name[:200]}, and so does "
         f"{_name_writer(overlap, is_named=is_named)}; {risk}; mount it read-only if it only reads"
     )

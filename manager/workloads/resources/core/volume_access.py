@@ -81,7 +81,7 @@ def rejection_reason(view: View, volume: Volume, action: VolumeAction) -> str:
     if action is not VolumeAction.DELETE:
         return ""
     if volume.driver != SHARED:
-        return f"volume {volume.name!r} is not shared; its files remain on its nodes"
+        return f"volume {volume.display_name!r} is not shared; its files remain on its nodes"
     locked = restores.locked_reason(volume)
     return locked or find_volume_user(view, volume) or describe_usage(view, volume)
 
@@ -101,8 +101,9 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
         eligible = set(nodes_for(view, _tasks_for_lost_slots(view, volume)))
         if eligible and eligible <= node_ids:
             raise failed_precondition(
-                f"every eligible node already has other tasks' data in volume {volume.name!r}, "
-                "which an import would overwrite; add a node, and try again"
+                "every eligible node already has other tasks' data in volume "
+                f"{volume.display_name!r}, which an import would overwrite; add a node, and try "
+                "again"
             )
         node_ids = eligible - node_ids
     target_id: NodeId | None = find(view, Node, request.node).id if request.node else None
@@ -134,16 +135,16 @@ def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple
             and request.action is VolumeAction.IMPORT
         ):
             raise failed_precondition(
-                f"node {name} has only an old copy of volume {volume.name!r}, which no service "
-                "uses; import without --node to replace the current data"
+                f"node {name} has only an old copy of volume {volume.display_name!r}, which no "
+                "service uses; import without --node to replace the current data"
             )
         subject = f"node {name} is not ready or does not have" if name else "no ready node has"
-        raise failed_precondition(f"{subject} the files of volume {volume.name!r}")
+        raise failed_precondition(f"{subject} the files of volume {volume.display_name!r}")
     if len(candidates) > 1 and node_ids and not is_lost:
         names = ", ".join(node.name for node in candidates)
         raise failed_precondition(
-            f"nodes {names} each have separate data in volume {volume.name!r}; select one with "
-            "--node",
+            f"nodes {names} each have separate data in volume {volume.display_name!r}; select one "
+            "with --node",
             "node",
         )
     return tuple(candidates)

@@ -119,7 +119,7 @@ def renew_volume(
     for name, slot in [(place.service_name, place.slot) for place in places] or [("", 0)]:
         row = ledger.adopt(row, node.id, copy, name, slot)
     tx.update(row)
-    notes = [f"note: volume {row.name} now has the files on node {node.name}"]
+    notes = [f"note: volume {row.display_name} now has the files on node {node.name}"]
     if sources:
         notes.append(
             f"note: its previous data is kept as an old copy on {inventory.name_nodes(sources)}"

@@ -99,7 +99,7 @@ def test_volume_that_hides_a_local_file_is_named(tmp_path: Path, mount: str, tex
     site.edit({"conf/a": "two"})
     for _ in range(2):
         warning = site.deploy().mounts[0].warning
-        assert ("./conf/a stays in volume" in warning, "logs" in warning) == (True, False)
+        assert ("./conf/a stays in its volume" in warning, "logs" in warning) == (True, False)
     site.services["web"] = [mount, "./conf/a:/x/a"]
     site.deploy(use_local=["conf/a"])
     assert read_files(site.data("conf/a")) == {"a": "two"}

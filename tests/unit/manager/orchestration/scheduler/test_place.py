@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
 from skep.domain.spec.service import Protocol
+from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
 from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
 from skep.manager.orchestration.scheduler.core.place import (
@@ -91,7 +92,7 @@ def test_only_desired_pending_tasks_are_placeable(desired: DesiredState, state: 
 
 def test_a_decision_is_written_once() -> None:
     [pending] = waiting("a")
-    assigned = apply_placement(Placed(pending, NodeId("n1")), 7)
+    assigned = apply_placement(Tables(), Placed(pending, NodeId("n1")), 7)
     assert assigned is not None
     assert (assigned.node_id, assigned.status.state, assigned.status.since_ns) == (
         "n1",
@@ -99,18 +100,18 @@ def test_a_decision_is_written_once() -> None:
         7,
     )
     nowhere = Problem(cause=Cause(code=ProblemCode.NO_NODE), text="no suitable node")
-    result = apply_placement(Placed(pending, None, nowhere), 7)
+    result = apply_placement(Tables(), Placed(pending, None, nowhere), 7)
     assert result is not None
     assert result.status == replace(pending.status, error=nowhere.text, cause=nowhere.cause)
-    assert apply_placement(Placed(result, None, nowhere), 8) is None
-    cleared = apply_placement(Placed(result, NodeId("n1")), 9)
+    assert apply_placement(Tables(), Placed(result, None, nowhere), 8) is None
+    cleared = apply_placement(Tables(), Placed(result, NodeId("n1")), 9)
     assert cleared is not None
     assert (cleared.status.error, cleared.status.cause) == ("", None)
 
 
 def test_non_pending_task_cannot_be_assigned() -> None:
     with pytest.raises(IllegalTransition):
-        apply_placement(Placed(task("a", TaskState.NEW), NodeId("n1")), 1)
+        apply_placement(Tables(), Placed(task("a", TaskState.NEW), NodeId("n1")), 1)
 
 
 def test_node_without_reported_resources_accepts_task_without_reservations() -> None:
