@@ -93,9 +93,10 @@ class MemoryStore:
         name: str = "shop",
         prune: bool = False,
         preserve_replicas: tuple[str, ...] = (),
+        **fields: Any,
     ) -> Any:
         stack = StackSpec(name=name, services=specs, preserve_replicas=preserve_replicas)
-        request = DeployStackRequest(request_id="r", spec=stack, prune=prune)
+        request = DeployStackRequest(request_id="r", spec=stack, prune=prune, **fields)
         return self.transact(lambda tx: deploy_stack(tx, request, self.new_id))
 
     def remove(

@@ -323,7 +323,7 @@ def test_volume_can_be_removed_only_if_unused() -> None:
     ) as e:
         store.remove(remove_volume, "data")
     assert e.value.code is Code.FAILED_PRECONDITION
-    store.update(mounting())
+    store.update(mounting(), accept_new_storage=True)
     # After a rollback, the tasks would need their data.
     with pytest.raises(
         CallError, match="volume 'data' is still needed by an earlier spec of service web"
@@ -450,7 +450,7 @@ def test_shared_volume_is_created_on_first_use() -> None:
         mounts = tuple(replace(mount, driver="shared") for mount in spec.task.run.mounts)
         return replace(spec, task=replace(spec.task, run=replace(spec.task.run, mounts=mounts)))
 
-    store.deploy(sharing("data"))
+    store.deploy(sharing("data"), accept_new_storage=True)
     row = store.tables.named(Volume, "data")
     assert row is not None
     assert (row.driver, row.stack) == ("shared", "shop")
