@@ -12,6 +12,12 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import is_system_path, normalize_path
 from skep.domain.volumes import is_node_local
 
+PATH_ADVICE = (
+    "mount or restore it, and its tasks start automatically, or deploy with --accept-new-storage "
+    "to use the path as it is"
+)
+"""How to continue if a used path is missing, or has lost a mount point."""
+
 # Compose creates a directory for any missing source, which breaks an application that expects a
 # file, and the host itself in the case of /etc/localtime.
 _FILE = re.compile(
@@ -46,6 +52,12 @@ class PathUse(Struct, frozen=True):
     def is_writable(self) -> bool:
         """Whether tasks store data at the path."""
         return self.is_data and self.mount is not None and not self.mount.is_read_only
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether tasks wait if the path disappears, or loses a mount point, after its use."""
+        is_movable = self.mount is not None and self.mount.is_movable
+        return self.is_data and not is_movable and self.path != "/"
 
     @property
     def is_template(self) -> bool:

@@ -6,6 +6,7 @@ import posixpath
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from skep.domain.hostpaths import PATH_ADVICE
 from skep.domain.project import parse_volume
 from skep.domain.rows.ledger import Copy, CopyCondition
 from skep.domain.rows.objects import Volume
@@ -36,6 +37,8 @@ def describe_lost(name: str, lost: Copy) -> str:
     subject, node = name_storage(name), lost.node_name
     if lost.condition is CopyCondition.MISSING:
         return f"{subject} is missing on node {node}"
+    if lost.condition is CopyCondition.REPLACED and name.startswith("/"):
+        return f"a disk that held files of {subject} is not mounted on node {node}"
     if lost.condition is CopyCondition.REPLACED:
         return f"{subject} on node {node} was replaced, and is not the copy that had the data"
     if lost.condition is CopyCondition.OUTDATED:
@@ -51,7 +54,9 @@ def describe_lost(name: str, lost: Copy) -> str:
 def advise_lost(name: str, lost: Copy, *, has_service: bool = True) -> str:
     """Explain how to continue after a node has reported the loss of a copy."""
     wait = "if its disk is not mounted, mount it, and the data is used again automatically"
-    if lost.condition is CopyCondition.OUTDATED:
+    if name.startswith("/"):
+        wait = PATH_ADVICE
+    elif lost.condition is CopyCondition.OUTDATED:
         wait = "if you can undo the revert, do so, and the data is used again automatically"
     elif lost.condition is CopyCondition.MOVED:
         wait = (

@@ -148,21 +148,10 @@ def test_a_bind_mount_returns_by_itself_or_starts_empty(cluster: Cluster) -> Non
     command = (*suggestion(stack.wait_for_finding("is missing")), "--empty", "-y")
     assert "create the directory" in stack.fail(*command)
     stack.shell("mkdir /srv/bound")
-    stack.project.skep(*command)
-    stack.start()
+    stack.project.skep("start", "-p", "bound", "--detach")
+    stack.project.skep("service", "wait", "bound_app")
     assert stack.execute("ls", "/data") == ""
     assert stack.node.path("/srv/away/file").exists()
-
-    stack.stop()
-    stack.shell("rmdir /srv/bound")
-    stack.wait_for_finding("is missing")
-    warning = re.findall(
-        ".*has disappeared.*", stack.project.run("stack", "deploy", "--detach").stdout
-    )[0]
-    stack.shell("mkdir /srv/bound")
-    stack.project.skep(*suggestion(warning), "-y")
-    stack.start()
-    assert stack.execute("ls", "/data") == ""
 
 
 def test_a_disk_below_a_bind_mount_returns_or_is_given_up(cluster: Cluster) -> None:
@@ -171,7 +160,7 @@ def test_a_disk_below_a_bind_mount_returns_or_is_given_up(cluster: Cluster) -> N
     stack = deploy(cluster, "nested", {**FILES, "volumes": ["/srv/nest:/data"]})
     stack.execute("touch", "/data/db/file")
     stack.shell("umount /srv/nest/db")
-    stack.wait_for_finding("if its disk is not mounted")
+    stack.wait_for_finding("is not mounted on node n2")
     stack.project.skep("restart", "nested_app", "--detach")
     stack.wait_for_finding("pending")
     stack.shell(mount)
@@ -180,20 +169,9 @@ def test_a_disk_below_a_bind_mount_returns_or_is_given_up(cluster: Cluster) -> N
 
     stack.stop()
     stack.shell("umount /srv/nest/db")
-    stack.project.skep(*suggestion(stack.wait_for_finding("was replaced")), "--existing", "-y")
+    stack.project.skep(*suggestion(stack.wait_for_finding("is not mounted")), "--existing", "-y")
     stack.start()
     assert stack.execute("ls", "/data/db") == ""
-
-
-def test_a_deleted_directory_does_not_keep_its_task_running(cluster: Cluster) -> None:
-    stack = deploy(cluster, "deleted", {**FILES, "volumes": ["/srv/deleted:/data"]})
-    stack.shell("rmdir /srv/deleted; mkdir /srv/deleted")
-    command = suggestion(stack.wait_for_finding("is not the copy that had the data"))
-    stack.stop()
-    stack.project.skep(*command, "--empty", "-y")
-    stack.start()
-    stack.execute("touch", "/data/file")
-    assert stack.node.path("/srv/deleted/file").exists()
 
 
 def test_a_moved_data_root_loses_no_commits(cluster: Cluster) -> None:

@@ -43,10 +43,9 @@ def test_missing_path_is_created_once_and_existing_files_are_found(cluster: Clus
     assert home.path("/srv/hp/seen").exists()
     assert "nothing would change" in project.skep("plan", "-p", "hp")
 
-    # If it were only renamed, the task would still have the data, and could not be removed.
     shutil.rmtree(home.path("/srv/hp/db"))
     project.write(stack(service("db", "echo 2 >>/data/rows", *volumes), player, reader))
-    assert "/srv/hp/db has disappeared from node" in project.skep("deploy", "-p", "hp", codes=(5,))
+    assert "although it is missing" in project.skep("deploy", "-p", "hp", codes=(2,))
     project.skep("stack", "rm", "hp")
     assert not any(node.path("/srv/hp/db").exists() for node in cluster.nodes)
 

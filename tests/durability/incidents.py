@@ -84,7 +84,8 @@ def mount_disks_late(cluster: Cluster, random: Random) -> None:
     cluster.expect_waiting(affected)
     machine.stop_docker()
     for path in map(machine.disk_path, directories):
-        shutil.rmtree(path)
+        if path.exists():
+            shutil.rmtree(path)
         path.with_name(f"{path.name}.unmounted").rename(path)
     machine.start_docker()
 
@@ -150,6 +151,7 @@ def lose_manager(cluster: Cluster, _: Random) -> None:
     key.write_text(cluster.skep("backup", "key"))
     cluster.skep("backup", "run")
     cluster.check()
+    home = cluster.locate(BIND)
     cluster.manager.install(cluster.images)
     secrets = ("--credentials", str(cluster.credentials), "--key-file", str(key))
     cluster.init("--restore", cluster.bucket.url(), *secrets, "--availability", "drain")
@@ -161,6 +163,7 @@ def lose_manager(cluster: Cluster, _: Random) -> None:
     output = cluster.skep("cluster", "restore", codes=[FAILED])
     for command in re.findall(r"'skep (volume recover \S+ --existing)'", output):
         cluster.skep(*command.split())
+    cluster.skep("volume", "recover", HOST_PATH, "--existing", "--node", home.name)
     cluster.skep("cluster", "restore")
     cluster.skep("cluster", "resume")
 

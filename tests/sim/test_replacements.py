@@ -41,6 +41,7 @@ EVENT_TABLE = (
     ("volume prune", [RUNNING], (SAME, SAME, SAME, SAME, ANY, ANY)),
     ("volume prune", WITHOUT_TASK, (DECISION, DECISION, DECISION, SAME, ANY, ANY)),
     ("boot without the disk", ANY_STATE, (DISK, DISK, DISK, DISK, ANY, ANY)),
+    ("boot from a copy of the disk", ANY_STATE, (SAME, SAME, SAME, SAME, ANY, ANY)),
     ("moved data root", [RUNNING], (DECISION, DECISION, DECISION, SAME, ANY, ANY)),
     ("moved data root", WITHOUT_TASK, (SAME, SAME, SAME, SAME, ANY, ANY)),
     ("reverted managers", ANY_STATE[:2], (ADMIN, ADMIN, ADMIN, ADMIN, ADMIN, ADMIN)),

@@ -28,7 +28,7 @@ T = TypeVar("T")
 DEADLINE_S = 300.0
 _BOOT = """
 cd "$1"
-mkdir -p upper work root lib srv/home srv/pg
+mkdir -p upper work root lib srv/home
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" root
 mkdir -p root/mnt/shared root/etc/docker
 mount --bind lib root/var/lib
@@ -46,6 +46,7 @@ mount -t tmpfs tmpfs /run
 mount --make-rshared /
 hostname "$2"
 [ -e daemon.json ] && mv daemon.json /etc/docker/
+eval "$3"
 dockerd >>"../$2.dockerd.log" 2>&1 &
 echo booted
 exec docker-init -- sleep infinity
@@ -70,7 +71,7 @@ class DockerMachine:
         """Boot with an empty disk, and load an archive of images into Docker."""
         self.power_off()
         shutil.rmtree(self._disk, ignore_errors=True)
-        self._disk.mkdir()
+        (self._disk / "srv/pg").mkdir(parents=True)
         config = {
             "live-restore": True,
             "exec-opts": ["native.cgroupdriver=cgroupfs"],
@@ -81,10 +82,17 @@ class DockerMachine:
         if images:
             self.execute("docker", "load", stdin=images)
 
-    def boot(self) -> None:
-        """Start Docker and any configured Skep daemons."""
+    def replace_disk(self) -> None:
+        """Copy all files to a new disk, while the machine is off."""
+        assert not self._is_on, self.name
+        old = self._disk.rename(self._disk.with_suffix(".old"))
+        subprocess.run(("rsync", "-aHAX", "--numeric-ids", f"{old}/", self._disk), check=True)
+        shutil.rmtree(old)
+
+    def boot(self, mounts: str = "") -> None:
+        """Run the script `mounts`, and start Docker and any configured Skep daemons."""
         self.reconnect()
-        script = ("sh", "-ec", _BOOT, "sh", self._disk, self.name)
+        script = ("sh", "-ec", _BOOT, "sh", self._disk, self.name, mounts)
         self._system = BootedSystem(self._lab.path(self.name), script, self._environ())
         self._is_on = True
         self._wait_for_docker()

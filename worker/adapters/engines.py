@@ -28,10 +28,11 @@ from skep.worker.logs.adapters.directory import LogDirectory
 from skep.worker.logs.lazy import LazyLogStore
 from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.adapters.storage import Storage
-from skep.worker.storage.core.copies import CopyStore
+from skep.worker.storage.core.copies import Boot, CopyStore
 from skep.worker.storage.core.driver import DriverPlaces
 from skep.worker.volumes.adapters.disks import DiskCopies
 from skep.worker.volumes.adapters.filling import ConfinedFiller
+from skep.worker.volumes.adapters.markers import read_fingerprint
 from skep.worker.volumes.core.jobs import (
     VolumeRef,
 )
@@ -105,7 +106,7 @@ class Engines:
             check_volumes=check,
             check_job_volume=self._check_job_volume,
             check_mounts=None if self.docker is None else self.docker.check_task_volumes,
-            probe_paths=_create_host_paths(env, settings).probe,
+            probe_paths=HostPaths(env).probe,
             copies=self._create_copy_stores(env),
             shipped_files=_create_shipments(env, self.docker, dependencies, self.storage),
             pings={} if self.docker is None else {self.docker.name: self.docker.ping},
@@ -115,10 +116,11 @@ class Engines:
         )
 
     def _create_copy_stores(self, env: Env) -> dict[str, CopyStore]:
-        boot_id, directory = read_startup_id(), Path(self.storage.places.own, VOLUMES)
-        stores: dict[str, CopyStore] = {PROCESS: DiskCopies(env, directory, boot_id)}
+        boot = Boot(id=read_startup_id(), disk=read_fingerprint(str(env.disk.directory)) or "")
+        directory = Path(self.storage.places.own, VOLUMES)
+        stores: dict[str, CopyStore] = {PROCESS: DiskCopies(env, directory, boot)}
         if self.docker is not None:
-            stores[self.docker.name] = DiskCopies(env, self.docker.volumes, boot_id)
+            stores[self.docker.name] = DiskCopies(env, self.docker.volumes, boot)
         return stores
 
     async def _check_confined_program(self, task_id: TaskId) -> None:
@@ -181,10 +183,6 @@ def _create_shipments(
     return DockerShipments(env, docker, dependencies, storage)
 
 
-def _create_host_paths(env: Env, settings: EngineSettings) -> HostPaths:
-    return HostPaths(env, Path(settings.tasks).parent / "host-paths", read_startup_id())
-
-
 def _create_docker_engine(
     env: Env, settings: EngineSettings, engines: Engines, dependencies: Dependencies
 ) -> DockerEngine:
@@ -206,6 +204,6 @@ def _create_docker_engine(
         settings.cleanup,
         engines.storage,
         filler,
-        _create_host_paths(env, settings),
+        HostPaths(env),
     )
     return DockerEngine(env, DockerApi(env, settings.docker), setting, engines.process.prober)

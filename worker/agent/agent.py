@@ -223,17 +223,22 @@ class Agent:
         probe_paths = self._runtime.probe_paths
         # Each has a deadline just short of the leader's.
         probing = self._env.spawn("paths/volumes", self.copies.probe(request.volumes))
+        checking = self._env.spawn("paths/used", self.copies.probe_paths(request.paths))
         comparing = self._env.spawn("paths/files", self._shipper.compare(request.comparisons))
         try:
             statuses = () if probe_paths is None else await probe_paths(request.paths)
             volumes, unavailable = await probing
-            comparisons = await comparing
+            problems, comparisons = await checking, await comparing
         finally:
+            checking.cancel()
             comparing.cancel()
             probing.cancel()
         return PathResponse(
             request_id=request.request_id,
-            statuses=statuses,
+            statuses=tuple(
+                replace(status, problem=problems.get(path))
+                for path, status in zip(request.paths, statuses, strict=False)
+            ),
             volumes=volumes,
             unavailable_engines=unavailable,
             comparisons=comparisons,

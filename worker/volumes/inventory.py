@@ -11,7 +11,6 @@ import contextlib
 import hashlib
 import logging
 from collections.abc import Callable, Collection
-from pathlib import PurePosixPath
 
 import msgspec
 
@@ -74,8 +73,6 @@ class Inventory:
         """Update `copies` for these names, or for all copies."""
         is_complete = is_complete or not self.is_complete
         names = {*names, *self.known} if is_complete else set(names)
-        # These sort before the paths inside them, and so are up to date in time.
-        names.update([outer for name in names for outer in self._list_enclosing(name)])
         scanned = await self.store.scan(names, is_complete=is_complete)
         for name in sorted({*names, *scanned, *(self.copies if is_complete else ())}):
             found, previous = scanned.get(name), self._found.pop(name, None)
@@ -86,14 +83,17 @@ class Inventory:
             elif (known := self.known.get(name)) and not known.marker.fingerprint:
                 # Nothing would tell this copy from a new volume with its name.
                 self.forget(name)
-            await self._follow_move(name)
-            await self._follow_replacement(name)
-            await self._inspect_live_directory(name)
+            if not rules.is_path(name):
+                await self._follow_move(name)
+                await self._follow_deletion(name)
+                await self._inspect_live_directory(name)
             self._update(name)
         if is_complete and not self.is_complete:
-            # Nothing can be said about an unreadable copy that the agent has never seen.
+            # Nothing can be said about an unreadable volume that the agent has never seen.
             self.is_complete = all(
-                name in self.copies for name, found in scanned.items() if found.is_unreadable
+                name in self.copies or rules.is_path(name)
+                for name, found in scanned.items()
+                if found.is_unreadable
             )
             self._on_change(self.engine)
 
@@ -114,9 +114,17 @@ class Inventory:
         """Return the marker that applied to a copy in the last scan."""
         return rules.identify(self._found.get(name), self.known.get(name))
 
+    def find_path_problem(self, name: str) -> str:
+        """Return why tasks must wait for a host path, according to the last scan, or ""."""
+        found, known = self._found.get(name), self.known.get(name)
+        if found is None or known is None or found.is_unreadable or not rules.is_path(name):
+            return ""
+        return rules.find_path_problem(found, known)
+
     def awaits_disk(self, name: str) -> bool:
-        """Return whether a disk was unmounted below a copy, which a new ID would give up."""
-        return bool(rules.list_unmounted(self._found.get(name), self.known.get(name)))
+        """Return whether a disk of a copy is not mounted, which a new ID would give up."""
+        unmounted = rules.list_unmounted(self._found.get(name), self.known.get(name))
+        return bool(unmounted or self.find_path_problem(name))
 
     async def claim(self, name: str) -> Marker | None:
         """Give a copy an ID if it has none. Return its marker, or None if it does not exist."""
@@ -166,6 +174,7 @@ class Inventory:
             generation=marker.generation,
             writers=writers or (),
             last_task=last_task,
+            boot=found.boot,
         )
         await self._remember(known, is_required=not found.can_mark or bool(writers))
 
@@ -174,15 +183,6 @@ class Inventory:
         known = self.known.get(name)
         if known is None or set(task_ids).isdisjoint(known.writers):
             return
-        # The tasks may have recreated these paths since the last scan.
-        if inner := [path for path in self.known if path.startswith(f"{name}/")]:
-            with contextlib.suppress(Retryable, OSError):
-                await self.scan(inner)
-        if known := self.known.get(name):
-            await self._remove_writers(known, task_ids)
-
-    async def _remove_writers(self, known: KnownCopy, task_ids: Collection[TaskId]) -> None:
-        name = known.name
         generation, marker = known.generation + 1, known.marker
         if known.is_marked:
             with contextlib.suppress(Retryable, OSError):
@@ -200,7 +200,7 @@ class Inventory:
         await self._remember(known, is_required=False)
 
     def forget(self, name: str) -> None:
-        """Forget a copy that has been deleted."""
+        """Forget a volume that has been deleted, or that a host path was used."""
         if self.known.pop(name, None) is not None:
             self._env.disk.remove(self._path(name))
 
@@ -213,7 +213,7 @@ class Inventory:
         if marker is None or marker.is_replacing or marker.id != known.marker.id:
             return
         bound = rules.bind(marker, found)
-        is_moved = bound != marker or found.directory != known.directory
+        is_moved = bound != marker or (found.directory, found.boot) != (known.directory, known.boot)
         # The marker is behind if its disk was not mounted when the last writer was released.
         if (is_moved or marker.generation < known.generation) and not rules.is_stale(
             found, marker, known
@@ -221,23 +221,13 @@ class Inventory:
             with contextlib.suppress(Retryable, OSError):
                 await self.write(name, bound)
 
-    async def _follow_replacement(self, name: str) -> None:
-        """Accept a directory that an application has recreated, and give up a deleted one."""
+    async def _follow_deletion(self, name: str) -> None:
+        """Give up a deleted directory, which keeping its tasks running would not protect."""
         found, known = self._found.get(name), self.known.get(name)
         if known is None or (found and found.is_unreadable) or self.identify(name) is not None:
             return
-        outers = (self._found[at] for at in self._list_enclosing(name) if self.identify(at))
-        if found and found.fingerprint and any(rules.may_recreate(o, found, known) for o in outers):
-            with contextlib.suppress(Retryable, OSError):
-                await self.write(name, rules.bind(replace(known.marker, backup_ids=()), found))
-        elif known.writers and await self.store.is_deleted(known):
-            # Nothing is left that keeping the tasks running would protect.
-            await self._remove_writers(known, known.writers)
-
-    def _list_enclosing(self, name: str) -> list[str]:
-        """Return the bind mounts that contain a host path, and that tasks are writing to."""
-        paths = map(str, PurePosixPath(name).parents if name.startswith("/") else ())
-        return [path for path in paths if path in self.known and self.known[path].writers]
+        if known.writers and await self.store.is_deleted(known):
+            await self.release(name, known.writers)
 
     async def _inspect_live_directory(self, name: str) -> None:
         """Find out whether anything is left where a diverged copy was last written."""

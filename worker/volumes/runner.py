@@ -22,7 +22,7 @@ from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import Mount, MountKind
-from skep.domain.storage import is_directory_volume, normalize_path
+from skep.domain.storage import is_directory_volume
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.core import copies as rules
@@ -76,8 +76,8 @@ class JobRunner:
         await self._authorize(job, principal)
         is_admin_volume, is_admin_task = await self._find_admin_sources(job)
         job = await self._select_engine(job)
-        inventory, name = await self._find_copy(job, principal)
-        await self._check_exclusive(job, inventory is not None and name == job.volume.name)
+        inventory, name = await self._find_copy(job, principal), job.volume.name
+        await self._check_exclusive(job, inventory is not None)
         if isinstance(job.action, jobs.Stage):
             self._staged[job.volume.name] = job.operation_id, job.action.snapshot_id
         operation_id, snapshot_id = self._staged.get(job.volume.name, ("", ""))
@@ -179,26 +179,14 @@ class JobRunner:
                 break
         return inventory
 
-    async def _find_copy(self, job: Job, principal: Principal) -> tuple[Inventory | None, str]:
-        """Return the inventory and the name of the copy to verify, if there is one."""
-        volume = job.volume
-        if is_directory_volume(_as_mount(volume)):
-            # Other files may have taken the name of an old copy, which has no ID.
-            is_restricted = job.action == jobs.ExportRetained("") and not principal.is_admin
-            if job.access is not Access.NONE or is_restricted:
-                return await self._select(volume.engine, volume.name), volume.name
-        elif job.access in (Access.REPLACE, Access.REVERT):
-            # A restore replaces the directory of the host path behind the volume.
-            path = normalize_path(lookup(volume.driver_options, "device") or "/")
-            for other in sorted(
-                self._inventories.values(), key=lambda i: i.engine != volume.engine
-            ):
-                if path in other.known:
-                    async with other.lock:
-                        await other.scan((path,))
-                    if other.identify(path) is not None:
-                        return other, path
-        return None, ""
+    async def _find_copy(self, job: Job, principal: Principal) -> Inventory | None:
+        """Return the inventory with the copy to verify, if there is one."""
+        # Other files may have taken the name of an old copy, which has no ID.
+        is_restricted = job.action == jobs.ExportRetained("") and not principal.is_admin
+        is_verified = job.access is not Access.NONE or is_restricted
+        if is_verified and is_directory_volume(_as_mount(job.volume)):
+            return await self._select(job.volume.engine, job.volume.name)
+        return None
 
     async def _check_exclusive(self, job: Job, has_copy: bool) -> None:
         """Raise Rejected if a stray task, or a container that `_begin` misses, is in the way."""
@@ -232,7 +220,7 @@ async def _is_rejected(check: Awaitable[None]) -> bool:
 
 async def _begin(inventory: Inventory, name: str, job: Job, principal: Principal) -> str:
     """Verify and prepare a job's copy, and return its ID, if it has one."""
-    access, recorded = job.access, job.expected if name == job.volume.name else None
+    access, recorded = job.access, job.expected
     found, copy = inventory.find(name), inventory.copies.get(name)
     # A revert changes only a copy that its own operation has changed.
     expected = recorded or (copy and ExpectedCopy(name=name))
@@ -271,7 +259,7 @@ async def _check_files(
     is_repeated = replaced is not None and replaced.operation_id == job.operation_id
     if job.access is Access.REVERT and not is_repeated:
         return  # It deletes only what its operation has staged.
-    is_unknown = job.expected is None and marker is None and not name.startswith("/")
+    is_unknown = job.expected is None and marker is None
     is_unknown = is_unknown and not (found.is_empty or found.is_external)
     if is_unknown and not principal.is_admin:
         raise Rejected(

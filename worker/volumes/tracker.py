@@ -8,14 +8,23 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 
 from skep.domain.base import Pairs, TaskId, replace
+from skep.domain.hostpaths import PATH_ADVICE, find_path_uses
+from skep.domain.messages.paths import PathProblem
 from skep.domain.messages.session import Assignment
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT, CopyReport, CopyWriter, LocalCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.positions import HeldTask
 from skep.domain.rows.states import TaskState, order
-from skep.domain.spec.storage import Mount, MountKind
-from skep.domain.storage import StorageKind, is_directory_volume, list_copies, storage_of
+from skep.domain.spec.service import DOCKER
+from skep.domain.spec.storage import Mount
+from skep.domain.storage import (
+    StorageKind,
+    is_directory_volume,
+    list_copies,
+    normalize_path,
+    storage_of,
+)
 from skep.domain.volumes import slot_name_of
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env, Timer
@@ -109,6 +118,27 @@ class CopyTracker:
                 unavailable.append(engine)
         return tuple(copies), tuple(unavailable)
 
+    async def probe_paths(self, paths: Collection[str]) -> dict[str, PathProblem]:
+        """Return the problems of the host paths among `paths` that containers have used."""
+        inventory = self.inventories.get(DOCKER)
+        if inventory is None or not (used := inventory.known.keys() & paths):
+            return {}
+
+        async def scan() -> None:
+            # Otherwise, an earlier report could undo the confirmation that follows this probe.
+            with contextlib.suppress(Retryable, OSError):
+                async with inventory.lock:
+                    await inventory.scan(used)
+
+        with contextlib.suppress(TimeoutError):
+            scanning = asyncio.shield(self._env.spawn("copies/paths", scan()))
+            await self._env.clock.within(DEADLINE_S, scanning)
+        return {
+            path: PathProblem(id=inventory.known[path].marker.id, reason=reason)
+            for path in used
+            if (reason := inventory.find_path_problem(path))
+        }
+
     # ------------------------------------------------------------------------------------ tasks
 
     def list_last_writers(self) -> list[HeldTask]:
@@ -138,7 +168,7 @@ class CopyTracker:
         async with self._verify(inventory, assignment, mounts):
             for name, mount in mounts.items():
                 found, is_new = inventory.find(name), inventory.identify(name) is None
-                is_unexpected = mount.kind is MountKind.VOLUME and name not in expected
+                is_unexpected = name not in expected
                 if is_unexpected and found is None:
                     await inventory.store.create(mount)
                     await inventory.scan((name,))
@@ -152,7 +182,8 @@ class CopyTracker:
         inventory = self.inventories.get(assignment.spec.task.engine)
         if inventory is None or not (retained or self._inventory_of(assignment)):
             return
-        names = (*self._list_mounts(assignment), *retained)
+        paths = filter(rules.is_path, self._list_copies(assignment))
+        names = (*self._list_mounts(assignment), *paths, *retained)
         if unclaimed := [name for name in names if inventory.identify(name) is None]:
             async with self._verify(inventory, assignment, unclaimed):
                 for name in unclaimed:
@@ -166,7 +197,7 @@ class CopyTracker:
         if (inventory := self._inventory_of(assignment)) is None:
             return
         copies = self._list_copies(assignment)
-        written = [name for name in copies if copies[name]]
+        written = [name for name in copies if copies[name] and not rules.is_path(name)]
         await _check_foreign_writers(inventory, written, assignment.task.name)
         async with self._verify(inventory, assignment, copies):
             for name in copies:
@@ -178,8 +209,13 @@ class CopyTracker:
                 known = inventory.known.get(expected.name)
                 if copy.live_directory and known and set(known.writers) - {assignment.task.id}:
                     raise CopyBlocked(f"a task is still writing to {copy.live_directory}")
-                if copies.get(expected.name):
+                if expected.name in written:
                     await _add_writer(inventory, expected.name, assignment)
+            for path in filter(inventory.find, self._list_paths(assignment)):
+                marker = await inventory.claim(path)
+                assert marker is not None, path
+                last_task = _describe_writer(assignment) if path in copies else None
+                await inventory.write(path, marker, writers=(), last_task=last_task)
 
     async def after_exit(self, task_id: TaskId, *, should_wait: bool = True) -> None:
         """Record that a task no longer writes, so that its copies may be moved from now on."""
@@ -199,10 +235,12 @@ class CopyTracker:
         expected = [copy.name for copy in assignment.copies]
         try:
             async with inventory.lock:
-                await inventory.scan({*names, *expected})
+                await inventory.scan({*names, *expected, *self._list_paths(assignment)})
                 for name in expected:
                     inventory.find(name)
-                if reason := _find_mismatch(inventory, assignment):
+                self._forget_accepted(inventory, assignment)
+                reason = self._find_path_problem(inventory, assignment)
+                if reason := reason or _find_mismatch(inventory, assignment):
                     if self._reported_blockers.get(assignment.task.id) != reason:
                         self._reported_blockers[assignment.task.id] = reason
                         self._report(inventory.engine)
@@ -223,17 +261,45 @@ class CopyTracker:
         return list_copies(assignment.spec, assignment.task, assignment.stack, self._node())
 
     def _list_mounts(self, assignment: Assignment) -> dict[str, Mount]:
-        """Return the copies that a task marks as used by Skep, including its exempt volumes."""
+        """Return the volumes that a task marks as used by Skep, including exempt volumes."""
         spec, task, mounts = assignment.spec, assignment.task, {}
         for storage in storage_of(spec):
             if storage.kind is StorageKind.LOCAL and is_directory_volume(storage.mount):
                 name = slot_name_of(storage.mount, spec, task, assignment.stack, self._node())
                 if VOLUME_NAME.fullmatch(name):
                     mounts[name] = replace(storage.mount, source=name)
-        for name in self._list_copies(assignment):
-            if name.startswith("/"):
-                mounts[name] = Mount(kind=MountKind.BIND, source=name, target=name)
         return mounts
+
+    def _list_paths(self, assignment: Assignment) -> list[str]:
+        """Return the host paths that a task waits for: its data, and what a deploy has checked."""
+        spec, checked = assignment.spec, {row.path for row in assignment.host_paths}
+        paths = set(filter(rules.is_path, self._list_copies(assignment)))
+        for use in find_path_uses(spec) if checked else ():
+            if use.mount and use.is_awaited and use.path in checked:
+                mount = replace(use.mount, source=use.path)
+                paths.add(
+                    slot_name_of(mount, spec, assignment.task, assignment.stack, self._node())
+                )
+        return sorted(map(normalize_path, filter(None, paths)))
+
+    def _forget_accepted(self, inventory: Inventory, assignment: Assignment) -> None:
+        """Forget the host paths that a user has accepted as they are now.
+
+        A deploy names their records. After a recovery, the leader no longer expects their data.
+        """
+        accepted = {id_ for row in assignment.host_paths for id_ in row.accepted_ids}
+        expected = {copy.name for copy in assignment.copies if copy.id}
+        for path in self._list_paths(assignment):
+            if path not in expected and (known := inventory.known.get(path)):
+                is_data = path in self._list_copies(assignment)
+                if known.marker.id in accepted or (is_data and inventory.find_path_problem(path)):
+                    inventory.forget(path)
+
+    def _find_path_problem(self, inventory: Inventory, assignment: Assignment) -> str:
+        for path in self._list_paths(assignment):
+            if reason := inventory.find_path_problem(path):
+                return f"waiting for bind mount {path}, because {reason}; {PATH_ADVICE}"
+        return ""
 
     def _find_unrecorded(self, inventory: Inventory, assignment: Assignment) -> str:
         recorded = {copy.name for copy in assignment.copies if copy.id}
@@ -279,8 +345,13 @@ class CopyTracker:
         running = self._list_running() if inventory.known else set()
         for name, known in tuple(inventory.known.items()):
             await inventory.release(name, set(known.writers) - running)
+        # No writers are recorded for host paths.
         tasks = [
-            (task, self._list_copies(task.assignment))
+            (
+                task,
+                self._list_copies(task.assignment)
+                | dict.fromkeys(self._list_paths(task.assignment), False),
+            )
             for task in core.tasks
             if not task.is_finished and self._inventory_of(task.assignment) is inventory
         ]
@@ -328,9 +399,8 @@ async def _check_foreign_writers(
 ) -> None:
     """Raise CopyBlocked if a container that is not a known task can write to one of these volumes.
 
-    Host paths and the files on a server are often shared on purpose.
+    The files on a server are often shared on purpose.
     """
-    names = [name for name in names if not name.startswith("/")]
     names = [name for name in names if not ((c := inventory.copies.get(name)) and c.is_remote)]
     mounts = await inventory.store.list_foreign_mounts(names) if names else ()
     for name in names:
@@ -376,11 +446,16 @@ async def _add_writer(
     others: tuple[TaskId, ...] = ()
     if known is not None and known.marker.id == marker.id:
         others = tuple(task_id for task_id in known.writers if task_id != task.id)
-    last_task = None if task.origin or task.is_extra else describe_task(assignment)
+    last_task = _describe_writer(assignment)
     recorded = (copy.starts for copy in assignment.copies if copy.name == name)
     starts = max((marker.starts or 0, *recorded)) + 1
     marker = replace(rules.bind(marker, found), starts=starts, handover=None)
     await inventory.write(name, marker, writers=(*others, task.id), last_task=last_task)
+
+
+def _describe_writer(assignment: Assignment) -> HeldTask | None:
+    """Return a task as a `KnownCopy.last_task`, or None if it is not a regular task."""
+    return None if assignment.task.origin or assignment.task.is_extra else describe_task(assignment)
 
 
 async def _release(inventory: Inventory, names: Iterable[str], task_id: TaskId) -> None:

@@ -5,6 +5,7 @@ For the records and the queries, see `skep.domain.rows.ledger`.
 
 from skep.manager.orchestration.ledger.commands import (
     abandon,
+    accept_path,
     adopt,
     await_data,
     bind,
@@ -46,6 +47,7 @@ from skep.manager.orchestration.ledger.transitions import check_invariants
 __all__ = [
     "Observation",
     "abandon",
+    "accept_path",
     "adopt",
     "await_data",
     "await_report",

@@ -152,6 +152,16 @@ def choose_empty(volume: Volume) -> Volume:
     return volume
 
 
+def accept_path(volume: Volume, node_id: NodeId) -> Volume:
+    """Continue a node's slots with whatever it has at a host path, even if that is not lost yet."""
+    for copy in volume.ledger.current:
+        if copy.node_id == node_id and copy in volume.ledger.copies:
+            bindings = [replace(binding, is_network=False) for binding in copy.bindings]
+            change = install if copy.is_lost else apply
+            volume = change(volume, Event.CHOOSE, copy, build_copy(node_id, copy.engine, bindings))
+    return volume
+
+
 def abandon(volume: Volume, lost_node: str) -> Volume:
     """Keep a node's lost copies from being used if they return after an empty start."""
     for lost in volume.ledger.lost_on(lost_node):

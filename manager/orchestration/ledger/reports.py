@@ -2,7 +2,7 @@
 
 A copy takes the ID that its node reports first. From then on, it is lost while it is missing, has
 another ID, has been reverted, or was moved without the managers' knowledge. A report changes only
-the copies of its own node.
+the copies of its own node. A host path has no identity, so only its node decides if it is usable.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ class Observation(NamedTuple):
 
 def observe(view: View, volume: Volume, seen: Observation) -> Volume:
     """Return a volume's row as it should be, given a node's disk. It may be unchanged."""
+    if volume.is_bind:
+        return _observe_path(view, volume, seen)
     for lost in volume.ledger.losses:
         if lost.is_on(seen.node.id, seen.engine):
             volume = _observe_lost(view, volume, lost, seen.found)
@@ -68,7 +70,7 @@ def observe(view: View, volume: Volume, seen: Observation) -> Volume:
 def observe_start(volume: Volume, node_id: NodeId, found: LocalCopy) -> Volume:
     """Record only the number of starts that a node has reported."""
     copy = volume.ledger.confirmed_on(node_id, found.engine)
-    if copy is None or copy.id != found.id:
+    if copy is None or copy.id != found.id or volume.is_bind:
         return volume
     new = replace(copy, starts=max(copy.starts, found.starts or 0))
     return apply(volume, Event.OBSERVE, copy, new)
@@ -97,6 +99,24 @@ def needs_data(view: View, volume: Volume, place: Location, *, with_node: bool =
         for storage in storage_of(service.spec)
     )
     return service.spec.mode.is_counted and not is_exempt
+
+
+def _observe_path(view: View, volume: Volume, seen: Observation) -> Volume:
+    """Record whether a host path is usable, which it is while its node reports it with any ID."""
+    for copy in volume.ledger.current:
+        if not copy.is_on(seen.node.id, seen.engine):
+            continue
+        new = copy
+        if seen.found and seen.found.id:
+            present = build_copy(copy.node_id, seen.engine, copy.bindings, has_files=True)
+            new = replace(present, id=seen.found.id)
+            if copy.is_lost:
+                is_free = not _is_being_replaced(view, volume)
+                return install(volume, Event.OBSERVE, copy, new) if is_free else volume
+        elif copy.id and not volume.lock:
+            new = _lose(view, volume, copy, seen) or copy
+        volume = apply(volume, Event.OBSERVE, copy, new)
+    return volume
 
 
 def _judge(copy: Copy, found: LocalCopy | None) -> CopyCondition:
@@ -156,8 +176,7 @@ def _is_contradicted(volume: Volume, copy: Copy, seen: Observation) -> bool:
     if not copy.is_confirmed:
         return seen.found is not None and is_abandoned(volume, seen.found.id)
     if not copy.id:
-        # A node does not know a host path until it has given it an ID.
-        return seen.found is None and seen.is_new and not volume.is_bind
+        return seen.found is None and seen.is_new
     return _judge(copy, seen.found) is not CopyCondition.PRESENT
 
 

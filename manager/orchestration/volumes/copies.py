@@ -50,7 +50,7 @@ def is_waiting_for_data(view: View, service: Service) -> bool:
 
 
 def list_task_copies(view: View, task: Task, node: Node) -> Collection[str]:
-    """Return the volumes and host paths with an identity that a task mounts on its node."""
+    """Return the volumes and host paths that a task mounts on its node."""
     spec = spec_of(view, task.service_id, task.revision)
     if spec is None or not (spec.task.run.mounts or task.volumes):
         return ()
@@ -61,7 +61,7 @@ def list_task_copies(view: View, task: Task, node: Node) -> Collection[str]:
 def list_read_paths(spec: ServiceSpec) -> list[str]:
     """Return the host paths that a service only reads.
 
-    Such a path has an identity only if another service stores data in it.
+    Such a path is in a ledger only if another service stores data in it.
     """
     paths = (at for at in storage_of(spec) if at.kind is StorageKind.BIND and not at.is_writable)
     return [normalize_path(at.name) for at in paths] if spec.mode.is_counted else []

@@ -27,7 +27,7 @@ class HostPathState(enum.Enum):
     """The file system failed or did not respond in time."""
     MISSING = "missing"
     VANISHED = "vanished"
-    """Missing, although a task has used the path on this node or a symbolic link points to it."""
+    """Missing, and not to be created, as when a symbolic link points to it."""
     EMPTY = "empty"
     """An empty directory."""
     CONTENT = "content"
@@ -134,12 +134,21 @@ class PathRequest(Struct, frozen=True, kw_only=True):
     comparisons: tuple[FileQuery, ...] = ()
 
 
+class PathProblem(Struct, frozen=True, kw_only=True):
+    """Why tasks wait for a host path that they have used on a node."""
+
+    id: str
+    """Names the node's record of that use."""
+    reason: str
+
+
 class PathStatus(Struct, frozen=True, kw_only=True):
     """The state of one path on one node."""
 
     state: HostPathState = HostPathState.UNKNOWN
     identity: str = ""
     """Distinguishes the file from all others on any machine; see `skep.runtime.fileidentity`."""
+    problem: PathProblem | None = None
 
 
 class PathResponse(Struct, frozen=True, kw_only=True):

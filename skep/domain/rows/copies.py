@@ -2,7 +2,8 @@
 
 A copy is the data of a local volume or a writable bind mount on one node. The node gives it a
 random ID when Skep first uses it, and stores the ID outside the volume's files. The ID survives
-reboots and in-place restores. It does not survive deleting and recreating the volume.
+reboots and in-place restores. It does not survive deleting and recreating the volume. The ID of
+a bind mount says nothing about its files: the node reports it for as long as the path is usable.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class CopyCondition(enum.Enum):
     MISSING = "missing"
     """The node no longer has the copy, as after a prune or while a disk is not mounted."""
     REPLACED = "replaced"
-    """The node has another copy under the same name."""
+    """The node has another copy under the same name, or a host path has lost a mount point."""
     OUTDATED = "outdated"
     """The node has an earlier state of the copy, as after a revert to a snapshot."""
     MOVED = "moved"

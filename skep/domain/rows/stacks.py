@@ -25,6 +25,8 @@ class HostPath(Struct, frozen=True, kw_only=True):
     """Whether a node on which the path has never existed may create it as a directory."""
     is_in_place: bool = False
     """Whether the path is in a project directory that was deployed from `nodes`."""
+    accepted_ids: tuple[str, ...] = ()
+    """The problems that a deploy has confirmed, so that tasks use the path as it is."""
 
 
 class ReleaseWatch(Struct, frozen=True, kw_only=True):

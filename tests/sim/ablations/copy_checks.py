@@ -32,6 +32,12 @@ COPY_CHECKS = {
         range(1),
         (STARTED_WITHOUT_DATA,),
     ),
+    "a task waits for the mount point of its host path": Ablation(
+        lambda patch: patch.setattr(copies, "find_path_problem", lambda *_: ""),
+        "late-disk",
+        range(1),
+        ("a task started without its disk",),
+    ),
     "a job fails on another copy than the recorded one": Ablation(
         lambda patch: patch.setattr(jobs, "_begin", _skip),
         "replaced-before-jobs",

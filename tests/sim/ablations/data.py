@@ -29,6 +29,7 @@ from skep.manager.workloads.mounts.core import plan
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.worker.core import agent, start_blockers
+from skep.worker.storage.core import copies as copy_rules
 from skep.worker.volumes.strays import StrayTasks
 from skep.worker.volumes.tracker import CopyTracker
 from tests.sim.ablations.ablation import Ablation
@@ -213,6 +214,12 @@ DATA = {
     ),
     "a reader waits for the disk that another service writes to": Ablation(
         _ignore_read_paths, "late-reader", range(1), (EMPTY_STORAGE,)
+    ),
+    "a copy of a whole machine is not stale": _after_event(
+        "boot from a copy of the disk",
+        State.RUNNING,
+        "all databases run",
+        _stub(copy_rules, "_is_copied_machine", False),
     ),
     "a node tells reverted managers which tasks last wrote to its copies": _after_event(
         "reverted managers",

@@ -8,7 +8,7 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import Mount
 from skep.domain.storage import is_engine_generated
 from skep.errors import Retryable
-from skep.worker.storage.core.copies import ForeignMount, FoundCopy, KnownCopy, Marker
+from skep.worker.storage.core.copies import ForeignMount, FoundCopy, KnownCopy, Marker, Place
 from tests.sim.cluster.volumes import Directory, MachineVolumes
 
 
@@ -81,8 +81,13 @@ class SimCopyStore:
 
     def _describe(self, files: Directory, path: str) -> FoundCopy:
         is_volume, fingerprint = not files.name.startswith("/"), self._volumes.stamp(files)
+        # Host paths are on the disk that `unmount_disk` takes away.
+        mount_point = "'/srv'" if self._volumes.is_disk_mounted else "'/'"
         return FoundCopy(
             name=files.name,
+            place=Place(mount_point=mount_point),
+            mount_points=frozenset(("'/'", mount_point)),
+            boot=self._volumes.boot,
             directory=path,
             fingerprint=fingerprint,
             parent=fingerprint if is_volume else "",

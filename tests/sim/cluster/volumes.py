@@ -18,7 +18,7 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.domain.volumes import STORAGE_ATTRIBUTE
 from skep.worker.engine.docker.core.anonymous import anonymous_targets, name_volumes, with_volumes
-from skep.worker.storage.core.copies import Marker
+from skep.worker.storage.core.copies import Boot, Marker
 from tests.sim.cluster.project_files import SimProjectFiles
 
 NETWORK_MOUNT = "/mnt/nfs"
@@ -79,6 +79,8 @@ class MachineVolumes:
         self.local: dict[str, Directory] = {}
         self.on_deletion: Callable[[Directory], None] = lambda _: None
         self.data_root = DATA_ROOT
+        self.boot = Boot(id="first", disk="first")
+        self.is_disk_mounted = True
         self._former_roots: dict[str, dict[str, Directory]] = {}
         self._unmounted: dict[str, Directory] = {}
         self._births = itertools.count(1)
@@ -207,7 +209,7 @@ class MachineVolumes:
 
     def unmount_disk(self) -> None:
         """Hide all volumes, and leave an empty mount point at each host path."""
-        self._unmounted = dict(self.local)
+        self._unmounted, self.is_disk_mounted = dict(self.local), False
         self.local.clear()
         for name in (name for name in self._unmounted if name.startswith("/")):
             self.create_volume(name)
@@ -215,7 +217,13 @@ class MachineVolumes:
     def remount_disk(self) -> None:
         """Undo `unmount_disk`, which hides whatever has been created under the same names."""
         self.local.update(self._unmounted)
-        self._unmounted = {}
+        self._unmounted, self.is_disk_mounted = {}, True
+
+    def copy_disk(self) -> None:
+        """Copy all files of the stopped machine to a new disk, from which it boots next."""
+        self.boot = Boot(id=f"after {self.boot.id}", disk=f"copy of {self.boot.disk}")
+        for directory in self.local.values():
+            directory.birth = 0
 
     def move_data_root(self, path: str = "/mnt/large/docker") -> None:
         """Copy Docker's data root, and use the copy. Running tasks keep their directories."""

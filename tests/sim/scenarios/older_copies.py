@@ -26,7 +26,7 @@ async def reverted_worker(world: World) -> None:
     """Cut a worker's power, and then revert it. Even seeds accept its files, and odd seeds undo."""
     with errors_are_problems(world):
         databases = Databases(world, workers=2)
-        databases.keep_only(Kind.LOCAL, Kind.BIND if world.seed % 2 else Kind.ANONYMOUS)
+        databases.keep_only(Kind.LOCAL, Kind.ANONYMOUS)
         await databases.create()
         cluster, client, home = databases.cluster, databases.client, databases.home
         earlier = _Snapshot(home)

@@ -161,6 +161,16 @@ async def _boot_without_disk(scene: Scene) -> None:
     databases.home.volumes.remount_disk()
 
 
+async def _copy_server(scene: Scene) -> None:
+    databases = scene.databases
+    await databases.create()
+    await scene.enter()
+    lifecycle.cut_power(databases.home)
+    databases.home.volumes.copy_disk()
+    databases.cluster.boot()
+    await scene.leave()
+
+
 async def _move_data_root(scene: Scene) -> None:
     databases, home = scene.databases, scene.databases.home
     await databases.create()
@@ -197,6 +207,7 @@ EVENTS: dict[str, Callable[[Scene], Awaitable[None]]] = {
     "data exists before the first deploy": _exist_beforehand,
     "volume prune": _prune,
     "boot without the disk": _boot_without_disk,
+    "boot from a copy of the disk": _copy_server,
     "moved data root": _move_data_root,
     "reverted managers": _revert_managers,
 }

@@ -1,11 +1,14 @@
 """Decides which copy a directory is, and whether it is stale.
 
 A volume's identity is in a *marker* next to its directory, so that it follows a copied data root
-but not a backup or a move. The marker is bound to the directory by its *fingerprint*. Bind mounts,
-and volumes that the agent cannot access, have their marker in the agent's state instead.
+but not a backup or a move. The marker is bound to the directory by its *fingerprint*. Volumes that
+the agent cannot access have their marker in the agent's state instead.
 
 The agent also remembers where each copy was last written, and counts the writers that have exited.
 A directory that was copied before the last writer exited has a marker with a lower count.
+
+A host path has no identity: any files will do, unless `find_path_problem` applies. Its ID only
+names the agent's record of having used it.
 """
 
 from __future__ import annotations
@@ -51,6 +54,14 @@ class Marker(Struct, frozen=True, kw_only=True):
     """See `LocalCopy.handover`."""
 
 
+class Boot(Struct, frozen=True, kw_only=True):
+    """One boot of the node. A field is empty if it is unknown."""
+
+    id: str = ""
+    disk: str = ""
+    """The fingerprint of the agent's directory."""
+
+
 class Place(Struct, frozen=True, kw_only=True):
     """Where a directory is among the node's file systems."""
 
@@ -73,8 +84,11 @@ class FoundCopy(Struct, frozen=True, kw_only=True):
     if nothing is known about it.
     """
     parent: str = ""
-    """The fingerprint of the directory that holds the marker. For a volatile path, the boot ID."""
+    """The fingerprint of the directory that holds the marker."""
     place: Place = Place()
+    mount_points: frozenset[str] = frozenset()
+    """All of the node's mount points, quoted like `Place.mount_point`."""
+    boot: Boot = Boot()
     marker: Marker | None = None
     can_mark: bool = False
     """Whether the agent can store a marker next to the directory."""
@@ -110,7 +124,7 @@ class ForeignMount(Struct, frozen=True, kw_only=True):
 
 
 class KnownCopy(Struct, frozen=True, kw_only=True):
-    """The agent's record of where a copy was last written."""
+    """The agent's record of where a volume was last written, or that a host path was used."""
 
     engine: str
     name: str
@@ -125,6 +139,7 @@ class KnownCopy(Struct, frozen=True, kw_only=True):
     """The tasks that may be writing to `directory`."""
     last_task: HeldTask | None = None
     """The regular task that started last with write access, for managers that have lost it."""
+    boot: Boot = Boot()
 
 
 class CopyStore(Protocol):
@@ -162,13 +177,15 @@ def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
     """Return the marker that applies to a directory, or None if Skep has not used it."""
     if found is None:
         return None
+    if is_path(found.name):
+        return None if known is None or find_path_problem(found, known) else known.marker
     if found.can_mark:
         marker = found.marker
     elif found.label_id and (known is None or known.marker.id != found.label_id):
         marker = Marker(id=found.label_id, fingerprint=found.label_id, starts=None)
     else:
         marker = None if known is None or known.is_marked else known.marker
-    if marker is None or marker.is_replacing or _was_cleared_by_reboot(found, marker):
+    if marker is None or marker.is_replacing:
         return marker
     if found.fingerprint is None or (
         known and known.marker.id == marker.id and list_unmounted(found, known)
@@ -178,6 +195,18 @@ def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
     is_copied = found.can_mark and marker.parent != found.parent
     is_same = found.fingerprint == marker.fingerprint
     return marker if is_copied or is_same else None
+
+
+def find_path_problem(found: FoundCopy, known: KnownCopy) -> str:
+    """Return why tasks must wait for a host path that they have used, or "" if they need not."""
+    if is_volatile(found.name) and found.boot.id != known.boot.id:
+        return ""
+    if known.place.mount_point and known.place.mount_point not in found.mount_points:
+        return f"{known.place.mount_point} is no longer a mount point"
+    if found.fingerprint is None:
+        return "it is missing"
+    below = (ascii(f"{found.name}/{point}") for point in list_unmounted(found, known))
+    return next((f"{point} is no longer a mount point" for point in below), "")
 
 
 def list_unmounted(found: FoundCopy | None, known: KnownCopy | None) -> list[str]:
@@ -191,7 +220,7 @@ def is_stale(found: FoundCopy, marker: Marker, known: KnownCopy | None) -> bool:
     """Return whether a directory was copied from `known.directory` before its last writes."""
     if known is None or known.marker.id != marker.id or marker.is_replacing:
         return False
-    if _was_cleared_by_reboot(found, marker):
+    if found.directory == known.directory and _is_copied_machine(found.boot, known.boot):
         return False
     is_moved = found.fingerprint != known.marker.fingerprint or (
         not found.can_mark and found.directory != known.directory
@@ -199,13 +228,13 @@ def is_stale(found: FoundCopy, marker: Marker, known: KnownCopy | None) -> bool:
     return is_moved and (bool(known.writers) or marker.generation < known.generation)
 
 
-def may_recreate(outer: FoundCopy, found: FoundCopy, known: KnownCopy) -> bool:
-    """Return whether a writer of `outer` can have put a host path inside it in place of `known`.
+def _is_copied_machine(now: Boot, then: Boot) -> bool:
+    """Return whether the node has booted from a copy of its disk.
 
-    Tasks do not mount or unmount the node's disks.
+    The agent stops before its tasks, so even after a clean shutdown its record lists writers. But a
+    record that was copied along with a directory knows of no later writes than that directory has.
     """
-    mount_points = {outer.place.mount_point, found.place.mount_point, known.place.mount_point}
-    return len(mount_points) == 1 and all(mount_points) and not list_unmounted(found, known)
+    return bool(then.disk) and now.disk != then.disk and now.id != then.id
 
 
 def bind(marker: Marker, found: FoundCopy) -> Marker:
@@ -222,6 +251,9 @@ def describe(
     `running` are the node's running tasks.
     """
     marker, live_directory = identify(found, known), ""
+    if found is not None and is_path(found.name):
+        path = LocalCopy(name=found.name, engine=engine, id=marker.id if marker else "")
+        return path if marker or found.fingerprint is not None else None
     if known is not None and (marker is None or marker.id != known.marker.id):
         # A disk that was unmounted below the directory keeps its files without the task.
         is_in_place = found is not None and found.fingerprint == known.marker.fingerprint
@@ -324,13 +356,14 @@ def _describe_stray(mount: ForeignMount, name: str) -> str:
 
 def describe_name(name: str) -> str:
     """Return how messages refer to a volume or a host path."""
-    return f"bind mount {name}" if name.startswith("/") else f"volume {name}"
+    return f"bind mount {name}" if is_path(name) else f"volume {name}"
+
+
+def is_path(name: str) -> bool:
+    """Return whether a name is a host path rather than a volume."""
+    return name.startswith("/")
 
 
 def is_volatile(path: str) -> bool:
     """Return whether a reboot is expected to delete or recreate a normalized host path."""
     return f"{path}/".startswith("/tmp/")
-
-
-def _was_cleared_by_reboot(found: FoundCopy, marker: Marker) -> bool:
-    return is_volatile(found.name) and marker.parent != found.parent

@@ -17,7 +17,7 @@ from skep.domain.spec.storage import Mount
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.storage.adapters.directories import MARKER, marker_name
-from skep.worker.storage.core.copies import ForeignMount, FoundCopy, KnownCopy, Marker, is_volatile
+from skep.worker.storage.core.copies import Boot, ForeignMount, FoundCopy, KnownCopy, Marker
 from skep.worker.volumes.adapters import markers, places
 
 T = TypeVar("T")
@@ -43,20 +43,17 @@ class EngineVolumes(Protocol):
 class DiskCopies:
     """A `CopyStore`. `volumes` is a container engine, or the directory of process volumes."""
 
-    def __init__(self, env: Env, volumes: EngineVolumes | Path, boot_id: str) -> None:
+    def __init__(self, env: Env, volumes: EngineVolumes | Path, boot: Boot) -> None:
         self._env = env
         self._volumes = volumes
-        self._boot_id = boot_id
+        self._boot = boot
         self._blocked: set[str] = set()
         """The directories on which a thread is waiting."""
 
     async def scan(self, names: Collection[str], *, is_complete: bool) -> Mapping[str, FoundCopy]:
         """See `CopyStore.scan`."""
         paths = {name for name in names if name.startswith("/")}
-        listed = [
-            FoundCopy(name=path, directory=path, parent=self._describe_parent(path))
-            for path in paths
-        ]
+        listed = [FoundCopy(name=path, directory=path) for path in paths]
         names = set(names) - paths
         if isinstance(self._volumes, Path):
             if is_complete:
@@ -105,9 +102,6 @@ class DiskCopies:
         except FileNotFoundError:
             return []
 
-    def _describe_parent(self, path: str) -> str:
-        return self._boot_id if is_volatile(path) else ""
-
     def _locate_marker(self, found: FoundCopy) -> Path | None:
         if found.name.startswith("/"):
             return None
@@ -129,7 +123,8 @@ class DiskCopies:
                 self._blocked.add(found.directory)
                 with contextlib.suppress(OSError, ValueError):
                     result = markers.inspect_directory(found, self._locate_marker(found))
-                    result = replace(result, place=read_mounts().locate(found))
+                    place, points = read_mounts().locate(found), read_mounts().points
+                    result = replace(result, place=place, mount_points=points, boot=self._boot)
                     if is_deep:
                         result = replace(result, is_empty=not markers.has_files(found.directory))
                     results[found.name] = result

@@ -12,7 +12,6 @@ import ctypes
 import fcntl
 import functools
 import os
-import stat
 import struct
 import zlib
 from pathlib import Path
@@ -33,15 +32,12 @@ _AT_FDCWD, _STATX_BTIME, _STATX_BYTES, _BTIME_OFFSET = -100, 0x800, 256, 80
 def read_fingerprint(path: str) -> str | None:
     """Return a value that changes if a directory is recreated, or None if it does not exist.
 
-    It is the birth time, because device numbers change and inode numbers are reused. All other
-    files have the same fingerprint, because editors replace them.
+    It is the birth time, because device numbers change and inode numbers are reused.
     """
     try:
         status = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    if not stat.S_ISDIR(status.st_mode):
-        return "file"
     if not (birth_time := _read_birth_time(path)):
         return f"inode {status.st_ino}"
     # A tmpfs is born when it is mounted, which can be in the same clock tick as its mount point.
@@ -51,7 +47,7 @@ def read_fingerprint(path: str) -> str | None:
 def inspect_directory(found: FoundCopy, marker_path: Path | None) -> FoundCopy:
     """Add what is on the disk to `found`, unless the agent has no access to its directory."""
     try:
-        parent = found.parent
+        parent = ""
         if marker_path is not None:
             parent = read_fingerprint(str(marker_path.parent)) or ""
             if not parent:

@@ -32,6 +32,7 @@ class MountTable:
     def __init__(self) -> None:
         mounts = list(_list_mounts(_PROC / "self"))
         self._types = {point: kind for _, point, kind in mounts}
+        self.points = frozenset(map(ascii, ("/", *self._types)))
         # Automounts expire, and so do the submounts of an NFS export.
         automounts = {point for _, point, kind in mounts if kind == "autofs"}
         exports = (point for _, point, kind in mounts if kind in ("nfs", "nfs4"))

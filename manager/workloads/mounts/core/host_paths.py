@@ -14,17 +14,20 @@ from skep.domain.colocation import placed_with
 from skep.domain.filesystems import is_network_path
 from skep.domain.hostpaths import PathUse, can_be_directory, find_path_uses, uses_subpath
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.messages.paths import HostPathState
+from skep.domain.messages.paths import HostPathState, PathProblem
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import HostPath, Stack
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested, normalize_path, storage_of
+from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.revisions import needs_new_tasks, spec_of
+from skep.manager.orchestration import ledger
+from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.mounts.core.in_place import describe_copies, find_in_place
 from skep.manager.workloads.mounts.core.path_rules import Nodes, PathDecision, PathFacts, decide
 from skep.manager.workloads.mounts.core.path_survey import (
@@ -35,6 +38,8 @@ from skep.manager.workloads.mounts.core.path_survey import (
 
 # The stack's row must fit into a command. A shortened list still names only suitable nodes.
 NODE_IDS_LIMIT = 8192
+# These bound what a node can add to a row and to a message.
+_ID_LIMIT, _REASON_LIMIT = 64, 300
 
 
 class HostPathChecker:
@@ -42,6 +47,8 @@ class HostPathChecker:
 
     Attributes:
         in_place: The new project paths that stay bind mounts, with their nodes.
+        accepted: Warnings about the paths that tasks no longer wait for after `apply`. The deploy
+            must be rejected unless the user has confirmed them.
     """
 
     def __init__(self, tx: Transaction, request: DeployStackRequest, survey: PathSurvey) -> None:
@@ -49,6 +56,7 @@ class HostPathChecker:
         self._survey = survey
         self._is_rollback = request.rollback
         self.in_place = find_in_place(tx, request, survey)
+        self.accepted: list[str] = []
         self._copies = describe_copies(tx, request, survey)
         self._requested = {normalize_path(path) for path in request.spec.created_paths}
         self._probed = set(paths_to_probe(tx, request.spec) if survey.is_allowed else ())
@@ -68,28 +76,73 @@ class HostPathChecker:
         count = sum(map(len, uses.values())) if self._survey.is_allowed else 0
         for index, spec in enumerate(stack.spec.services if count else ()):
             for facts in self._read_facts(stack, spec, uses):
-                key = spec.name, facts.use.path
-                decision = self._decide(facts, rows.get(key))
-                if decision.problem:
-                    notes.append(self._report(spec, index, decision.problem))
-                elif not decision.is_uncertain:
-                    nodes = tuple(sorted(decision.nodes))[: max(NODE_IDS_LIMIT // count, 1)]
-                    may_create = decision.may_create
-                    rows[key] = HostPath(
-                        service=spec.name,
-                        path=key[1],
-                        nodes=nodes,
-                        may_create=may_create,
-                        is_in_place=bool(facts.home),
-                    )
-                    notes += [_format_note(spec, decision)] if decision.note else []
-        host_paths = tuple(rows[key] for key in sorted(rows))
+                notes += self._check_use(facts, index, rows)
+        limit = max(NODE_IDS_LIMIT // max(count, 1), 1)
+        host_paths = tuple(replace(row, nodes=row.nodes[:limit]) for _, row in sorted(rows.items()))
         if host_paths != stack.host_paths:
             stack = replace(stack, host_paths=host_paths)
             self._tx.update(stack)
         if count:
             notes += self._check_common_nodes(stack, uses)
         return tuple(notes)
+
+    def _check_use(
+        self, facts: PathFacts, index: int, rows: dict[tuple[str, str], HostPath]
+    ) -> list[str]:
+        """Update the row of one path of one service, and return its notes."""
+        spec, path = facts.spec, facts.use.path
+        earlier, problems = rows.get((spec.name, path)), self._find_problems(facts)
+        # Tasks stay away from the nodes with a problem, except those that this deploy accepts.
+        occupied = {task.node_id for task in self._list_tasks(spec.name)}
+        needed = facts.select_needed(frozenset(problems)) | occupied
+        accepted = {} if self._is_rollback else {n: p for n, p in problems.items() if n in needed}
+        avoided = dict.fromkeys(problems.keys() - accepted, HostPathState.VANISHED)
+        facts = dataclasses.replace(facts, states={**facts.states, **avoided})
+        decision = self._decide(facts, earlier)
+        if decision.problem:
+            return [self._report(spec, index, decision.problem)]
+        if decision.is_uncertain and not accepted:
+            return []
+        for node_id, problem in accepted.items():
+            self._accept(facts, node_id, problem, earlier)
+        rows[spec.name, path] = HostPath(
+            service=spec.name,
+            path=path,
+            nodes=tuple(sorted(decision.nodes)),
+            may_create=decision.may_create,
+            is_in_place=bool(facts.home),
+            accepted_ids=tuple(problem.id[:_ID_LIMIT] for problem in accepted.values()),
+        )
+        return [_format_note(spec, decision)] if decision.note else []
+
+    def _find_problems(self, facts: PathFacts) -> dict[NodeId, PathProblem]:
+        nodes = sorted(facts.eligible) if facts.use.is_awaited else ()
+        statuses = {node: self._survey.status(node, facts.use.path) for node in nodes}
+        return {node: status.problem for node, status in statuses.items() if status.problem}
+
+    def _accept(
+        self, facts: PathFacts, node_id: NodeId, problem: PathProblem, earlier: HostPath | None
+    ) -> None:
+        """Let a service use a path as a node has it now, and replace its tasks there."""
+        name, path = facts.spec.name, facts.use.path
+        volume = self._tx.named(Volume, path)
+        if volume and (changed := ledger.accept_path(volume, node_id)) != volume:
+            self._tx.update(changed)
+        elif earlier is not None and problem.id in earlier.accepted_ids:
+            return  # No task has started since it was confirmed.
+        for task in self._list_tasks(name):
+            if task.node_id == node_id:
+                self._tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+        self.accepted.append(
+            f"warning: {name} will use {path} as it is on {facts.names((node_id,))}, although "
+            f"{printable(problem.reason[:_REASON_LIMIT])}; if its files are elsewhere, mount or "
+            "restore them first"
+        )
+
+    def _list_tasks(self, name: str) -> list[Task]:
+        service = self._tx.named(Service, name)
+        tasks = () if service is None else self._tx.tasks_of_service(service.id)
+        return [task for task in tasks if task.is_wanted and not task.is_terminal]
 
     def _check_subpaths(self, stack: Stack) -> Iterator[str]:
         """Check that services that mount a subpath have a node with a suitable engine."""
@@ -119,15 +172,11 @@ class HostPathChecker:
             # A rollback does not specify which paths to create.
             return PathDecision(is_uncertain=True)
         if use.is_template:
-            # Nodes have no record of the paths that were used without `may_create`.
-            is_tracked = not was_used or (earlier is not None and earlier.may_create)
-            may_create = facts.is_creation_requested and can_be_directory(use.path) and is_tracked
+            may_create = facts.is_creation_requested and can_be_directory(use.path)
             return PathDecision(may_create=may_create, is_uncertain=not may_create)
         if use.path not in self._probed or not facts.eligible:
             return PathDecision(is_uncertain=True)
         decision = decide(facts)
-        if decision.may_create and old is None and use.is_writable and not self._is_rollback:
-            decision = self._warn_of_recreation(decision, facts)
         if decision.is_uncertain and was_used:
             return PathDecision(is_uncertain=True)
         if decision.nodes and earlier is not None and not facts.home:
@@ -136,20 +185,6 @@ class HostPathChecker:
                 decision.nodes | unknown, note=decision.note, is_warning=decision.is_warning
             )
         return decision
-
-    def _warn_of_recreation(self, decision: PathDecision, facts: PathFacts) -> PathDecision:
-        row = self._tx.named(Volume, facts.use.path)
-        places = (
-            at for at in (row.ledger.bound if row else ()) if at.service_name == facts.spec.name
-        )
-        if not (used := facts.where(HostPathState.MISSING) & {at.node_id for at in places}):
-            return decision
-        # The earlier task may never have started, so this cannot be an error.
-        note = (
-            f"{facts.use.path} will be created on {facts.names(used)}, where an earlier service "
-            "with this name mounted it; if it held data, check for an unmounted disk"
-        )
-        return dataclasses.replace(decision, note=note, is_warning=True)
 
     def _report(self, spec: ServiceSpec, index: int, problem: str) -> str:
         """Reject a problem, or return a warning if the deploy leaves the service's tasks alone."""
@@ -178,9 +213,6 @@ class HostPathChecker:
         for use in uses[spec.name]:
             statuses = {node: self._survey.status(node, use.path) for node in cluster}
             states = {node: status.state for node, status in statuses.items()}
-            for node in self._nodes_that_used(spec.name, use) if use.is_data else ():
-                if states.get(node) is HostPathState.MISSING:
-                    states[node] = HostPathState.VANISHED
             copies = {s.identity for s in statuses.values() if s.state is HostPathState.CONTENT}
             is_requested = use.path in self._requested or (
                 use.mount is not None and use.mount.creates_host_path
@@ -222,33 +254,15 @@ class HostPathChecker:
         return frozenset(
             place.node_id
             for volume in self._tx.all(Volume)
-            for place in volume.ledger.usable
-            if place.service_name in local
+            for place in volume.ledger.bound
+            if place.node_id
+            and place.service_name in local
             and not place.is_network
             and (
                 volume.anonymous is not None
                 or any(storage.may_reach(volume.name) for storage in local[place.service_name])
             )
         )
-
-    def _nodes_that_used(self, name: str, use: PathUse) -> set[NodeId]:
-        """Return the nodes on which a retained task has run with a path.
-
-        Unlike a node's own record, this is also available while the node is down.
-        """
-        service = self._tx.named(Service, name)
-        tasks = () if service is None else self._tx.tasks_of_service(service.id)
-        started = {
-            (task.node_id, task.service_id, task.revision)
-            for task in tasks
-            if task.node_id is not None
-            and (task.healthy_at_ns is not None or task.status.exit_code is not None)
-        }
-        return {
-            node_id
-            for node_id, service_id, revision in started
-            if (spec := spec_of(self._tx, service_id, revision)) and _uses_path(spec, use.path)
-        }
 
     def _check_common_nodes(self, stack: Stack, uses: Mapping[str, list[PathUse]]) -> Iterator[str]:
         """Check that some node has all the paths of a service and of its colocated services."""

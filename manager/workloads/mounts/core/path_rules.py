@@ -82,6 +82,13 @@ class PathFacts:
         """Whether the stack requests a directory, and one can stand in for the path."""
         return self.is_creation_requested and can_be_directory(self.use.path)
 
+    def select_needed(self, nodes: Nodes) -> Nodes:
+        """Return the nodes among `nodes` that the service cannot avoid by using another node."""
+        if self.required or self.home:
+            return nodes & (self.required or self.home)
+        has_alternative = self.where(HostPathState.CONTENT) - nodes and not self.is_per_node
+        return frozenset() if has_alternative else nodes
+
     def is_drained(self, node_id: NodeId) -> bool:
         """Return whether a node is being drained."""
         return self.cluster[node_id].availability is Availability.DRAIN
@@ -98,10 +105,11 @@ def decide(facts: PathFacts) -> PathDecision:
     path, required = facts.use.path, facts.required
     if not any(can_probe(facts.cluster[node]) for node in required or facts.eligible):
         return PathDecision(is_uncertain=True)
-    vanished = facts.where(HostPathState.VANISHED) & (required or facts.home or facts.eligible)
-    has_alternative = facts.where(HostPathState.CONTENT) and not (facts.is_per_node or facts.home)
-    if vanished and (required or not has_alternative):
-        return _vanished(facts, facts.names(vanished))
+    if vanished := facts.select_needed(facts.where(HostPathState.VANISHED)):
+        return PathDecision(
+            problem=f"{path} has disappeared from {facts.names(vanished)}; mount or restore it, "
+            "or, to start without its data, create the directory there"
+        )
     if facts.home:
         return _use_in_place(facts)
     if facts.is_per_node and facts.can_create:
@@ -109,17 +117,6 @@ def decide(facts: PathFacts) -> PathDecision:
         note = f"{path} will be created as needed on {facts.names(missing)}" if missing else ""
         return PathDecision(may_create=True, note=note)
     return _check_required(facts) if required else _choose_nodes(facts)
-
-
-def _vanished(facts: PathFacts, nodes: str) -> PathDecision:
-    problem = (
-        f"{facts.use.path} has disappeared from {nodes}; mount or restore it, or, to start without "
-        "its data, create the directory there"
-    )
-    if facts.use.is_writable and facts.spec.mode.is_counted:
-        # A new directory is another copy, which needs a decision if the old one is on record.
-        problem += f" and, if the tasks wait, run 'skep service recover {facts.spec.name} --empty'"
-    return PathDecision(problem=problem)
 
 
 def _use_in_place(facts: PathFacts) -> PathDecision:

@@ -219,7 +219,9 @@ def _claim_storage(
     paths = adoption.adopt_volumes(tx, claims, change.survey, new_id)
     if project and stack:
         paths += project.host_paths.apply(stack)
+    accepted = project.host_paths.accepted if project else ()
     return [
+        *(Notice(Topic.DATA, text, needs_confirmation=True) for text in accepted),
         *(Notice(Topic.DATA, text) for text in writers),
         *(Notice(Topic.PATH, text) for text in paths),
     ]

@@ -53,7 +53,10 @@ def list_loss_nodes(volume: Volume) -> list[NodeId]:
 def read_findings(node_id: NodeId, names: list[str], response: PathResponse) -> Findings:
     """Return what a node has found. The request lists the host paths in the order of `names`."""
     paths = (name for name in names if name.startswith("/"))
-    states = {path: status.state for path, status in zip(paths, response.statuses, strict=False)}
+    states = {}
+    for path, status in zip(paths, response.statuses, strict=False):
+        has_vanished = status.problem is not None and status.state is HostPathState.MISSING
+        states[path] = HostPathState.VANISHED if has_vanished else status.state
     for name in (name for name in names if not name.startswith("/")):
         copies = [copy for copy in response.volumes if copy.name == name]
         if not all(copy.is_empty for copy in copies):
@@ -129,8 +132,7 @@ def check_can_start_empty(findings: Findings, volume: Volume, node: Node) -> Non
     elif state is HostPathState.VANISHED:
         problem = (
             f"{name} has disappeared from node {node.name}, and Skep does not create it again; "
-            "mount its disk, or create the directory (after deleting an empty mount point), and "
-            "run this command again"
+            "mount its disk or create the directory and, if the tasks still wait, try again"
         )
     else:
         return

@@ -26,7 +26,7 @@ from skep.errors import Rejected
 from skep.runtime.disk import RealDisk
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.protocol import Execution
-from skep.worker.storage.core.copies import ForeignMount, FoundCopy
+from skep.worker.storage.core.copies import Boot, ForeignMount, FoundCopy
 from skep.worker.volumes import runner as jobs
 from skep.worker.volumes.adapters import disks as stores
 from skep.worker.volumes.adapters import markers
@@ -56,8 +56,8 @@ class Node:
     def data(self) -> Path:
         return self.root / "data/_data"
 
-    def restart(self, boot_id: str = "first") -> None:
-        store = stores.DiskCopies(self._env, self, boot_id)
+    def restart(self, boot_id: str = "first", disk: str = "original") -> None:
+        store = stores.DiskCopies(self._env, self, Boot(id=boot_id, disk=disk))
         self.inventory = Inventory(self._env, DOCKER, store, lambda: self.running, lambda _: None)
         self.jobs = jobs.JobRunner({DOCKER: self.inventory})
 

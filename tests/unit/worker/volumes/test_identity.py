@@ -62,6 +62,41 @@ def test_a_data_root_is_stale_if_it_was_copied_under_a_task(node: Node, is_stopp
     run(check)
 
 
+@pytest.mark.parametrize(
+    ("boot_id", "disk", "has_same_path", "is_stale"),
+    [
+        ("second", "copy", True, False),
+        ("second", "copy", False, True),
+        ("second", "original", True, True),
+        ("first", "copy", True, True),
+    ],
+)
+def test_only_a_copy_of_the_whole_machine_may_list_writers(
+    node: Node, boot_id: str, disk: str, has_same_path: bool, is_stale: bool
+) -> None:
+    def copy_data_root() -> None:
+        copied, born = node.copy_root("cp", "-a"), markers.read_fingerprint(str(node.data))
+        while markers.read_fingerprint(str(copied / "data")) == born:  # The clock is coarse.
+            shutil.rmtree(copied)
+            node.copy_root("cp", "-a")
+        shutil.rmtree(node.root)
+        node.root = copied.rename(node.root) if has_same_path else copied
+
+    async def check() -> None:
+        await node.claim("data", TASK)
+        copy_data_root()
+        node.restart(boot_id, disk)
+        await node.stop_task()
+        assert bool((await node.look()).live_directory) is is_stale
+        if not is_stale:
+            await node.claim("data", TASK)
+            copy_data_root()
+            node.restart("third", disk)
+            assert (await node.look()).live_directory
+
+    run(check)
+
+
 def test_a_disk_that_was_mounted_late_can_be_copied(node: Node) -> None:
     async def check() -> None:
         await node.claim("data", TASK)
@@ -130,23 +165,6 @@ def test_unknown_files_are_neither_deleted_nor_read_by_deployers(node: Node) -> 
         assert node.data.exists()
         await node.jobs.remove(delete, replace(removed, copy=copy))
         assert (node.data.exists(), node.inventory.copies) == (False, {})
-
-    run(check)
-
-
-def test_a_bind_mount_is_its_directory(node: Node) -> None:
-    async def check() -> None:
-        path, away = str(node.data), node.data.with_name("away")
-        copy_id = await node.claim(path, TASK)
-        node.data.rename(away)
-        assert (await node.look(path)).live_directory == path
-        await node.stop_task(path)
-        assert (await node.look(path)).name == "missing"
-        away.rename(node.data)
-        node.restart()
-        assert (await node.look(path)).id == copy_id
-        replace_directory(node.data)
-        assert (await node.look(path)).id == ""
 
     run(check)
 

@@ -6,12 +6,12 @@ import contextlib
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from skep.domain.base import TaskId
 from skep.domain.rows.copies import LocalCopy
 from skep.explain import copies as explain
 from skep.worker.engine.process.adapters import proc
@@ -21,8 +21,6 @@ from tests.support.ledger import copy_on
 from tests.unit.worker.volumes.inventory import TASK, Node, node, replace_directory, run
 
 __all__ = ["node"]
-
-BUILD = TaskId("t2")
 
 
 def shell(script: str, directory: Path) -> None:
@@ -94,17 +92,6 @@ def test_the_remedy_for_a_moved_data_root_cannot_destroy_data(
     run(check)
 
 
-def test_a_reboot_may_replace_tmp_itself(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def check() -> None:
-        copy_id = await node.claim("/tmp")
-        monkeypatch.setattr(markers, "read_fingerprint", lambda _: "a new tmpfs")
-        assert (await node.look("/tmp")).id == ""
-        node.restart("second")
-        assert (await node.look("/tmp")).id == copy_id
-
-    run(check)
-
-
 @pytest.mark.host("root")
 def test_a_node_in_a_container_reboots_without_its_kernel() -> None:
     script = f"import {proc.__name__} as proc; print(proc.read_startup_id(), end='')"
@@ -113,11 +100,10 @@ def test_a_node_in_a_container_reboots_without_its_kernel() -> None:
 
 
 @pytest.mark.host("root")
-@pytest.mark.parametrize("is_bind", [True, False])
 def test_a_task_is_kept_for_a_renamed_directory_but_not_a_deleted_one(
-    node: Node, tmp_path: Path, is_bind: bool, monkeypatch: pytest.MonkeyPatch
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    name = str(node.data) if is_bind else "data"
+    name = "data"
     monkeypatch.setattr(stores, "READ_DEADLINE_S", 30.0)
 
     async def check() -> None:
@@ -134,46 +120,45 @@ def test_a_task_is_kept_for_a_renamed_directory_but_not_a_deleted_one(
         run(check)
 
 
-@pytest.mark.parametrize("has_exited", [True, False])
-def test_an_application_may_recreate_a_path_in_its_mount(node: Node, has_exited: bool) -> None:
-    async def check() -> None:
-        outer, inner = str(node.root), str(node.data)
-        await node.claim(outer, BUILD)
-        copy_id = await node.claim(inner, TASK)
-        replace_directory(node.data)
-        if has_exited:
-            await node.inventory.release(outer, (BUILD,))
-        copy = await node.look(inner)
-        assert (copy.id, copy.live_directory) == (copy_id, "")
-
-        await node.inventory.release(outer, (BUILD,))
-        await node.stop_task(inner)
-        replace_directory(node.data)
-        assert (await node.look(inner)).id == ""
-
-    run(check)
-
-
-def test_a_replaced_mount_does_not_vouch_for_a_path_in_it(node: Node) -> None:
-    async def check() -> None:
-        await node.claim(str(node.root), BUILD)
-        await node.claim(str(node.data))
-        replace_directory(node.root)
-        node.data.mkdir(parents=True)
-        assert (await node.look(str(node.data))).id == ""
-
-    run(check)
-
-
 @pytest.mark.host("root")
 @pytest.mark.parametrize("level", ["data", "data/_data"])
-def test_an_application_does_not_vouch_for_an_unmounted_disk(node: Node, level: str) -> None:
+def test_a_host_path_needs_its_mount_point_but_not_its_device(node: Node, level: str) -> None:
     async def check() -> None:
-        await node.claim(str(node.root), BUILD)
         with mounted(node.root / level, "-t", "tmpfs", "disk"):
             node.data.mkdir(exist_ok=True)
-            await node.claim(str(node.data))
+            copy_id = await node.claim(str(node.data))
         assert (await node.look(str(node.data))).id == ""
+        assert f"'{node.root / level}' is no" in node.inventory.find_path_problem(str(node.data))
+        with mounted(node.root / level, "-t", "tmpfs", "another"):
+            node.data.mkdir(exist_ok=True)
+            assert (await node.look(str(node.data))).id == copy_id
+
+    run(check)
+
+
+def test_a_host_path_only_has_to_exist(node: Node) -> None:
+    async def check() -> None:
+        # Like the records of 0.4.0, this one has a fingerprint and a writer.
+        path = str(node.data)
+        usable = LocalCopy(name=path, engine="docker", id=await node.claim(path, TASK))
+        replace_directory(node.data)
+        assert await node.look(path) == usable
+        node.data.rmdir()
+        node.restart()
+        assert (await node.look(path)).name == "missing"
+        node.data.mkdir()
+        assert await node.look(path) == usable
+
+    run(check)
+
+
+def test_a_reboot_may_clear_tmp(node: Node) -> None:
+    async def check() -> None:
+        with tempfile.TemporaryDirectory(dir="/tmp") as path:
+            copy_id = await node.claim(path)
+        assert (await node.look(path)).name == "missing"
+        node.restart("second")
+        assert (await node.look(path)).id == copy_id
 
     run(check)
 

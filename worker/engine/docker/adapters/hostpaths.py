@@ -1,14 +1,12 @@
 """Inspects and creates the sources of bind mounts.
 
-The node keeps a record of each path that a task has used. If such a path disappears, for example
-with an unmounted disk, it is not created again, because the task would start without its data.
+A task that must wait for a path does not get this far; see `skep.worker.volumes.tracker`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -17,11 +15,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from skep.domain.base import replace
+from skep.domain.hostpaths import can_be_directory
 from skep.domain.messages.paths import PATHS_LIMIT, HostPathState, PathStatus
 from skep.domain.messages.session import Assignment
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
-from skep.domain.storage import is_system_path, normalize_path
+from skep.domain.storage import normalize_path
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.runtime.fileidentity import read_identity
@@ -35,17 +34,13 @@ PREPARE_DEADLINE_S = 30.0
 # A thread that is blocked on a hung mount cannot be canceled.
 THREADS_LIMIT = 2 * PATHS_LIMIT
 _DIRECTORY_MODE = 0o755
-_MOUNT_POINT = "mount point"
-_ANY_BOOT = "any boot "
 
 
 class HostPaths:
-    """The host paths of this node. `records` is the directory that lists the used paths."""
+    """The host paths of this node."""
 
-    def __init__(self, env: Env, records: Path, boot_id: str) -> None:
+    def __init__(self, env: Env) -> None:
         self._env = env
-        self._records = records
-        self._boot_id = boot_id
         self._threads = threading.BoundedSemaphore(THREADS_LIMIT)
         self._probes: dict[str, asyncio.Future[PathStatus]] = {}
 
@@ -95,8 +90,8 @@ class HostPaths:
             with os.scandir(path) as entries:
                 is_empty = next(entries, None) is None
         except FileNotFoundError:
-            was_used = self._read_record(path) is not None or _is_behind_broken_link(path)
-            return PathStatus(state=HostPathState.VANISHED if was_used else HostPathState.MISSING)
+            is_linked = _is_behind_broken_link(path)
+            return PathStatus(state=HostPathState.VANISHED if is_linked else HostPathState.MISSING)
         except NotADirectoryError:
             if not os.path.exists(path):
                 return PathStatus(state=HostPathState.MISSING)
@@ -104,27 +99,17 @@ class HostPaths:
         except PermissionError:
             # An unprivileged agent sees less than its engine.
             is_empty = False
-        if is_empty and self._is_bare_mount_point(path):
-            return PathStatus(state=HostPathState.VANISHED)
         state = HostPathState.EMPTY if is_empty else HostPathState.CONTENT
         return PathStatus(state=state, identity=read_identity(path))
-
-    def _is_bare_mount_point(self, path: str) -> bool:
-        """Return whether a path has lost its mount, and has not been created again since."""
-        if self._read_record(path) != _MOUNT_POINT or os.path.ismount(path):
-            return False
-        return os.stat(path).st_ctime_ns <= self._record_of(path).stat().st_mtime_ns
 
     def _prepare(self, mount: Mount, *, may_create: bool) -> Mount:
         path = normalize_path(mount.source)
         state = self.inspect(path).state
         if state is HostPathState.VANISHED:
-            raise Rejected(
-                f"bind source {path} has disappeared from this node; mount or restore it, or "
-                "create the directory to start without its data"
-            )
+            raise Rejected(f"bind source {path} is behind a broken symbolic link on this node")
         if state is HostPathState.MISSING:
-            if not (may_create or self._was_cleared_by_reboot(mount, path)):
+            is_scratch = is_volatile(path) and not mount.is_read_only and can_be_directory(path)
+            if not (may_create or is_scratch):
                 raise Rejected(f"bind source {path} does not exist on this node")
             try:
                 _create_directory(Path(path))
@@ -132,35 +117,8 @@ class HostPaths:
                 return replace(mount, creates_host_path=True)
             except OSError as error:
                 raise Rejected(f"cannot create bind source {path}: {error.strerror}") from None
-        if not is_system_path(path):
-            self._write_record(path, _MOUNT_POINT if os.path.ismount(path) else "")
-        if is_volatile(path) and not mount.is_read_only and os.path.isdir(path):
-            self._write_record(f"{_ANY_BOOT}{path}", "")
         # The engine would otherwise create the path whenever it starts the container.
         return replace(mount, creates_host_path=False)
-
-    def _was_cleared_by_reboot(self, mount: Mount, path: str) -> bool:
-        """Return whether a missing path is a directory that tasks wrote to in an earlier boot."""
-        return not mount.is_read_only and self._read_record(f"{_ANY_BOOT}{path}") is not None
-
-    def _record_of(self, path: str) -> Path:
-        key = f"{self._boot_id}{path}" if is_volatile(path) else path
-        return self._records / hashlib.sha256(os.fsencode(key)).hexdigest()
-
-    def _read_record(self, path: str) -> str | None:
-        try:
-            return self._record_of(path).read_text(errors="replace")
-        except FileNotFoundError:
-            return None
-
-    def _write_record(self, path: str, text: str) -> None:
-        if self._read_record(path) == text:
-            return
-        self._records.mkdir(parents=True, exist_ok=True)
-        with self._record_of(path).open("w") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
 
     def _in_thread(self, work: Callable[[], T], fallback: T) -> asyncio.Future[T]:
         """Run `work` in a daemon thread, which cannot block the agent's exit.

@@ -11,12 +11,19 @@ import pytest
 from skep.domain.base import ClusterId, NodeId, TaskId, replace
 from skep.domain.identity import Caller, Identity, Role
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.messages.paths import HostPathState, PathRequest, PathResponse, PathStatus
+from skep.domain.messages.paths import (
+    HostPathState,
+    PathProblem,
+    PathRequest,
+    PathResponse,
+    PathStatus,
+)
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.devices import DeviceInventory
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.container import ContainerSpec, Device
 from skep.domain.spec.service import DOCKER, Placement, ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, MountKind, ProjectMount
@@ -66,6 +73,7 @@ class Cluster(MemoryStore):
     def __init__(self, files: Mapping[str, HostPathState] = {}, third: Node | None = None) -> None:
         super().__init__(docker_node("n1"), docker_node("n2"), third or docker_node("n3"))
         self.files = dict(files)
+        self.problems: dict[str, PathProblem] = {}
         self.responding = ["n1", "n2"] if third else ["n1", "n2", "n3"]
 
     def request(self, *specs: ServiceSpec, is_short: bool = True) -> DeployStackRequest:
@@ -75,7 +83,11 @@ class Cluster(MemoryStore):
 
     def survey(self, stack: StackSpec) -> PathSurvey:
         def status(key: str) -> PathStatus:
-            return PathStatus(state=self.files.get(key, HostPathState.MISSING), identity=key)
+            return PathStatus(
+                state=self.files.get(key, HostPathState.MISSING),
+                identity=key,
+                problem=self.problems.get(key),
+            )
 
         paths = paths_to_probe(self.tables, stack)
         return PathSurvey(
@@ -198,12 +210,38 @@ def test_missing_devices_are_rejected() -> None:
     assert "/d, the device of volume shop_files," in Cluster().reject(mounting(backed))
 
 
-@pytest.mark.parametrize("state", [VANISHED, HostPathState.MISSING])
-def test_vanished_path_rejects_a_change_but_not_a_repeated_deploy(state: HostPathState) -> None:
+@pytest.mark.parametrize("is_read_only", [False, True])
+@pytest.mark.parametrize("state", [EMPTY, HostPathState.MISSING])
+def test_used_path_is_given_up_only_with_a_confirmation(
+    state: HostPathState, is_read_only: bool
+) -> None:
+    cluster = Cluster({"n2:/srv/db": CONTENT})
+    service = mounting(bind("/srv/db", is_read_only=is_read_only))
+    cluster.apply(service)
+    cluster.start()
+    cluster.files["n2:/srv/db"] = state
+    cluster.problems["n2:/srv/db"] = PathProblem(id="record", reason="it is gone")
+    assert "db will use /srv/db as it is on node n2, although it is gone" in cluster.reject(service)
+    cluster.submit(replace(cluster.request(service), accept_new_storage=True))
+    assert not any(row.is_wanted for row in cluster.tables.all(Task))
+    cluster.apply(service)
+    (stack,) = cluster.tables.all(Stack)
+    assert [(row.accepted_ids, row.may_create) for row in stack.host_paths] == [
+        (("record",), state is not EMPTY)
+    ]
+
+
+def test_reader_avoids_a_node_without_its_disk() -> None:
+    cluster = Cluster({"n1:/m": CONTENT, "n3:/m": CONTENT})
+    cluster.problems["n1:/m"] = PathProblem(id="record", reason="it is gone")
+    assert "runs on node n3," in cluster.apply(mounting(bind("/m", is_read_only=True)))
+
+
+def test_vanished_path_rejects_a_change_but_not_a_repeated_deploy() -> None:
     cluster, service = Cluster({"n2:/srv/db": CONTENT}), mounting(bind("/srv/db"))
     cluster.submit(cluster.request(constrained(service, "n2")), NO_SURVEY)
     assert cluster.start() == "n2"
-    cluster.files = {"n2:/srv/db": state, "n1:/srv/db": CONTENT}
+    cluster.files = {"n2:/srv/db": VANISHED, "n1:/srv/db": CONTENT}
     assert "warning: db: /srv/db has disappeared" in cluster.apply(constrained(service, "n2"))
     assert "disappeared from node n2" in cluster.reject(mounting(bind("/srv/db"), args=("x",)))
     assert cluster.creatable() == []
@@ -371,15 +409,6 @@ def test_source_without_data_can_be_replaced() -> None:
     for source in ("/srv/typo", "/srv/db"):
         cluster.apply(mounting(replace(bind(source), target="/data")))
     assert cluster.creatable() == ["/srv/db"]
-
-
-def test_creating_the_path_of_a_removed_service_gets_a_warning() -> None:
-    cluster, service = Cluster({"n2:/srv/db": CONTENT}), mounting(bind("/srv/db"))
-    cluster.apply(service)
-    cluster.start()
-    cluster.forget("db")
-    cluster.files = {}
-    assert "warning: db: /srv/db will be created on node n2, where" in cluster.apply(service)
 
 
 def test_empty_directory_gets_a_warning_while_another_node_is_down() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import tempfile
 import threading
 from pathlib import Path
@@ -24,14 +23,18 @@ from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.build import task
 
 
-def new_agent(directory: Path, boot_id: str = "boot") -> HostPaths:
-    return HostPaths(real_env("w1", mock.Mock(), mock.Mock()), directory / "records", boot_id)
+def new_agent() -> HostPaths:
+    return HostPaths(real_env("w1", mock.Mock(), mock.Mock()))
 
 
-def prepare(
-    directory: Path, path: Path, *, may_create: bool = True, boot_id: str = "boot"
-) -> Mount:
-    mount = Mount(kind=MountKind.BIND, source=str(path), target="/data", creates_host_path=True)
+def prepare(path: Path, *, may_create: bool = True, is_read_only: bool = False) -> Mount:
+    mount = Mount(
+        kind=MountKind.BIND,
+        source=str(path),
+        target="/data",
+        creates_host_path=True,
+        is_read_only=is_read_only,
+    )
     service = spec("db", mounts=(mount,))
     row = HostPath(service="db", path=str(path), may_create=may_create)
 
@@ -39,29 +42,24 @@ def prepare(
         assignment = Assignment(
             task=task(), spec=service, host_paths=(row,), principal=CLUSTER_PRINCIPAL
         )
-        return (await new_agent(directory, boot_id).prepare(assignment, service.task.run)).mounts[0]
+        return (await new_agent().prepare(assignment, service.task.run)).mounts[0]
 
     return asyncio.run(run())
 
 
-def test_path_is_created_only_once_and_never_by_the_engine(tmp_path: Path) -> None:
+def test_path_is_created_only_on_request_and_never_by_the_engine(tmp_path: Path) -> None:
     data = tmp_path / "disk/db"
     with pytest.raises(Rejected, match="does not exist"):
-        prepare(tmp_path, data, may_create=False)
-    assert not prepare(tmp_path, data).creates_host_path
+        prepare(data, may_create=False, is_read_only=True)
+    assert not prepare(data).creates_host_path
     assert data.stat().st_mode & 0o777 == 0o755
-    shutil.rmtree(data.parent)
-    with pytest.raises(Rejected, match="has disappeared"):
-        prepare(tmp_path, data)
-    assert not data.parent.exists()
 
 
-def test_a_directory_in_tmp_is_created_again_after_a_reboot(tmp_path: Path) -> None:
+def test_a_directory_in_tmp_is_created_again() -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         data = Path(directory)
-        prepare(tmp_path, data, may_create=False)
         data.rmdir()
-        prepare(tmp_path, data, may_create=False, boot_id="next")
+        prepare(data, may_create=False)
         assert data.is_dir()
 
 
@@ -79,13 +77,13 @@ def test_probe_reports_each_state(tmp_path: Path) -> None:
     }
 
     async def run() -> tuple[PathStatus, ...]:
-        return await new_agent(tmp_path).probe([str(tmp_path / name) for name in expected])
+        return await new_agent().probe([str(tmp_path / name) for name in expected])
 
     assert [status.state for status in asyncio.run(run())] == list(expected.values())
 
 
 def test_hung_path_takes_one_thread_and_hides_no_other_path(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     release, inspected = threading.Event(), list[str]()
 
@@ -99,7 +97,7 @@ def test_hung_path_takes_one_thread_and_hides_no_other_path(
     monkeypatch.setattr(hostpaths, "PROBE_DEADLINE_S", 0.01)
 
     async def run() -> None:
-        agent = new_agent(tmp_path)
+        agent = new_agent()
         while (statuses := await agent.probe(["/hung", "/fine"]))[1] == PathStatus():
             pass
         assert statuses[0].state is HostPathState.UNKNOWN
