@@ -221,7 +221,7 @@ async def _run(
     rebooter = _create_rebooter(env, describer, may_reboot)
 
     def on_directive(directive: NodeDirective) -> None:
-        for component in (membership, pool, removals, images, rebooter):
+        for component in (membership, pool, removals, images, rebooter, agent.copies):
             component.apply_directive(directive)
 
     volumes = VolumeOperations(

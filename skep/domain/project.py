@@ -89,6 +89,11 @@ def parse_volume(ref: str) -> str:
     return volume_name(stack, posixpath.normpath(unquote(path))) if is_relative else ref
 
 
+def is_in_own_volume(mount: Mount) -> bool:
+    """Return whether a mount uses its project path's volume. A restore may substitute another."""
+    return mount.project is not None and mount.source.endswith(volume_name("", mount.project.root))
+
+
 def part_name(stack: str, path: str, number: int) -> str:
     """Return the name of the secret for one part of a project path's content."""
     return f"{part_prefix(stack)}{_hash(path)}.{number}"

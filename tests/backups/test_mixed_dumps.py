@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,7 +28,7 @@ def prepare(engine: Dockerd) -> tuple[str, ...]:
 
 
 def read_files(engine: Dockerd, volume: str) -> dict[str, str]:
-    root = Path(engine.get(f"/volumes/{volume}")["Mountpoint"])
+    (root,) = engine.data.glob(f"volumes/**/{volume}/_data")
     paths = (path for path in root.rglob("*") if path.is_file())
     return {str(path.relative_to(root)): path.read_text().strip() for path in paths}
 

@@ -114,7 +114,7 @@ def test_docker_volume(repository: Repository, docker: Dockerd, tmp_path: Path) 
             jobs = Jobs(engine, repository, tmp_path)
             with pytest.raises(Rejected, match="does not exist"):
                 await jobs.run(BackupAction.SAVE_FILES, engine="docker")
-            await engine.create_volume("files")
+            docker.call("POST", "/volumes/create", {"Name": "files"})
             file.write_text("saved")
             snapshot_id = await jobs.run(BackupAction.SAVE_FILES, engine="docker")
             await engine.remove_volume("files")

@@ -101,7 +101,7 @@ services:
     project.skep("deploy", "-p", "later")
     shell(project, "later_app", "echo b >>/app.ini; rm /data/seed")
     for node in cluster.nodes:
-        assert b"later_" not in node.run("docker", "volume", "ls", "-f", "dangling=true").stdout
+        assert b"later_" not in node.run("docker", "volume", "ls").stdout
 
     added = ', "./data/new.ini:/new.ini", "./data/etc/conf:/conf"'
     files = {"data/new.ini": "n\n", "data/etc/conf/x": "x\n"}

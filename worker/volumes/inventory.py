@@ -53,6 +53,8 @@ class Inventory:
         self.is_complete = False
         """Whether `copies` has all of the engine's copies."""
         self.known: dict[str, KnownCopy] = {}
+        self.job_volumes: list[str] = []
+        """The volume of each job in progress. Its directory must not be renamed."""
         self._env = env
         self._running = running
         self._on_change = on_change
@@ -198,6 +200,15 @@ class Inventory:
         writers = tuple(task_id for task_id in known.writers if task_id not in task_ids)
         known = replace(known, marker=marker, generation=generation, writers=writers)
         await self._remember(known, is_required=False)
+
+    async def protect(self, name: str, waiting: Collection[TaskId] = ()) -> None:
+        """Apply `CopyStore.protect` to an intact copy that no job is using."""
+        found, copy = self._found.get(name), self.copies.get(name)
+        if not (found and found.is_listed and found.can_mark) or name in self.job_volumes:
+            return
+        if copy and copy.id and not copy.live_directory:
+            await self.store.protect(found, waiting)
+            await self.scan((name,))
 
     def forget(self, name: str) -> None:
         """Forget a volume that has been deleted, or that a host path was used."""

@@ -73,6 +73,15 @@ class JobRunner:
     ) -> Execution:
         """Start a job with `start`. Raises Rejected if it may not use the node's copy."""
         job = jobs.decode(message)
+        with contextlib.ExitStack() as held:
+            for inventory in self._inventories.values():
+                inventory.job_volumes.append(job.volume.name)
+                held.callback(inventory.job_volumes.remove, job.volume.name)
+            job, finish = await self._verify(job, principal)
+            return _CheckedExecution(await start(job), finish, held.pop_all())
+
+    async def _verify(self, job: Job, principal: Principal) -> tuple[Job, Finish]:
+        """Return a job that may start, and the function that records its success."""
         await self._authorize(job, principal)
         is_admin_volume, is_admin_task = await self._find_admin_sources(job)
         job = await self._select_engine(job)
@@ -101,7 +110,7 @@ class JobRunner:
             )
             return replace(output, data=codec.encode(result)) if has_result else output
 
-        return _CheckedExecution(await start(job), finish)
+        return job, finish
 
     async def remove(
         self, delete: Delete, volume: RemovedVolume, delete_retained: Delete | None = None
@@ -323,6 +332,7 @@ class _CheckedExecution:
 
     job: Execution
     finish: Finish
+    held: contextlib.ExitStack
 
     async def send(self, data: bytes) -> None:
         await self.job.send(data)
@@ -338,4 +348,5 @@ class _CheckedExecution:
         return output if output.exit_code is None or output.problem else await self.finish(output)
 
     async def close(self) -> None:
-        await self.job.close()
+        with self.held:
+            await self.job.close()

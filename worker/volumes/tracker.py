@@ -10,8 +10,9 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.hostpaths import PATH_ADVICE, find_path_uses
 from skep.domain.messages.paths import PathProblem
-from skep.domain.messages.session import Assignment
+from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.options.items import VOLUME_NAME
+from skep.domain.project import is_in_own_volume
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT, CopyReport, CopyWriter, LocalCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.positions import HeldTask
@@ -84,6 +85,7 @@ class CopyTracker:
         self._timer: Timer | None = None
         self._watchers: list[asyncio.Task[None]] = []
         self._reported_blockers: dict[TaskId, str] = {}
+        self._project_volumes: Collection[str] = ()
 
     def start(self) -> None:
         """Start watching the copies."""
@@ -104,6 +106,13 @@ class CopyTracker:
         self._unlisted = set(self.inventories)
         for due in self._listing_due.values():
             due.set()
+
+    def apply_directive(self, directive: NodeDirective) -> None:
+        """Learn which of the node's volumes hold relative mounts, even if they have no tasks."""
+        if directive.project_volumes != self._project_volumes:
+            self._project_volumes = directive.project_volumes
+            for due in self._listing_due.values():
+                due.set()
 
     async def probe(self, names: Collection[str]) -> tuple[tuple[LocalCopy, ...], tuple[str, ...]]:
         """Return the volumes with these names, and the engines that could not be queried."""
@@ -175,6 +184,9 @@ class CopyTracker:
                 elif is_unexpected and found and is_new:
                     await _take_over(inventory, found, assignment)
                 await inventory.claim(name)
+                if found is None and is_in_own_volume(mount):
+                    await inventory.protect(name)  # No other task can be using it yet.
+            await self._protect(inventory, assignment.task.id)
 
     async def after_prepare(self, assignment: Assignment, anonymous: Pairs) -> None:
         """Give an ID to the copies that the engine has created. Raises as `before_prepare`."""
@@ -222,10 +234,36 @@ class CopyTracker:
         self._reported_blockers.pop(task_id, None)
         for inventory in self.inventories.values():
             if names := [n for n, known in inventory.known.items() if task_id in known.writers]:
-                work = self._env.spawn("copies/release", _release(inventory, names, task_id))
+                work = self._env.spawn("copies/release", self._release(inventory, names, task_id))
                 if should_wait:
                     with contextlib.suppress(TimeoutError):
                         await self._env.clock.within(DEADLINE_S, asyncio.shield(work))
+
+    async def _release(self, inventory: Inventory, names: Iterable[str], task_id: TaskId) -> None:
+        async with inventory.lock:
+            for name in names:
+                await inventory.release(name, (task_id,))
+            await self._protect(inventory)
+
+    async def _protect(self, inventory: Inventory, caller: TaskId | None = None) -> None:
+        """Protect relative mounts from prunes, unless another task is setting them up."""
+        if (core := self._core()) is None:
+            return
+        names, busy, waiting = set(self._project_volumes), set(), set()
+        for task in core.tasks:
+            mounts, state = task.assignment.spec.task.run.mounts, task.status.state
+            names.update(mount.source for mount in mounts if is_in_own_volume(mount))
+            if task.assignment.task.id == caller:
+                continue
+            if state in (TaskState.PREPARING, TaskState.STARTING):
+                busy.update(mount.source for mount in mounts)
+            elif state is TaskState.READY:
+                waiting.add(task.assignment.task.id)
+        for name in sorted(names - busy):
+            try:
+                await inventory.protect(name, waiting)
+            except (Retryable, OSError) as error:
+                log.warning("copy=%s protected=no why=%s", name, error)
 
     @contextlib.asynccontextmanager
     async def _verify(
@@ -328,6 +366,7 @@ class CopyTracker:
             try:
                 async with inventory.lock:
                     await self._poll(inventory, is_complete=is_complete)
+                    await self._protect(inventory)
             except (Retryable, OSError) as error:
                 if str(error) != last_error:
                     log.warning("engine=%s copies=unknown why=%s", inventory.engine, error)
@@ -456,9 +495,3 @@ async def _add_writer(
 def _describe_writer(assignment: Assignment) -> HeldTask | None:
     """Return a task as a `KnownCopy.last_task`, or None if it is not a regular task."""
     return None if assignment.task.origin or assignment.task.is_extra else describe_task(assignment)
-
-
-async def _release(inventory: Inventory, names: Iterable[str], task_id: TaskId) -> None:
-    async with inventory.lock:
-        for name in names:
-            await inventory.release(name, (task_id,))

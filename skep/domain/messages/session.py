@@ -418,6 +418,8 @@ class NodeDirective(Struct, frozen=True, kw_only=True):
     """An order to reboot, unless the machine has another boot ID by now."""
     cached_images: tuple[AssignedImage, ...] = ()
     """Images of external registries that the node should store."""
+    project_volumes: tuple[str, ...] = ()
+    """The node's volumes that hold relative mounts, which it must protect from prunes."""
 
 
 class LogDirective(Struct, frozen=True, kw_only=True):

@@ -209,7 +209,7 @@ def test_a_forgotten_container_keeps_its_storage_until_it_is_stopped(tmp_path: P
         states = {task.task_id: task.state for task in await bench.restart()}
         assert states == {T1: ExistingState.RUNNING}
         assert await bench.engine.list_running() == [RunningTask(task_id=T1, storage=("data",))]
-        directory = await bench.engine.get_volume_directory("data")
+        directory = await bench.engine.volumes.locate("data")
 
         async def find_use() -> str:
             mounts = await bench.engine.volumes.list_foreign_mounts(())

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from skep.domain.rows.operations import OperationPhase
 from skep.manager.operations.moves.core import steps
 from skep.manager.operations.moves.transfers import Transfer
 from skep.manager.workloads.mounts.core import read_only
+from skep.worker.volumes.inventory import Inventory
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -32,7 +35,15 @@ def presume_as_shipped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(read_only, "is_as_shipped", lambda _: True)
 
 
+def leave_to_engine(patch: pytest.MonkeyPatch) -> None:
+    """Keep relative mounts in ordinary volumes."""
+    patch.setattr(Inventory, "protect", AsyncMock())
+
+
 SHIPPED_MOVES = {
+    "a relative mount is protected from prunes": Ablation(
+        leave_to_engine, "shipped-moves", range(1), ("a prune deleted a relative mount",)
+    ),
     "a drain compares files while their services are held": Ablation(
         compare_only_first, "shipped-moves", range(1), ("moved the application's data",)
     ),

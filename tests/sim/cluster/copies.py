@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
+from skep.domain.base import TaskId
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import Mount
 from skep.domain.storage import is_engine_generated
@@ -79,6 +80,11 @@ class SimCopyStore:
         new = Directory(self._volumes.machine, mount.source, engine=self._engine)
         self._volumes.local.setdefault(mount.source, new)
 
+    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+        await self._reach()
+        if (files := self._volumes.local.get(found.name)) and not files.foreign_user:
+            files.is_protected = True
+
     def _describe(self, files: Directory, path: str) -> FoundCopy:
         is_volume, fingerprint = not files.name.startswith("/"), self._volumes.stamp(files)
         # Host paths are on the disk that `unmount_disk` takes away.
@@ -93,6 +99,7 @@ class SimCopyStore:
             parent=fingerprint if is_volume else "",
             marker=files.marker,
             can_mark=is_volume,
+            is_listed=self._engine == DOCKER and not files.is_protected,
             is_empty=not files.generations,
             foreign_user=files.foreign_user,
         )

@@ -245,6 +245,7 @@ class Worker:
 
         def on_directive(directive: NodeDirective) -> None:
             removals.apply_directive(directive)
+            agent.copies.apply_directive(directive)
             self.directed(directive)
 
         agent = Agent(

@@ -44,6 +44,8 @@ class Directory:
     marker: Marker | None = None
     """What the agent has stored next to the directory."""
     birth: int = 0
+    is_protected: bool = False
+    """Whether the agent has taken the volume away from its engine."""
     project: SimProjectFiles = field(default_factory=SimProjectFiles)
 
     def __str__(self) -> str:
@@ -201,7 +203,7 @@ class MachineVolumes:
         unused = [
             name
             for name, directory in self._list_docker_volumes().items()
-            if name not in used and not directory.foreign_user
+            if name not in used and not (directory.foreign_user or directory.is_protected)
         ]
         for name in unused:
             del self.local[name]

@@ -74,6 +74,8 @@ async def shipped_moves(world: World) -> None:
         for _ in range(2):
             if not await scene.drain():
                 raise Violation("unchanged files kept a service on a drained node")
+            if any(worker.volumes.prune(()) for worker in cluster.workers):
+                raise Violation("a prune deleted a relative mount")
         await scene.shop.release(b"two", READER)
         if not await scene.is_copy():
             raise Violation("unchanged files stayed in their volume")

@@ -204,7 +204,7 @@ BOUNDS: dict[str, dict[Bound, str]] = {
         B.CLUSTER: "registered heartbeat managers log_directive",
     },
     "NodeDirective": {
-        B.SPEC: "removed_volumes",
+        B.SPEC: "removed_volumes project_volumes",
         B.PULL: "images cached_images",
         B.CLUSTER: "role authority_serial storage reboot",
     },

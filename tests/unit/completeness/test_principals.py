@@ -46,7 +46,7 @@ NOT_WORK: dict[type, str] = {
 }
 SCALARS = {
     "AssignmentSet": "kind sequence removed is_partial files_removed has_credentials",
-    "NodeDirective": "role authority_serial",
+    "NodeDirective": "role authority_serial project_volumes",
     "LeaderMessage": "",
 }
 """The fields of containers that cannot have a principal, and define no work for a user."""

@@ -94,6 +94,8 @@ class FoundCopy(Struct, frozen=True, kw_only=True):
     """Whether the agent can store a marker next to the directory."""
     label_id: str = ""
     """The ID in the volume's labels, which an agent without root sets in place of a marker."""
+    is_listed: bool = False
+    """Whether a container engine has a record of the volume. See `CopyStore.protect`."""
     is_external: bool = False
     """Whether a plugin or a device holds the files, so that the volume is only a definition."""
     is_remote: bool = False
@@ -171,6 +173,13 @@ class CopyStore(Protocol):
 
     async def create(self, mount: Mount) -> None:
         """Create a missing volume, unless only the preparation of a task can do that."""
+
+    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+        """Take a listed volume away from its engine, so that no prune can delete it.
+
+        This changes its directory, but not its identity. It has no effect while the engine needs
+        the volume for a running container, or for one of the tasks that are `waiting` to start.
+        """
 
 
 def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:

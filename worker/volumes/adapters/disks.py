@@ -11,7 +11,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from skep.domain.base import replace
+from skep.domain.base import TaskId, replace
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.spec.storage import Mount
 from skep.errors import Retryable
@@ -38,6 +38,9 @@ class EngineVolumes(Protocol):
 
     async def create(self, mount: Mount) -> None:
         """Create a volume if it does not exist."""
+
+    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+        """See `CopyStore.protect`."""
 
 
 class DiskCopies:
@@ -95,6 +98,11 @@ class DiskCopies:
         """See `CopyStore.create`. The process engine creates its volumes, with their owners."""
         if not isinstance(self._volumes, Path):
             await self._volumes.create(mount)
+
+    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+        """See `CopyStore.protect`."""
+        assert not isinstance(self._volumes, Path)
+        await self._volumes.protect(found, waiting)
 
     async def _list_process_volumes(self, directory: Path) -> list[str]:
         try:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from skep.domain.spec.service import PROCESS
-from skep.domain.spec.storage import SHARED
+from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -87,8 +87,8 @@ class VolumeLocator:
                     f"cannot restore volume {name} in place: only the Docker engine can mount it; "
                     "restore into a new volume instead"
                 )
-            await docker.create_volume(name)
-        source = MountSource(await docker.get_volume_directory(name))
+            await docker.volumes.create(Mount(kind=MountKind.VOLUME, source=name, target="/"))
+        source = MountSource(await docker.volumes.locate(name))
         location = self._describe(name, source, is_external=is_external)
         return dataclasses.replace(location, engine_root=await docker.get_data_root())
 

@@ -199,7 +199,7 @@ class VolumeOperations:
             await docker.remove_volume(removed.name)
             await self.remove_retained(removed)
             return
-        directory = await docker.get_volume_directory(removed.name)
+        directory = await docker.volumes.locate(removed.name)
         must_stay = (
             await self._work.in_thread(has_workspace, Path(directory)) if directory else False
         )

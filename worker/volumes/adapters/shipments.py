@@ -42,7 +42,7 @@ class DockerShipments:
         """Compare the files of a mount with those that were shipped, and those to deploy."""
         if not VOLUME_NAME.fullmatch(query.volume):
             return FileComparison()
-        if not (data := await self._docker.get_volume_directory(query.volume)):
+        if not (data := await self._docker.volumes.locate(query.volume)):
             return FileComparison(state=MountState.MISSING)
         if await self._docker.has_volume_options(query.volume):
             return FileComparison()
@@ -52,7 +52,7 @@ class DockerShipments:
         """Write a shipment unless that has been done, and return the files that conflict."""
         if not knows_files(project):
             return ()
-        data = await self._docker.get_volume_directory(shipment.volume)
+        data = await self._docker.volumes.locate(shipment.volume)
         if not data or not await self._writing.in_thread(os.path.isdir, data):
             if not (project.content or project.tracked_content):
                 return ()  # Such a mount does not require access to the engine's files.

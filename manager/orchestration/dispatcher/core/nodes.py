@@ -33,7 +33,7 @@ from skep.domain.rows.nodes import (
     RemovedVolume,
     share_engine,
 )
-from skep.domain.rows.objects import Registry
+from skep.domain.rows.objects import Object, Registry, Volume
 from skep.domain.rows.pool import POOL_ID, Brick, StorageDirective, StoragePool
 from skep.domain.spec.service import DOCKER
 from skep.explain.node_removal import advise_removal
@@ -123,7 +123,7 @@ def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
     """Return a node's directive, or None if it does not need one.
 
     The directive holds the node's desired role, CA serial, storage configuration and images, and
-    the volumes that it must delete.
+    the volumes that it must delete or protect.
     """
     node = view.get(Node, node_id)
     authority = next(iter(view.all(Authority)), None)
@@ -137,7 +137,9 @@ def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
     reboot = node.reboot if node is not None and node.is_rebooting else None
     if reboot is not None and reboot.is_suspended:
         reboot = None
-    if serial <= 1 and not (role or storage or removed_volumes or has_images or reboot):
+    project_volumes = sorted(row.name for row in view.all(Volume) if node_id in _protectors_of(row))
+    has_volumes = removed_volumes or project_volumes
+    if serial <= 1 and not (role or storage or has_volumes or has_images or reboot):
         return None
     return NodeDirective(
         role=role,
@@ -147,7 +149,15 @@ def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
         images=images_on(view, node_id),
         reboot=reboot,
         cached_images=tuple(_cached_images_on(view, node_id)),
+        project_volumes=tuple(project_volumes),
     )
+
+
+def _protectors_of(row: Object | None) -> set[NodeId]:
+    """Return the nodes that have a copy of a relative mount's volume."""
+    if not isinstance(row, Volume) or not row.project_path or row.driver:
+        return set()
+    return row.ledger.nodes | {copy.node_id for copy in row.ledger.old_copies}
 
 
 def _cached_images_on(view: View, node_id: NodeId) -> Iterator[AssignedImage]:
@@ -226,6 +236,8 @@ def nodes_with_new_directive(
             before = set() if change.old is None else _copies_of(change.old)
             after = set() if change.row is change.old else _copies_of(change.row)
             changed.update(dict.fromkeys(sorted(copy[0] for copy in before ^ after)))
+        elif protectors := _protectors_of(change.row):
+            changed.update(dict.fromkeys(sorted(protectors - _protectors_of(change.old))))
     present = set(nodes)
     return tuple(node_id for node_id in changed if node_id in present)
 

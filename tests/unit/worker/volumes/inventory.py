@@ -65,7 +65,7 @@ class Node:
         base = self.root if self.is_accessible else self.root / "elsewhere"
         present = (path.name for path in self.root.iterdir())
         return [
-            FoundCopy(name=name, directory=str(base / name / "_data"))
+            FoundCopy(name=name, directory=str(base / name / "_data"), is_listed=True)
             for name in present
             if is_complete or name in names
         ]
@@ -75,6 +75,9 @@ class Node:
 
     async def create(self, mount: Mount) -> None:
         (self.root / mount.source / "_data").mkdir(parents=True)
+
+    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+        self.root = self.root.rename(self.root.with_name("protected"))
 
     async def look(self, name: str = "data") -> LocalCopy:
         await self.inventory.scan((name,))

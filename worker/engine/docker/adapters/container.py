@@ -62,6 +62,8 @@ class TrackedTask:
     record: ContainerRecord
     may_run: bool = True
     """Whether the container may have been started."""
+    project_root: Path | None = None
+    """Where the volumes of its relative mounts were when the container was created."""
     processes: ContainerProcesses | None = None
     """The processes of a started container, if they are visible to the agent."""
     has_died: bool = False

@@ -1,18 +1,20 @@
-"""Lists and creates the engine's volumes for the node's copy tracker."""
+"""Finds and creates an engine's volumes, including the ones that are `protected` from prunes."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
+from skep.domain.base import TaskId
 from skep.domain.spec.storage import LOCAL, Mount
 from skep.domain.storage import is_engine_generated
 from skep.domain.volumes import is_node_local
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.docker.adapters import processes
+from skep.worker.engine.docker.adapters import processes, protected
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_storage_volume
@@ -24,6 +26,7 @@ COPY_LABEL = "io.skep.copy"
 """The ID of a volume that was created by an agent that may be unable to store a marker."""
 # Listing all volumes also queries every volume plugin.
 _INSPECTED_LIMIT = 4
+_ACTIVE_STATES = ("running", "paused", "restarting", "stopping")
 
 
 class DockerVolumes:
@@ -40,6 +43,7 @@ class DockerVolumes:
         node_id: str,
         known_ids: Callable[[], Collection[str]],
     ) -> None:
+        self.protected = protected.ProtectedVolumes(env, api, is_root=os.geteuid() == 0)
         self._work = work
         self._node_id = node_id
         self._known_ids = known_ids
@@ -48,6 +52,47 @@ class DockerVolumes:
 
     async def find(self, names: Collection[str], *, is_complete: bool) -> Sequence[FoundCopy]:
         """Return the volumes among `names`, and all other named volumes if `is_complete`."""
+        found = {copy.name: copy for copy in await self._find(names, is_complete=is_complete)}
+        for name, data in (await self.protected.list()).items():
+            if is_complete or name in names:
+                found[name] = FoundCopy(name=name, directory=str(data), is_listed=name in found)
+        return list(found.values())
+
+    async def locate(self, name: str) -> str:
+        """Return a volume's data directory, or "" if it does not exist. Raises Retryable."""
+        try:
+            volume = await self._inspect(name) or {}
+        except ApiError as error:
+            raise Retryable(f"failed to inspect volume {name}: {error}") from error
+        return str((await self.protected.list()).get(name) or volume.get("Mountpoint") or "")
+
+    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+        """See `CopyStore.protect`."""
+        try:
+            path, filters = ApiPath("containers", "json"), {"volume": [found.name]}
+            containers = await self._api.get(path, all=1, filters=filters)
+            is_needed = any(
+                container["State"] in _ACTIVE_STATES
+                or (container.get("Labels") or {}).get(TASK_LABEL) in waiting
+                for container in containers
+            )
+            if not is_needed and await self.protected.can_add(Path(found.directory)):
+                await self.protected.add(Path(found.directory))
+            # Exited containers are kept for their logs, and hold on to the engine's record.
+            if not containers and await self.protected.is_vacated(found.name):
+                await self._api.delete(ApiPath("volumes", found.name))
+        except ApiError as error:
+            raise Retryable(f"failed to release volume {found.name}: {error}") from error
+
+    async def remove_protected(self, name: str) -> None:
+        """Delete a protected volume if it exists. Raises Retryable or OSError on failure."""
+        if data := (await self.protected.list()).get(name):
+            mounts = await self.list_foreign_mounts(())
+            if any(Path(mount.directory).is_relative_to(data) for mount in mounts):
+                raise Retryable("volume is in use by another container")
+            await self.protected.delete(data)
+
+    async def _find(self, names: Collection[str], *, is_complete: bool) -> list[FoundCopy]:
         try:
             if not is_complete and len(names) <= _INSPECTED_LIMIT:
                 inspected = [await self._inspect(name) for name in names]
@@ -106,6 +151,8 @@ class DockerVolumes:
 
     async def create(self, mount: Mount) -> None:
         """Create a volume if it does not exist. Raises Rejected or Retryable on failure."""
+        if mount.source in await self.protected.list():
+            return
         labels = dict(mount.labels)
         if os.geteuid() != 0:
             labels[COPY_LABEL] = self._env.ids.new_id()
@@ -148,7 +195,8 @@ class DockerVolumes:
 
 
 def _is_named(volume: Mapping[str, Any]) -> bool:
-    return not (is_engine_generated(volume["Name"]) or is_storage_volume(as_mount(volume)))
+    is_internal = volume["Name"] == protected.DIRECTORY or is_storage_volume(as_mount(volume))
+    return not (is_internal or is_engine_generated(volume["Name"]))
 
 
 def _describe(volume: Mapping[str, Any], users: Mapping[str, str]) -> FoundCopy:
@@ -160,6 +208,7 @@ def _describe(volume: Mapping[str, Any], users: Mapping[str, str]) -> FoundCopy:
         directory="" if is_external else volume.get("Mountpoint") or "",
         fingerprint=label_id or ("external" if is_external else ""),
         label_id=label_id,
+        is_listed=True,
         is_external=is_external,
         is_remote=not is_node_local(as_mount(volume)),
         is_admin_only=bool(find_node_access(as_mount(volume))),

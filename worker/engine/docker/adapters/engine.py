@@ -18,6 +18,7 @@ from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.messages.execution import ExecSpec, TaskJob
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.devices import DeviceInventory
+from skep.domain.shipping import is_shipped
 from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, HealthCheck
@@ -148,6 +149,7 @@ class DockerEngine:
             config,
             self._preflight,
             populator,
+            self.volumes,
             self.devices,
         )
         self._hooks = HookRunner(env, api, self._files, self._work, self.groups.update_watchdog)
@@ -209,26 +211,6 @@ class DockerEngine:
         """Return the node's devices, according to the engine's last response to `notes`."""
         return await self._work.in_thread(self.devices.read)
 
-    async def create_volume(self, name: str) -> None:
-        """Create an engine volume if it does not exist. Raises Retryable on failure."""
-        try:
-            await self._api.post(ApiPath("volumes", "create"), {"Name": name})
-        except ApiError as error:
-            raise Retryable(f"failed to create volume {name}: {error}") from error
-
-    async def get_volume_directory(self, name: str) -> str:
-        """Return the directory of an engine volume, or "" if the volume does not exist.
-
-        Raises Retryable on failure.
-        """
-        try:
-            volume = await self._api.get(ApiPath("volumes", name))
-        except ApiError as error:
-            if error.status == NOT_FOUND:
-                return ""
-            raise Retryable(f"failed to inspect volume {name}: {error}") from error
-        return str(volume.get("Mountpoint") or "")
-
     async def get_data_root(self) -> str:
         """Return the engine's data directory. Raises Retryable if it is unknown."""
         if not self.leftovers.data_paths:
@@ -289,6 +271,7 @@ class DockerEngine:
                 raise Retryable(
                     f"the Docker engine failed to remove the volume: {error}"
                 ) from error
+        await self.volumes.remove_protected(name)
 
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
@@ -303,6 +286,8 @@ class DockerEngine:
         await self._work.wait_for(undo)  # A pending cleanup would undo this attempt's work.
         self._tasks.preparing[task_id] = self._env.now()
         try:
+            has_project = any(map(is_shipped, assignment.spec.task.run.mounts))
+            root = await self.volumes.protected.locate_root() if has_project else None
             owners = self.groups.require_owners(assignment.task.owner_task_ids)
             joined = select_owners(assignment.spec.task.run.container, owners)
             attached = await self._preparer.attach(assignment)
@@ -313,8 +298,13 @@ class DockerEngine:
             raise
         finally:
             self._tasks.preparing.pop(task_id, None)
-        self._tasks.add(TrackedTask(record, may_run=False))
+        self._tasks.add(TrackedTask(record, may_run=False, project_root=root))
         return Prepared(volumes=record.volumes)
+
+    async def _check_project_root(self, task: TrackedTask) -> None:
+        """Raise Rejected if a container would write to a data root that the engine has left."""
+        if task.project_root and task.project_root != await self.volumes.protected.locate_root():
+            raise Rejected("the engine's data root has moved since the container was created")
 
     async def start(self, task_id: TaskId) -> Started:
         """Start a task's container. An exited task is not restarted; `wait` reports its exit."""
@@ -322,6 +312,7 @@ class DockerEngine:
         if task.record.started is None:
             # A request to an engine that hangs could not be withdrawn if the task must stop.
             await self._api.ping()
+            await self._check_project_root(task)
             with self.groups.joining(task):
                 await self._work.run_shielded(f"docker-start-{task_id}", self._start(task))
         started = get_started(task.record)
@@ -391,6 +382,7 @@ class DockerEngine:
         task = self._get(task_id)
         if not run.is_pre_start:
             return await self._hooks.run(task, run)
+        await self._check_project_root(task)
         with self.groups.joining(task):
             error = await self._hooks.run(task, run)
         # The step may have been killed because of an owner.
@@ -487,6 +479,7 @@ class DockerEngine:
             if background is not None:
                 background.cancel()
         await self.images.close()
+        await self.volumes.protected.close()
         await self._work.close(CLOSE_DEADLINE_S)
         await self._api.close()
 

@@ -20,7 +20,6 @@ from weakref import WeakValueDictionary
 from skep.domain.base import replace
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import RunSpec
-from skep.domain.spec.storage import MountKind
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
@@ -126,11 +125,17 @@ class PreflightChecker:
                 self._remember(key)
 
     async def prove(
-        self, creation: ContainerInputs, record: ContainerRecord, *, may_mount: bool
+        self,
+        creation: ContainerInputs,
+        record: ContainerRecord,
+        volumes: Sequence[str],
+        *,
+        may_mount: bool,
     ) -> None:
         """Verify everything about a created container that does not need its command to run.
 
-        `may_mount` says whether its volumes may be mounted now; see `can_check_start`.
+        `volumes` are the targets of its volumes, including any that the engine gets as bind mounts.
+        `may_mount` says whether they may be mounted now; see `can_check_start`.
 
         Raises:
             Rejected: The container cannot start here.
@@ -144,7 +149,6 @@ class PreflightChecker:
         details = await self._api.inspect(record.container_id)
         if details is None:
             return
-        volumes = [mount.target for mount in run.mounts if mount.kind is MountKind.VOLUME]
         unknown = [] if may_mount else volumes
         if record.steps:
             # The steps may still write to any of these.

@@ -31,6 +31,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.copies import DockerVolumes
 from skep.worker.engine.docker.adapters.devices import DeviceScanner
 from skep.worker.engine.docker.adapters.dns_defaults import read_dns_defaults
 from skep.worker.engine.docker.adapters.files import ContainerFiles
@@ -90,6 +91,7 @@ class Preparer:
     config: DockerEngineConfig
     preflight: PreflightChecker
     populator: Populator
+    volumes: DockerVolumes
     devices: DeviceScanner
     _creating: dict[TaskId, asyncio.Task[ContainerRecord]] = field(default_factory=dict)
     _unpacking: dict[str, asyncio.Lock] = field(default_factory=dict)
@@ -262,6 +264,7 @@ class Preparer:
     ) -> ContainerRecord:
         record = replace(build_record(creation), volumes=retained, retains_volumes=bool(retained))
         is_checkable = can_check_start(creation, creation.run.mounts)
+        volumes = [mount.target for mount in creation.run.mounts if mount.kind is MountKind.VOLUME]
         run = await self._provide_mounts(creation, record)
         creation = dataclasses.replace(creation, run=run)
         body = create_body(creation.in_isolation(), record)
@@ -300,7 +303,7 @@ class Preparer:
         record = replace(record, is_start_withheld=True)
         await self.work.in_thread(self.files.write, record)
         if is_waiting:
-            await self.preflight.prove(creation, record, may_mount=is_checkable)
+            await self.preflight.prove(creation, record, volumes, may_mount=is_checkable)
         return record
 
     async def _provide_mounts(self, creation: ContainerInputs, record: ContainerRecord) -> RunSpec:
@@ -308,7 +311,7 @@ class Preparer:
         account, lock = account_of(creation.assignment.principal), asyncio.Lock()
         if account and content_of(creation.run.mounts):
             lock = self._unpacking.setdefault(account, lock)
-        mounter = ProjectMounter(self.api, self.files, self.work, self.config)
+        mounter = ProjectMounter(self.api, self.volumes, self.files, self.work, self.config)
         async with lock:
             return await mounter.provide(creation, record)
 

@@ -1,7 +1,7 @@
 """Provides a container's mounts from its stack's project directory.
 
-Read-only copies are unpacked on a tmpfs. Volumes are seeded before their first use. Docker supports
-volume subpaths only since version 26, so the agent pins subpaths and passes them as bind mounts.
+Read-only copies are unpacked on a tmpfs. Volumes are seeded before their first use. The engine
+gets both as bind mounts, because it does not know the volumes that are `protected` from prunes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from skep.domain import bundles
-from skep.domain.base import replace
+from skep.domain.base import TaskId, replace
 from skep.domain.messages.session import Assignment, FileDependency
 from skep.domain.project import display, needs_seeding
 from skep.domain.shipping import Content, find_shipment, merge_layers
@@ -29,6 +29,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import shipped, trees
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.copies import DockerVolumes
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.preflight import PROGRAM
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
@@ -49,6 +50,7 @@ class ProjectMounter:
     """Converts project mounts to mounts that the engine supports."""
 
     api: DockerApi
+    volumes: DockerVolumes
     files: ContainerFiles
     work: BackgroundWork
     config: DockerEngineConfig
@@ -60,17 +62,21 @@ class ProjectMounter:
             Rejected: A mount cannot be provided on this node.
             Retryable: Content has not been received yet, or the disk or the engine failed.
         """
-        run = creation.run
-        if not any(map(_is_provided, run.mounts)):
+        run, task_id = creation.run, creation.assignment.task.id
+        # Any service can mount the volume of a relative mount by its name.
+        is_named = any(mount.kind is MountKind.VOLUME and mount.source for mount in run.mounts)
+        protected = await self.volumes.protected.list() if is_named else {}
+        if not any(_is_provided(mount) or mount.source in protected for mount in run.mounts):
             return run
         targets = await self.work.in_thread(_list_targets, creation)
         uid: int | None = None
         mounts = []
         for number, mount in enumerate(run.mounts):
-            if mount.project is None or not _is_provided(mount):
+            data = protected.get(mount.source) if mount.kind is MountKind.VOLUME else None
+            if data is None and not _is_provided(mount):
                 mounts.append(mount)
                 continue
-            with _translate_errors(mount.project):
+            with _translate_errors(mount):
                 if mount.kind is MountKind.TMPFS:
                     entries = await self.work.in_thread(self._list_entries, mount)
                     if uid is None and os.geteuid() == 0 and any(e.is_private for e in entries):
@@ -79,15 +85,21 @@ class ProjectMounter:
                     copy = (creation.assignment, number, mount, targets, entries)
                     mounts.append(await self.work.in_thread(self._copy, *copy))
                     continue
-                if self.config.filler is None and not needs_seeding(mount):
+                if data is None and self.config.filler is None and not needs_seeding(mount):
                     mounts.append(mount)
                     continue
-                data = await self._ensure_volume(mount)
-                if uid is None and not mount.is_read_only:
-                    uid = await self._find_uid(creation, record)
-                entry = (creation.assignment, mount, data, targets, uid or 0)
-                mounts.append(await self.work.in_thread(self._enter, *entry))
-        return replace(run, mounts=(*mounts, *rules.list_references(run.mounts)))
+                data = data or await self._ensure_volume(mount)
+                if mount.project is not None:
+                    if uid is None and not mount.is_read_only:
+                        uid = await self._find_uid(creation, record)
+                    entry = (creation.assignment, mount, data, targets, uid or 0)
+                    await self.work.in_thread(self._enter, *entry)
+                # A pin follows a volume that is protected only after the previous task has exited.
+                if mount.subpath or await self.volumes.protected.can_add(data):
+                    mounts.append(await self.work.in_thread(self._pin, mount, data, task_id))
+                else:
+                    mounts.append(_bind(mount, str(data)) if mount.source in protected else mount)
+        return replace(run, mounts=tuple(mounts))
 
     def _list_entries(self, mount: Mount) -> list[bundles.Entry]:
         assert mount.project is not None
@@ -154,23 +166,25 @@ class ProjectMounter:
         data: Path,
         targets: Mapping[str, bool],
         uid: int,
-    ) -> Mount:
-        """Return the engine's mount for a volume or one of its subpaths, after seeding it."""
+    ) -> None:
+        """Seed a volume or one of its subpaths, and prepare it for a container."""
         assert mount.project is not None
-        subpath, engine_mount = mount.subpath, mount
+        subpath = mount.subpath
         self._seed(assignment, mount, data, targets)
-        if subpath:
-            assert self.config.storage is not None
-            if not mount.project.is_file:
-                trees.record_created(data, subpath)
-            with trees.open_subpath(data, subpath, create=not mount.project.is_file) as path:
-                key = name_pin(mount.source, subpath)
-                source = self.config.storage.pin_path(key, path, assignment.task.id)
-            engine_mount = _bind(mount, source)
+        if subpath and not mount.project.is_file:
+            trees.record_created(data, subpath)
+            with trees.open_subpath(data, subpath, create=True):
+                pass
         if uid and not mount.is_read_only:
             trees.claim(data, subpath, uid, lambda: self._list_claims(mount, data, uid))
         _create_mount_points(data, subpath, mount, targets)
-        return engine_mount
+
+    def _pin(self, mount: Mount, data: Path, task_id: TaskId) -> Mount:
+        """Return a bind mount of a subpath that no rename or symbolic link can redirect."""
+        assert self.config.storage is not None
+        key = name_pin(mount.source, mount.subpath)
+        with trees.open_subpath(data, mount.subpath, create=False) as path:
+            return _bind(mount, self.config.storage.pin_path(key, path, task_id))
 
     async def _find_uid(self, creation: ContainerInputs, record: ContainerRecord) -> int:
         """Return the ID of the container's user.
@@ -275,14 +289,15 @@ def _read_first_file(archive: bytes) -> bytes:
 
 
 @contextlib.contextmanager
-def _translate_errors(project: ProjectMount) -> Iterator[None]:
-    what = f"failed to mount {display(project.path)}"
+def _translate_errors(mount: Mount) -> Iterator[None]:
+    project = mount.project
+    what = f"failed to mount {display(project.path) if project else mount.source}"
     try:
         yield
     except ApiError as error:
         raise translate_error(error, what) from error
     except OSError as error:
         reason = f"{what}: {error.strerror}"
-        if error.errno == errno.ENOENT and project.is_file and project.root:
+        if error.errno == errno.ENOENT and project and project.is_file and project.root:
             reason = f"{what}: the file is not in its volume; create it locally, and deploy again"
         raise (Rejected if error.errno in _PERMANENT else Retryable)(reason) from error

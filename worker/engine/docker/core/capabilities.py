@@ -35,6 +35,8 @@ class EngineCapabilities:
     """Returns the volumes that must be created before sending a container create request."""
     images: ApiPath = _IMAGES
     """API path prefix for inspecting images."""
+    storage_info: ApiPath | None = None
+    """API path that reports the directory of volumes, if it can be outside the data root."""
     local_build_registry: str = ""
     """Registry host in the names of locally built images."""
     pull_without_tls: ApiPath | None = None
@@ -81,6 +83,7 @@ def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
             translate_body=podman.translate_body,
             volumes_to_create=podman.volumes_to_create,
             images=podman.IMAGES,
+            storage_info=podman.INFO,
             local_build_registry=podman.LOCAL_BUILD_REGISTRY,
             pull_without_tls=podman.PULL,
             can_resolve_digests=False,

@@ -22,6 +22,8 @@ Body = dict[str, Any]
 IMAGES = ApiPath("v4.0.0", "libpod", "images", versioned=False)
 # The Docker-compatible endpoint ignores `tlsVerify`.
 PULL = IMAGES / "pull"
+# The Docker-compatible endpoint omits `volume_path`.
+INFO = ApiPath("v4.0.0", "libpod", "info", versioned=False)
 # Registry host in the names of images that were built locally or loaded without a registry.
 LOCAL_BUILD_REGISTRY = "localhost"
 # Stands in for "unlimited", because Podman treats -1 as unset.

@@ -18,8 +18,6 @@ from skep.errors import Rejected, Retryable
 DIRECTORY = Entry(path=b"", mode=stat.S_IFDIR | 0o755)
 """The content of a path that is missing from the project directory."""
 
-_REFERENCES = "/.skep-volumes"
-
 
 def as_read_only(entries: Iterable[Entry], uid: int | None) -> list[Entry]:
     """Return the entries of a read-only copy for a task that runs as `uid`.
@@ -102,24 +100,6 @@ def below_subpath(subpath: str, entries: Iterable[Entry]) -> list[Entry]:
     """Return the entries of a subpath's bundle with paths that are relative to its volume."""
     base = subpath.encode()
     return [replace(entry, path=posixpath.join(base, entry.path).rstrip(b"/")) for entry in entries]
-
-
-def list_references(mounts: Iterable[Mount]) -> list[Mount]:
-    """Return a read-only mount of each volume that holds a single file.
-
-    The engine gets that file as a bind mount. Without a reference, it would consider the volume
-    unused, and `docker volume prune` would delete it while the task runs.
-    """
-    names = {
-        mount.source
-        for mount in mounts
-        if mount.subpath and mount.project and mount.project.path == mount.project.root
-    }
-    template = Mount(kind=MountKind.VOLUME, target="", is_read_only=True, is_no_copy=True)
-    return [
-        replace(template, source=name, target=f"{_REFERENCES}/{number}")
-        for number, name in enumerate(sorted(names))
-    ]
 
 
 def list_mount_points(mount: Mount, targets: Mapping[str, bool]) -> list[tuple[str, bool]]:

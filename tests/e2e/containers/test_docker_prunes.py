@@ -1,0 +1,94 @@
+"""An engine gives up a relative mount's volume once it no longer needs it, and cannot prune it."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from skep.domain.base import TaskId, replace
+from skep.domain.spec.storage import Mount, MountKind, ProjectMount
+from skep.errors import Rejected
+from tests.e2e.dockerbench import NODE, Bench, assignment, eventually, on_bench
+from tests.support import podman
+from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
+
+NAMED = Mount(kind=MountKind.VOLUME, source="data", target="/data", is_no_copy=True)
+RELATIVE = replace(NAMED, project=ProjectMount(path="data", root="data"))
+
+
+@pytest.fixture(scope="module")
+def docker() -> Iterator[Dockerd]:
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with dockerd() as engine:
+        yield engine
+
+
+def prune(docker: Dockerd) -> None:
+    has_filter = not podman.IS_ENABLED and docker.get("/version")["ApiVersion"] >= "1.42"
+    filters = quote('{"all": ["true"]}' if has_filter else "{}")
+    docker.call("POST", "/volumes/create", {"Name": "unused"})
+    docker.call("POST", "/containers/prune")
+    docker.call("POST", f"/volumes/prune?filters={filters}")
+    assert "unused" not in [volume["Name"] for volume in docker.get("/volumes")["Volumes"] or ()]
+
+
+def test_volume_is_handed_from_the_engine_to_a_waiting_task(
+    tmp_path: Path, docker: Dockerd
+) -> None:
+    async def body(bench: Bench) -> None:
+        old, new, volumes = TaskId("old"), TaskId("new"), bench.engine.volumes
+        script = "echo old >/data/f; until test -e /data/stop; do sleep 0.1; done"
+        await bench.engine.prepare(assignment(old, "sh", "-c", script, mounts=(NAMED,)), NODE)
+        (found,) = await volumes.find(("data",), is_complete=False)
+        await volumes.protect(found, (old,))
+        await bench.engine.start(old)
+        command = ("sh", "-c", "echo new >>/data/f")
+        await bench.engine.prepare(assignment(new, *command, mounts=(RELATIVE,)), NODE)
+        await volumes.protect(found, (new,))
+        Path(found.directory, "stop").touch()
+        await bench.wait_for_final_exit(old)
+
+        await volumes.protect(found, (new,))
+        await bench.engine.start(new)
+        await bench.wait_for_final_exit(new)
+        prune(docker)
+        docker.kill(signal.SIGTERM)
+        docker.start()
+        prune(docker)
+        (found,) = await volumes.find((), is_complete=True)
+        reader = await bench.run("reader", "cat", "/data/f", mounts=(NAMED,))
+        await bench.wait_for_final_exit(reader)
+        assert bench.output(reader) == "old\nnew\n"
+        for task_id in (old, new):
+            await bench.engine.remove(task_id)
+        await bench.engine.remove_volume("data")
+        assert not Path(found.directory).parent.exists()
+
+    on_bench(tmp_path, docker, body)
+
+
+@pytest.mark.skipif(podman.IS_ENABLED, reason="Podman's database records its data root")
+def test_waiting_task_does_not_start_in_the_previous_data_root(
+    tmp_path: Path, docker: Dockerd
+) -> None:
+    async def body(bench: Bench) -> None:
+        watch = bench.engine.watch
+        await bench.engine.prepare(assignment("t1", "true", mounts=(RELATIVE,)), NODE)
+        docker.kill(signal.SIGTERM)
+        await eventually(lambda: watch.unavailable_since is not None)
+        previous, docker.data = docker.data, docker.data.with_name("moved")
+        await asyncio.to_thread(subprocess.run, ("cp", "-a", previous, docker.data), check=True)
+        docker.start()
+        await eventually(lambda: watch.unavailable_since is None)
+        with pytest.raises(Rejected, match="data root has moved"):
+            await bench.engine.start(TaskId("t1"))
+        await bench.engine.remove(TaskId("t1"))
+
+    on_bench(tmp_path, docker, body)
