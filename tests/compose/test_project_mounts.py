@@ -40,7 +40,7 @@ services:
     assert shell(project, "ship_web", "cat /app.ini").strip() == "hunter2"
     project.skep("stack", "rm", "--volumes", "--force", "ship")
     (kept,) = (row["name"] for row in project.rows("volume", "ls") if "ship_" in str(row))
-    assert kept.startswith("ship:./cache")
+    assert kept.startswith("ship_cache-")
     project.skep("volume", "rm", "--force", kept)
     for node in cluster.nodes:
         assert b"/project " not in node.run("cat", "/proc/mounts").stdout

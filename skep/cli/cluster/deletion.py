@@ -115,7 +115,7 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
             f"{volume.display_name}: its retained copies remain with its files, in a directory "
             "whose name starts with .skep-restore"
         )
-    print(removed.name, flush=True)
+    print(volume.display_name, flush=True)
 
 
 async def remove_retained(
@@ -133,7 +133,7 @@ async def remove_retained(
             await _wait_until_dropped(cluster, volume, copy.id, timeout_s)
         else:
             output.note(f"node {node.name} is down; it will delete the files when it reconnects")
-    print(removed.name, flush=True)
+    print(volume.display_name, flush=True)
 
 
 async def _wait_until_dropped(

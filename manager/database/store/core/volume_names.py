@@ -11,8 +11,8 @@ from skep.domain.rows.objects import Volume
 from skep.domain.tasktext import Text, edit_text
 from skep.manager.database.store.core.tables import View
 
-# A name that follows "/" or "=" is part of a path, or of a command for the engine.
-_GENERATED_NAME = re.compile(r"(?<![\w./=-])[\w.-]+-[0-9a-f]{8}(?![\w/-])")
+# Paths, commands for the engine, and values for a stack file keep the generated name.
+_GENERATED_NAME = re.compile(r'(?<![\w./=:"-])(?<!name: )[\w.-]+-[0-9a-f]{8}(?![\w/-])')
 
 
 def display_volumes(view: View, message: Text) -> Text:

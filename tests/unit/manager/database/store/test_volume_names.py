@@ -38,6 +38,6 @@ def test_host_path_keeps_its_name() -> None:
 
 def test_messages_keep_paths_and_other_names() -> None:
     tx, name = create("data", "shop"), "shop_data-3a6eb079"
-    rest = f"/volumes/{name}/_data volume={name} {name}-restored my{name}"
+    rest = f"/volumes/{name}/_data volume={name} {name}-restored volume:{name}:ro name: {name}"
     displayed = display_volumes(tx, f"volume '{name}', {name}: {rest}")
     assert displayed == f"volume 'shop:./data', shop:./data: {rest}"
