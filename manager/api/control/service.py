@@ -406,8 +406,11 @@ class Control:
             if method in AUDITED_READS:
                 self._note(method, "", "")
             await self._meter.wait()
-            response = read(request)
-            response = response if isinstance(response, Struct) else await response
+            try:
+                response = read(request)
+                response = response if isinstance(response, Struct) else await response
+            except CallError as error:
+                raise self._display_volumes(error) from None
             if is_paged:
                 return await self.responses.encode_list(request, response)
             return await self.responses.encode(response)
