@@ -22,7 +22,7 @@ _NOT_FOR_UP = {
     "-w --watch": "run 'skep up' again after a change",
     "--quiet-pull --quiet-build": "use --quiet",
     "--no-color": "set NO_COLOR=1",
-    "-y --yes": "a deploy never prompts",
+    "-y --yes": "only new storage needs a confirmation, with --accept-new-storage",
     "--abort-on-container-exit --abort-on-container-failure --exit-code-from": _ATTACHED,
     "--attach --no-attach --attach-dependencies --no-log-prefix --timestamps --menu": _ATTACHED,
 }
