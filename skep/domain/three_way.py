@@ -7,6 +7,7 @@
 
 In a Git checkout, the table applies only to tracked files. The others belong to the application
 once they have been seeded. They are never deleted, and are written only as `Rules.copied_paths`.
+A file that leaves the release but stays on the node becomes one of them.
 
 A node uses this both to respond to a deploy's probe, and again when it writes the files. Only the
 content counts on the node, because many images change owners and permissions when they start.
@@ -111,7 +112,7 @@ class _Comparison:
             verdict = self._judge(path, old, new, prefers_local)
             is_restored = verdict is FileVerdict.KEPT and path in self._rules.restored
             if verdict not in _OPEN and not is_restored:
-                self.result.records[path] = self._describe(path, old, new)
+                self.result.records[path] = self._describe(path, old, new, verdict)
         elif new is None:
             return
         elif prefers_local is not False and any(covers(at, path) for at in self._copied):
@@ -130,9 +131,15 @@ class _Comparison:
         return old is not None and old.is_tracked and (new is None or self._rules.is_rollback)
 
     def _describe(
-        self, path: bytes, old: ShippedFile | None, new: ShippedFile | None
+        self,
+        path: bytes,
+        old: ShippedFile | None,
+        new: ShippedFile | None,
+        verdict: FileVerdict | None,
     ) -> ShippedFile | None:
         """Return the record of a file. A developer may have copied it from the node."""
+        if old and new is None and self._rules.is_in_git and verdict in _STAYING:
+            return old._replace(is_tracked=False)
         if new is None or new.is_tracked or self._tree.read(path) != new.digest:
             return new
         return new._replace(is_adopted=old is None or old.is_adopted or old.digest != new.digest)
@@ -159,7 +166,9 @@ class _Comparison:
             if not has_new_mode or on_node in (MISSING, DIRECTORY, OTHER):
                 return FileVerdict.KEPT
         elif not self._is_unchanged(path, old, on_node):
-            return _CONFLICTS[prefers_local]
+            # In a fresh clone, a database that Git no longer tracks looks like a deleted file.
+            is_data = new is None and self._rules.is_in_git and path not in self._rules.restored
+            return FileVerdict.KEPT if is_data else _CONFLICTS[prefers_local]
         if prefers_local is not None:
             return FileVerdict.DEPLOYED if prefers_local else FileVerdict.DECLINED
         if new is None and not self._rules.absent.isdisjoint((path, *list_parents(path))):
@@ -203,6 +212,7 @@ _CONFLICTS = {
     False: FileVerdict.DECLINED,
 }
 _OPEN = (FileVerdict.CONFLICT, FileVerdict.UNDECIDED, FileVerdict.ABSENT)
+_STAYING = (FileVerdict.KEPT, FileVerdict.DECLINED)
 _LEAVING = (FileVerdict.DEPLOYED, FileVerdict.OVERWRITTEN, FileVerdict.UNDECIDED)
 
 

@@ -39,7 +39,8 @@ def _list_names(path: str, group: FileGroup, limit: int = _SUMMARY_NAMES) -> str
 def can_choose(group: FileGroup) -> bool:
     """Return whether a group names all of its files, in a form that `FileChoices` can hold."""
     return len(group.names) == group.count and all(
-        is_project_path(name) and "\N{REPLACEMENT CHARACTER}" not in name for name in group.names
+        is_project_path(name or ".") and "\N{REPLACEMENT CHARACTER}" not in name
+        for name in group.names
     )
 
 

@@ -67,10 +67,8 @@ def test_table_in_git(cluster: Cluster, machine: str) -> None:
     script = "echo more >>/conf/sub/c; cat /tmp/read /conf/b /conf/sub/c /conf/local.db"
     assert shell(project, script) == ["f2", "a2", "app", "c2", "more", "d1"]
 
-    # A rollback would delete a file that the application has changed.
-    output = project.skep("rollback", codes=FAILED_PRECONDITION)
-    assert "./conf/sub/c changed both" in output
-    project.skep("rollback", *follow(output, "--use-node"))
+    # A rollback does not delete a file that the application has changed.
+    assert "./conf/sub/c, changed on the node" in project.skep("rollback")
     assert shell(project, "cat /tmp/read /conf/sub/c") == ["f1", "a1", "c2", "more"]
 
     # Changed on both sides.

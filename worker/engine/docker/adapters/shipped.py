@@ -208,9 +208,13 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
         elif rules.is_rollback:
             shipped = _select_shipped(record, subpath, local)
         differences = three_way.compare(shipped, local, tree, rules)
-    groups = (_summarize(verdict, differences.select(verdict)) for verdict in FileVerdict)
+    paths = {verdict: differences.select(verdict) for verdict in FileVerdict}
+    if rules.is_in_git:
+        # The manager keeps these files by name, and a group has only a few names.
+        paths[FileVerdict.UNDECIDED] = _find_untracked_roots(paths[FileVerdict.UNDECIDED], local)
+    groups = (_summarize(*item) for item in paths.items())
     written = filter(None, map(differences.records.get, differences.writes))
-    restored = [path for path in differences.select(FileVerdict.KEPT) if path in rules.restored]
+    restored = [path for path in paths[FileVerdict.KEPT] if path in rules.restored]
     return FileComparison(
         state=state,
         is_pristine=is_pristine,
@@ -221,6 +225,12 @@ def compare(data: Path, query: FileQuery) -> FileComparison:
         restored=_summarize(FileVerdict.KEPT, restored),
         is_wal_database=sqlite.is_wal_database(tree.read_header(b"")),
     )
+
+
+def _find_untracked_roots(paths: Iterable[bytes], local: Manifest) -> list[bytes]:
+    """Replace each untracked file with its topmost directory in which Git tracks nothing."""
+    used = {at for path, file in local.items() if file.is_tracked for at in list_parents(path)}
+    return list({min({path, *list_parents(path)} - used, key=len, default=path) for path in paths})
 
 
 def _is_pristine(record: Record, subpath: bytes, tree: MountTree) -> bool:

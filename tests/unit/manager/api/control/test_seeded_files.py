@@ -14,6 +14,7 @@ import pytest
 
 from skep.domain.base import encode, replace
 from skep.domain.bundles import CONTENT_LIMIT_BYTES, Entry
+from skep.domain.messages.paths import NAMES_LIMIT
 from skep.domain.rows.objects import Volume
 from skep.domain.shipping import Content, merge_layers
 from skep.domain.spec.storage import FileReference, ProjectMount
@@ -171,6 +172,41 @@ def test_file_that_git_no_longer_tracks_is_left_to_the_application(tmp_path: Pat
     site.edit({"conf/a": None, "conf/b": None, "conf/sub/c": "2"})
     site.deploy()
     assert read_files(site.data("conf")) == {"a": "1", "b": "app", "sub/c": "2"}
+
+
+@pytest.mark.parametrize("chosen", [[], ["conf/a"]])
+def test_release_never_deletes_a_file_that_the_application_has_changed(
+    tmp_path: Path, chosen: list[str]
+) -> None:
+    """In a fresh clone, `git rm --cached` looks like a deletion."""
+    site = deploy_directory(tmp_path)
+    data, first = site.data("conf"), site.stack().spec
+    write_files(data, {"a": "app"})
+    site.edit({"conf/a": None, "conf/b": None})
+    second = site.deploy(use_local=chosen)
+    assert "keeps ./conf/a" in second.mounts[0].summary
+    assert "conf/a" not in repr(site.plan().mounts)
+    site.roll_back(first)
+    assert read_files(data) == FIRST | {"a": "app"}
+    site.roll_back(second.stack.spec)
+    assert read_files(data) == {"a": "app", "sub/c": "1"}
+
+
+@pytest.mark.parametrize(("directory", "code"), [("conf/uploads", "2"), ("conf", "1")])
+def test_large_directory_that_git_no_longer_tracks_needs_no_choice(
+    tmp_path: Path, directory: str, code: str
+) -> None:
+    site, uploads = deploy_directory(tmp_path), [f"uploads/{n}" for n in range(NAMES_LIMIT + 1)]
+    site.edit({f"conf/{name}": "1" for name in uploads})
+    first, data = site.deploy().stack.spec, site.data("conf")
+    write_files(data, {"uploads/0": "app"})
+    before = read_files(data)
+    site.git("rm", "-qr", "--cached", directory)
+    site.edit({".gitignore": directory, "conf/a": "2"})
+    site.deploy()
+    assert read_files(data) == before | {"a": code}
+    site.roll_back(first)
+    assert read_files(data) == before
 
 
 def test_seed_that_git_starts_to_track_follows_the_table(tmp_path: Path) -> None:

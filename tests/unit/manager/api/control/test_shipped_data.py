@@ -73,7 +73,7 @@ def test_files_that_are_not_checked_out_are_not_deleted(tmp_path: Path, submodul
 def test_choice_that_cannot_be_shipped_is_rejected(tmp_path: Path) -> None:
     site = deploy_directory(tmp_path)
     os.mkfifo(site.checkout / "conf/ignored.sock")
-    write_files(site.data("conf"), {"a": "app", "b": "app"})
+    write_files(site.data("conf"), {"a": "app"})
     site.edit({"conf/ignored.env": "1", "conf/b": None})
     with pytest.raises(CallError, match="cannot ship files that Git does not track"):
         site.deploy(use_local=["conf/ignored.env", "conf/b"])
