@@ -89,7 +89,7 @@ def open_record(data: Path) -> Iterator[Record]:
         # Several agents may share one engine.
         fcntl.flock(fd, fcntl.LOCK_EX)
         if (record := _read(data.with_name(_RECORD))) is None:
-            former = _read(data.with_name(_FORMER)) or Record()
+            former = next(map(_read, _list_former(data)), None) or Record()
             with os.scandir(data) as entries:
                 record = Record(is_fresh=next(entries, None) is None, deleted=former.deleted)
         if record.pending:
@@ -123,12 +123,25 @@ def _settle(data: Path, record: Record) -> None:
     record.save(data)
 
 
-def forget(data: Path) -> None:
-    """Discard a volume's record, except for `deleted`, because its files are being replaced."""
+def _list_former(data: Path) -> list[Path]:
+    return list(data.parent.glob(f"{_FORMER}*"))
+
+
+def forget(data: Path, operation_id: str = "") -> None:
+    """Set a volume's record aside because its files are being replaced. `deleted` carries over."""
     with contextlib.suppress(FileNotFoundError, PermissionError):
         if data.name == "_data":
-            data.with_name(_RECORD).rename(data.with_name(_FORMER))
+            latest = data.with_name(_RECORD).rename(data.with_name(f"{_FORMER}-{operation_id}"))
+            for path in set(_list_former(data)) - {latest}:
+                path.unlink()
             sync_directory(data.parent)
+
+
+def recall(data: Path, operation_id: str) -> None:
+    """Put back the record that an operation has set aside with `forget`, if there is one."""
+    with contextlib.suppress(FileNotFoundError, PermissionError):
+        data.with_name(f"{_FORMER}-{operation_id}").rename(data.with_name(_RECORD))
+        sync_directory(data.parent)
 
 
 def export(data: Path) -> bytes:

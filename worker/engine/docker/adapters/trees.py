@@ -45,14 +45,14 @@ def write_tree(root: Path, entries: Sequence[Entry]) -> None:
             path.chmod(stat.S_IMODE(entry.mode))
 
 
-def record_restored(data: Path, subpaths: Iterable[str]) -> None:
+def record_restored(data: Path, subpaths: Iterable[str], operation_id: str = "") -> None:
     """Record which subpaths a restore has left empty or missing, so that nothing fills them.
 
     This replaces the previous record. It has no effect on a volume that is not the engine's.
     """
     if data.name != _DATA or not data.parent.is_dir():
         return
-    shipped_record.forget(data)
+    shipped_record.forget(data, operation_id)
     marker = data.with_name(_RESTORED)
     if lines := "".join(f"{_hash(path)}\n" for path in subpaths if _is_empty(data, path)):
         marker.write_text(lines)
@@ -61,6 +61,13 @@ def record_restored(data: Path, subpaths: Iterable[str]) -> None:
                 os.fsync(fd)
     else:
         marker.unlink(missing_ok=True)
+
+
+def record_reverted(data: Path, operation_id: str) -> None:
+    """Undo `record_restored` for a failed restore, which need not have got that far."""
+    if data.name == _DATA and data.parent.is_dir():
+        shipped_record.recall(data, operation_id)
+        data.with_name(_RESTORED).unlink(missing_ok=True)
 
 
 def is_restored(data: Path, subpath: str) -> bool:

@@ -86,6 +86,7 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
     if job.repository is not None:
         _use_temporary_directory(state / "tmp")
     workspace = workspaces.open_workspace(stack, request)
+    data = Path(request.location.source.device)
     if isinstance(job.action, jobs.Swap | jobs.Revert):
         # Finish moving the files, rather than leave the volume incomplete until the next job.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -98,7 +99,7 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
             incoming.stage(request, action, workspace, _read_archive())
         case jobs.Swap():
             workspace.swap(job.operation_id)
-            trees.record_restored(Path(request.location.source.device), action.mounted_paths)
+            trees.record_restored(data, action.mounted_paths, job.operation_id)
         case jobs.CheckLoad():
             incoming.check_load(action, workspace)
         case jobs.Commit():
@@ -106,7 +107,7 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
             return _describe_retained(workspace, job.operation_id)
         case jobs.Revert():
             workspace.revert(job.operation_id, retain=action.retain)
-            trees.record_restored(Path(request.location.source.device), ())
+            trees.record_reverted(data, job.operation_id)
             return _describe_retained(workspace, job.operation_id)
         case _:
             raise AssertionError(action)

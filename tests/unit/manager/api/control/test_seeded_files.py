@@ -284,6 +284,21 @@ def test_restored_file_can_be_accepted_and_is_not_overwritten_unasked(
         site.deploy()
 
 
+@pytest.mark.parametrize("is_swapped", [True, False])
+def test_reverted_restore_leaves_no_files_to_repair(tmp_path: Path, is_swapped: bool) -> None:
+    site = deploy_directory(tmp_path)
+    restore(data := site.data("conf"), FIRST)
+    site.start()
+    write_files(data, {"a": "app"})
+    if is_swapped:
+        trees.record_restored(data, ("",), "failed")
+        site.start()
+    for _ in range(2):
+        trees.record_reverted(data, "failed")
+    assert not site.deploy(use_local=["conf"]).mounts[0].warning
+    assert read_files(data) == FIRST | {"a": "app"}
+
+
 def test_repair_outside_git_keeps_a_restored_database(tmp_path: Path) -> None:
     site = Site(tmp_path, is_in_git=False, web=["./d:/d"])
     site.edit({"d/code": "2"})

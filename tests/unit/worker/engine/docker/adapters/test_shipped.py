@@ -143,9 +143,9 @@ def test_subpath_is_seeded_once_and_never_overwritten(data: Path) -> None:
 
 @pytest.mark.parametrize("is_reverted", [False, True])
 def test_restored_paths_stay_empty(data: Path, is_reverted: bool) -> None:
-    trees.record_restored(data, ("", "deleted"))
+    trees.record_restored(data, ("", "deleted"), "id")
     if is_reverted:
-        trees.record_restored(data, ())
+        trees.record_reverted(data, "id")
     for subpath in ("", "deleted", "added"):
         seed(data, subpath, tree({"seed": ""}))
     assert set(os.listdir(data)) == ({"seed", "deleted", "added"} if is_reverted else {"added"})
