@@ -66,7 +66,7 @@ class Layout:
 
     @property
     def copy_records(self) -> Path:
-        """The directory in which the agent records the identities of volumes and bind mounts."""
+        """The directory in which the agent records its volumes and the host paths in use."""
         return self.agent_state / "agent/copies"
 
     def config_file(self, unit: str) -> Path:

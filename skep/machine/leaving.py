@@ -114,7 +114,7 @@ def leave(paths: Layout, cleanup: Cleanup) -> None:
     if kept:
         cleanup.leftovers.append(
             f"{' and '.join(map(str, kept))}: a restored cluster needs the volumes of processes "
-            "and the identities of bind mounts; delete them unless this machine will join one"
+            "and the records of all volumes; delete them unless this machine will join one"
         )
     # The configuration is deleted last, so that an interrupted command can be retried.
     for path in (
