@@ -31,6 +31,8 @@ MOUNTS = {
     "writer": ["$HOST/disk/db:/m/data"],
     "reader": ["$HOST/disk/media:/m/data:ro"],
 }
+# So many reboots and kills count as a restart loop, which a deploy would wait out.
+CONFIRM = ("stack", "deploy", "--accept-new-storage", "--detach")
 ON_DISK = ("writer", "reader")
 
 # Scripts run in the project's directory. $HOST has its host paths, and $HOST/fstab runs at boot.
@@ -82,6 +84,8 @@ class Server:
         self.project = Project(machine, f"/srv/{SKEP}")
         common = {"image": BUSYBOX, "command": "sleep 9999", "stop_signal": "SIGKILL"}
         services = {n: {**common, "restart": "always", "volumes": m} for n, m in MOUNTS.items()}
+        # With this, the running container mounts only a part of the storage of ./state.
+        services["idle"] = {**common, "scale": 0, "volumes": ["./state:/m"]}
         file = json.dumps({"services": services, "volumes": {"data": {}}})
         for name in (SKEP, COMPOSE):
             variables = f"NAME={name}\nHOST=/srv/{name}-host\nSCRATCH={scratch}/{name}\n"
@@ -180,14 +184,14 @@ def test_tasks_wait_for_a_disk_until_it_is_mounted_or_given_up(server: Server) -
     restart_without_disk()
     server.apply({"retire the disk": "cd $HOST; cp -a sdb/. disk; sed -i /disk/d fstab"})
     assert "disk' is no longer a mount point" in server.project.skep("deploy", codes=(2,))
-    server.project.skep("deploy", "--accept-new-storage")
+    server.project.skep(*CONFIRM)
     server.compare(*ON_DISK)
     assert "nothing would change" in server.project.skep("plan")
 
 
 def test_a_deploy_can_create_a_deleted_directory_again(server: Server) -> None:
     server.machine.execute("rm", "-r", f"/srv/{SKEP}/cache", f"/srv/{SKEP}-host/copied")
-    assert "it is missing" in server.project.skep("deploy", "--accept-new-storage")
-    assert server.execute(SKEP, "site", "echo new | tee /m/cache/file")
-    assert server.execute(SKEP, "host", "echo new | tee /m/copied/file")
+    assert "it is missing" in server.project.skep(*CONFIRM)
+    eventually(lambda: server.execute(SKEP, "site", "echo new | tee /m/cache/file"), DEADLINE_S)
+    eventually(lambda: server.execute(SKEP, "host", "echo new | tee /m/copied/file"), DEADLINE_S)
     assert (server.project.path / "cache/file").read_text() == "new\n"
