@@ -74,6 +74,28 @@ def test_volume_is_handed_from_the_engine_to_a_waiting_task(
     on_bench(tmp_path, docker, body)
 
 
+def test_volume_can_be_created_again_after_its_data_was_moved_away(
+    tmp_path: Path, docker: Dockerd
+) -> None:
+    async def body(bench: Bench) -> None:
+        volumes = bench.engine.volumes
+        await volumes.create(RELATIVE)
+        (found,) = await volumes.find(("data",), is_complete=False)
+        await volumes.protect(found, ())
+        data = Path(await volumes.locate("data"))
+        (data / "old").touch()
+        saved = data.rename(data.with_name("saved"))
+
+        await volumes.create(RELATIVE)
+        await bench.wait_for_final_exit(
+            await bench.run("writer", "touch", "/data/new", mounts=(RELATIVE,))
+        )
+        assert [path.name for path in (*saved.iterdir(), *data.iterdir())] == ["old", "new"]
+        await bench.engine.remove_volume("data")
+
+    on_bench(tmp_path, docker, body)
+
+
 @pytest.mark.skipif(podman.IS_ENABLED, reason="Podman's database records its data root")
 def test_waiting_task_does_not_start_in_the_previous_data_root(
     tmp_path: Path, docker: Dockerd

@@ -151,7 +151,8 @@ class DockerVolumes:
 
     async def create(self, mount: Mount) -> None:
         """Create a volume if it does not exist. Raises Rejected or Retryable on failure."""
-        if mount.source in await self.protected.list():
+        if data := (await self.protected.list()).get(mount.source):
+            await self.protected.ensure(data)
             return
         labels = dict(mount.labels)
         if os.geteuid() != 0:

@@ -18,6 +18,7 @@ from skep.errors import Retryable
 from skep.runtime.diskwork import sync_directory
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.adapters import trees
 from skep.worker.engine.docker.adapters.api import VERSION_DEADLINE_S, DockerApi
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.errors import ApiError
@@ -61,6 +62,10 @@ class ProtectedVolumes:
     async def add(self, data: Path) -> None:
         """Durably protect a volume for which `can_add` is true. Existing mounts stay valid."""
         await self._run(lambda root: _rename(root, data.parent))
+
+    async def ensure(self, data: Path) -> None:
+        """Make a volume new and empty if its data directory has been deleted or moved away."""
+        await self._run(lambda _: _ensure(data))
 
     async def is_vacated(self, name: str) -> bool:
         """Return whether a volume is protected, and the engine has no files under its name."""
@@ -106,6 +111,16 @@ def _list(root: Path) -> dict[str, Path]:
         return {name: root / name / _DATA for name in os.listdir(root) if name != _DATA}
     except FileNotFoundError:
         return {}
+
+
+def _ensure(data: Path) -> None:
+    if not os.path.lexists(data):
+        trees.record_restored(data, ())  # The records describe the files that are gone.
+        root_id = trees.read_offset(data)
+        data.mkdir()
+        data.chmod(0o755)
+        os.chown(data, root_id, root_id)
+        sync_directory(data.parent)
 
 
 def _can_rename(root: Path, data: Path) -> bool:
