@@ -82,7 +82,7 @@ _CLAIMS = (
     ("export", "node", "upgrade/installing/export/same-node", ON_NODE_OUT_OF_SERVICE),
     ("export", "volume", "move/copying/export/same-volume", FAILED),
     ("import", "node", "upgrade/installing/import/same-node", ON_NODE_OUT_OF_SERVICE),
-    ("import", "volume", "import/copying/move/same-volume", _NO_LOCK),
+    ("import", "volume", "import/staging/move/same-volume", TWO_JOBS),
     ("restore", "node", "upgrade/installing/restore/same-node", ON_NODE_OUT_OF_SERVICE),
     ("restore", "volume", "move/copying/restore/same-volume", TWO_JOBS),
     ("verification", "node", "upgrade/installing/verification/same-node", ON_NODE_OUT_OF_SERVICE),
