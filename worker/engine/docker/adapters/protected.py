@@ -32,6 +32,7 @@ DIRECTORY = ".skep-projects"
 _DATA = "_data"
 # When dockerd starts, it takes every directory in `volumes` for a volume. It refuses to remove one
 # whose data resolves to a path outside `volumes`, and could not delete this file if it tried.
+# See findings/docker-prunes-foreign-directory.sh.
 _GUARD_TARGET = "/proc/version"
 _DEADLINE_S = 10.0
 # One thread may be deleting a large volume.
