@@ -23,7 +23,7 @@ from skep.client.calls import Caller, ResourceClient
 from skep.client.errors import ClientError
 from skep.client.execution import Execution
 from skep.domain.base import SECOND_NS, pairs, replace
-from skep.domain.messages.control import RemoveResponse
+from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.execution import VolumeAction, VolumeRequest
 from skep.domain.messages.files import (
     ConfigView,
@@ -392,7 +392,9 @@ class Volumes(ResourceClient):
         if volume.driver == SHARED:
             async with self._operation(volume.id, VolumeAction.DELETE) as operation:
                 await _read_output(operation)
-        return await self._remove("RemoveVolume", volume.id)
+        request_id = self._caller.ids.new_id()
+        request = RemoveRequest(request_id=request_id, ref=volume.id, delete_data=True)
+        return await self._caller.call("RemoveVolume", request, RemoveResponse)
 
     async def renew(
         self,

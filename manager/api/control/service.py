@@ -34,6 +34,7 @@ from skep.manager.api.control.core import (
     services,
     stacks,
     users,
+    volumes,
 )
 from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
@@ -69,7 +70,6 @@ from skep.manager.workloads.resources.core import (
     networks,
     quotas,
     storage,
-    volumes,
 )
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.stacks.core import oneoffs, stack_updates

@@ -95,7 +95,9 @@ class VolumeHandlers:
             await stream.close()
 
     async def _remove_row(self, method: str, row: Volume | Network) -> None:
-        removal = control.RemoveRequest(request_id=self._calls.new_id(), ref=row.id)
+        removal = control.RemoveRequest(
+            request_id=self._calls.new_id(), ref=row.id, delete_data=True
+        )
         await self._calls.call(f"{CONTROL}{method}", removal, control.RemoveResponse)
 
     async def _prune_volumes(self, request: Request, _: str) -> Response:

@@ -184,7 +184,10 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
         # Managers refuse to remove a named volume that a service uses, even if the service is
         # scaled to zero.
         if not options.force and (not view.services or view.volume.anonymous is not None):
-            for description in await deletion.describe_volume_data(cluster, [view.volume]):
+            # Managers of 0.4.0 send no ledger, so a local volume without copies may have data.
+            is_local = view.volume.is_per_node and not view.volume.is_bind
+            data = await deletion.describe_volume_data(cluster, [view.volume], is_complete=is_local)
+            for description in data:
                 deletion.confirm(f"Delete all data in volume {description}?")
         await deletion.remove_volume(cluster, view.volume, timeout_s)
 

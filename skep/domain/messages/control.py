@@ -154,6 +154,8 @@ class RemoveRequest(Struct, frozen=True, kw_only=True):
     """For a service, the name of its stack, as in `CreateServiceRequest`. The stack is removed
     along with its last service.
     """
+    delete_data: bool = False
+    """Required for a local volume that has data on a node."""
 
 
 class RestartTaskRequest(Struct, frozen=True, kw_only=True):

@@ -209,7 +209,7 @@ class Storage:
         return False
 
     async def _remove(self, caller: Caller, method: str, name: str) -> None:
-        request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
+        request = RemoveRequest(request_id=caller.ids.new_id(), ref=name, delete_data=True)
         await self._call_until_definite(caller, method, request, RemoveResponse)
 
     # ---------------------------------------------------------------------------- service specs

@@ -320,7 +320,8 @@ def test_volume_ls_inspect_and_rm(shell: Shell) -> None:
     assert inspected["volume"]["ledger"]["copies"][0]["node_id"] == "w1-id"
     assert shell.skep("volume rm data") == 5
     assert "volume 'data' is used by service db" in shell.err
-    assert shell.skep("volume rm old") == 0
+    assert shell.skep("volume rm old") == 2
+    assert shell.skep("volume rm -y old") == 0
     assert shell.out == "old\n"
 
 

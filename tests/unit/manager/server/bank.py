@@ -142,7 +142,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
     network = NetworkSpec(name="bank_new", labels=labeled.labels)
     return {
         **{
-            f"{CONTROL}Remove{kind}": RemoveRequest(request_id="", ref=name)
+            f"{CONTROL}Remove{kind}": RemoveRequest(request_id="", ref=name, delete_data=True)
             for kind, name in refs(task).items()
         },
         **{

@@ -472,3 +472,18 @@ def test_volumes_are_listed_by_name() -> None:
         assert (await setup.call("RemoveVolume", removal, RemoveResponse)).id == "v1"
 
     with_setup(body)
+
+
+def test_a_client_must_ask_for_data_to_be_deleted() -> None:
+    async def body(setup: Setup) -> None:
+        row = Volume(id=VolumeId("v1"), name="data", ledger=build_ledger(copy_on("n9", "db")))
+        await setup.store.update(lambda tx: tx.create(node("n9")))
+        await setup.store.update(lambda tx: tx.create(row))
+        removal = RemoveRequest(request_id="r", ref="data")
+        with pytest.raises(CallError, match="upgrade the client"):
+            await setup.call("RemoveVolume", removal, RemoveResponse)
+        assert not any(other.removed_volumes for other in setup.store.tables.all(Node))
+        removal = replace(removal, delete_data=True)
+        assert (await setup.call("RemoveVolume", removal, RemoveResponse)).nodes == ("n9",)
+
+    with_setup(body)
