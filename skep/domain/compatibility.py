@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+from skep import __version__
 from skep.errors import Rejected
 
 OLDEST_RELEASE = "0.4.0"
@@ -28,6 +29,16 @@ def check_package_release(release: str) -> None:
     """Raise EarlierRelease if a package with this version cannot be installed on a node."""
     if _parse_release(release) < _parse_release(OLDEST_RELEASE):
         raise EarlierRelease(f"the package (version {release[:64]}) contains")
+
+
+def check_upgrade(release: str) -> None:
+    """Raise Rejected if a release precedes this one, whose data it may be unable to read."""
+    check_package_release(release)
+    if _parse_release(release) < _parse_release(__version__):
+        raise Rejected(
+            f"cannot downgrade from {__version__} to {release[:64]}; to return to an earlier "
+            "release, restore a backup that it made"
+        )
 
 
 def _parse_release(release: str) -> list[int]:

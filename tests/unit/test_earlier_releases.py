@@ -22,7 +22,7 @@ from skep.domain.base import ClusterId, NodeId
 from skep.domain.compatibility import EarlierRelease, check_package_release
 from skep.domain.messages.execution import ReleasePackage
 from skep.domain.messages.managers import BackupChunk, BackupHeader
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, Rejected
 from skep.machine.packages import read_package
 from skep.manager.database.raft.core import codec, records
 from skep.rpc.errors import grpc
@@ -205,6 +205,12 @@ def test_upgrade_to_an_earlier_package_is_rejected(tmp_path: Path) -> None:
         read_package(write_package(tmp_path / "skep.deb", control))
     package = ReleasePackage(release="0.3.0", size_bytes=1, sha256="")
     with pytest.raises(EarlierRelease):
+        asyncio.run(start_installation(tmp_path / "upgrade", package))
+
+
+def test_agent_does_not_install_the_previous_release(tmp_path: Path) -> None:
+    package = ReleasePackage(release="0.4.0", size_bytes=1, sha256="")
+    with pytest.raises(Rejected, match="cannot downgrade"):
         asyncio.run(start_installation(tmp_path / "upgrade", package))
 
 

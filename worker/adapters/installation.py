@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from skep.domain.compatibility import check_package_release
+from skep.domain.compatibility import check_upgrade
 from skep.domain.messages.execution import ExecOutput, ReleasePackage, TerminalSize
 from skep.errors import Rejected
 
@@ -37,7 +37,7 @@ async def start_installation(directory: Path, package: ReleasePackage) -> Instal
         Rejected: Skep is not installed as a Debian package, or the package is too old or does
             not fit.
     """
-    check_package_release(package.release)
+    check_upgrade(package.release)
     search = ("dpkg-query", "--search", f"{PREFIX}/bin/skep")
     if not _has_dpkg() or (await run_command(*search))[0] != 0:
         raise Rejected(
