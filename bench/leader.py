@@ -21,6 +21,7 @@ import msgspec
 
 from bench import managers
 from skep.domain.base import ClusterId, NodeId, StackId
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Cluster, Task
@@ -28,7 +29,6 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, Placement, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.manager.api.control.core.services import add_service, create_service
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.members import sorted_members
 from skep.manager.database.raft.core.model import Settings
 from skep.manager.database.reconciler.loop import key_queue

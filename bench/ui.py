@@ -25,6 +25,7 @@ import msgspec
 from bench.report import Effort, Row, at_most, percentile, run, skipped
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, ServiceId, Struct, TaskId, replace
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages import control
 from skep.domain.messages.calls import CONTROL, METHOD, CallBatch, CallResponse, ResponseBatch
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
@@ -35,7 +36,6 @@ from skep.domain.rows.objects import Cluster, Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Service as Served
 from skep.runtime.env import Stream

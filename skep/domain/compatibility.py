@@ -13,6 +13,9 @@ from skep.errors import Rejected
 
 OLDEST_RELEASE = "0.4.0"
 
+FEATURE_LEVEL = 2
+"""The highest `Cluster.feature_level` that this release supports."""
+
 
 class EarlierRelease(Rejected):
     """A file, a package or a peer belongs to a release before `OLDEST_RELEASE`."""

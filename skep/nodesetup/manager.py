@@ -12,6 +12,7 @@ import msgspec
 from skep.client.adapters.join import call
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, Addresses, Layout, NodeSettings
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.joining import (
     BecomeManagerRequest,
@@ -72,6 +73,7 @@ def become_manager(paths: Layout, advertised: str = "", listening: str = "") -> 
         public_key=certificates.public_key(key),
         control_address=layout.control_address(address),
         raft_address=layout.raft_address(address),
+        feature_level=FEATURE_LEVEL,
     )
     response = asyncio.run(
         call(

@@ -44,6 +44,7 @@ from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.raft.core.members import Member
 from skep.manager.database.raft.node import RaftNode
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.features import get_level
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import NotLeading, Store
 from skep.manager.orchestration.dispatcher.core.machines import check_is_node
@@ -167,6 +168,12 @@ class IdentityService:
             raise failed_precondition(
                 f"node {node.name} has not been promoted; run this on a manager: skep node "
                 f"promote {node.name}"
+            )
+        # Such a manager could store the log and become a voter, and then exit as it applies it.
+        if request.feature_level < get_level(self.store.tables):
+            raise failed_precondition(
+                f"node {node.name} cannot become a manager, because it runs an earlier release "
+                "than the cluster; upgrade Skep on it"
             )
         key = certificates.key_digest(request.public_key)
         raft_id = joining.raft_id_of(key)

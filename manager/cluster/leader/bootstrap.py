@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from skep.domain.base import ClusterId, NodeId
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX, Cluster, ProcessPolicy
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.domain.spec.service import DOCKER, PROCESS
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.members import Members
 from skep.manager.database.store.core.transaction import Transaction
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 
 from skep.api import codec
 from skep.domain.base import NodeId
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
 from skep.errors import CallError, Retryable
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.features import is_upgraded, mark_upgraded

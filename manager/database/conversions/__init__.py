@@ -12,10 +12,8 @@ from typing import Any
 
 import msgspec
 
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.manager.database.conversions import ledger, shipments
-
-FEATURE_LEVEL = 2
-"""The level that this release supports."""
 
 Conversion = Callable[[dict[str, Any]], None]
 """Changes the fields of a row in place. Fields that have their default value may be absent."""

@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from skep.domain.base import SECOND_NS
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.objects import Object, Task
 from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, Fatal, Rejected, Retryable
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.model import NotLeader, ProposalUnknown
 from skep.manager.database.raft.node import RaftNode
 from skep.manager.database.store.core.command import (

@@ -96,6 +96,8 @@ class BecomeManagerRequest(Struct, frozen=True, kw_only=True):
     public_key: bytes
     control_address: str
     raft_address: str
+    feature_level: int = 1
+    """See `ManagerReport.feature_level`."""
 
 
 class BecomeManagerResponse(Struct, frozen=True, kw_only=True):

@@ -14,13 +14,13 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from skep.domain.base import SECOND_NS, Struct
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import IdempotencyRecord, Object, Task
 from skep.domain.rows.users import AuditEntry
 from skep.domain.tasktext import drop_task_text, may_contain_task_text
 from skep.errors import Fatal
 from skep.manager.database import conversions
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.tables import KINDS, TABLES, Tables
 
 # A larger command would delay subsequent heartbeats. Callers must split larger writes.

@@ -9,11 +9,11 @@ command or snapshot that it receives.
 from __future__ import annotations
 
 from skep.domain.base import replace
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.objects import Cluster, Object, Revision
 from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.stacks import StackRevision
 from skep.errors import CallError, Code
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import ClusterId, replace
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.git import GitSource
@@ -23,7 +24,6 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.tables import KINDS, View

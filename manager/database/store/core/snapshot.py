@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from skep.domain.base import Struct
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.objects import Object
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.command import (
     Database,
     WireChange,

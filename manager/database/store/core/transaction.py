@@ -11,13 +11,13 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.groups import owners_of
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.states import desired_order, order
 from skep.domain.spec.service import NAMESPACE
 from skep.errors import CallError, Rejected
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.command import WireChange, encode_row
 from skep.manager.database.store.core.tables import (
     KINDS,

@@ -12,6 +12,7 @@ import pytest
 
 from skep.api import codec
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, Struct, VolumeId, replace
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.control import RemoveNodeRequest
 from skep.domain.messages.joining import (
@@ -36,6 +37,7 @@ from skep.manager.api.control.identity import SERVICE, IdentityService
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.database.raft.core import members
 from skep.manager.database.raft.core.members import Member, Members
+from skep.manager.database.store.core.features import mark_upgraded
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.nodes import ManagerRow, record_managers
 from skep.manager.workloads.authorization.core.audit import discard
@@ -108,11 +110,12 @@ class Manager:
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         return await self.handlers[f"{SERVICE}/{method}"](codec.encode(request))
 
-    async def become_manager(self) -> bytes:
+    async def become_manager(self, feature_level: int = FEATURE_LEVEL) -> bytes:
         request = BecomeManagerRequest(
             public_key=certificates.public_key(certificates.new_key()),
             control_address="10.0.0.2:7400",
             raft_address="10.0.0.2:7401",
+            feature_level=feature_level,
         )
         return await self.call(Role.WORKER, "n2", "BecomeManager", request)
 
@@ -219,6 +222,21 @@ def test_promotion_during_demotion_removes_raft_member() -> None:
             await test()
 
     asyncio.run(bounded())
+
+
+def test_previous_release_cannot_become_a_manager_of_an_upgraded_cluster() -> None:
+    async def test() -> None:
+        manager = Manager()
+        await manager.start()
+        await manager.store.update(mark_upgraded)
+        manager.raft.allow_add.set()
+        with pytest.raises(CallError, match="runs an earlier release"):
+            await manager.become_manager(FEATURE_LEVEL - 1)
+        assert len(manager.raft.members.members) == 1
+        await manager.become_manager()
+        assert len(manager.raft.members.members) == 2
+
+    asyncio.run(test())
 
 
 def test_own_node_shows_promotion_before_dispatcher_records_it() -> None:

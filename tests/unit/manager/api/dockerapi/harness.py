@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from skep.domain.base import ClusterId, NodeId
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.objects import Cluster
 from skep.errors import CallError, Code
 from skep.manager.api.control.service import Control
@@ -15,7 +16,6 @@ from skep.manager.api.dockerapi.messages import Request, Response
 from skep.manager.api.dockerapi.service import DockerApiRouter
 from skep.manager.cluster.leader.bootstrap import ManagerConfig
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.members import Members
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env

@@ -8,6 +8,7 @@ from typing import Any
 
 from skep.api import codec
 from skep.domain.base import ClusterId
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.execution import ExecMessage, ExecOutput
 from skep.domain.rows.objects import Cluster
@@ -22,7 +23,6 @@ from skep.manager.api.dockerapi.exec import (
 )
 from skep.manager.api.dockerapi.messages import Request, Response, Upgrade
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env, Service, Stream
 from tests.support.simulated import in_simulation

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from skep.api import codec
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.execution import (
     ExecMessage,
     ExecOutput,
@@ -25,7 +26,6 @@ from skep.manager.api.dockerapi.messages import Request, Response, Upgrade
 from skep.manager.api.dockerapi.service import DockerApiRouter
 from skep.manager.api.dockerapi.task_ops import COPY, FILE_HEADER, OBSERVE
 from skep.manager.cluster.leader.client import LeaderClient
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.runtime.env import Env, Service, Stream

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import ClusterId, NodeId, ServiceId, TaskId, VolumeId, replace
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.authority import Certificate
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
 from skep.domain.rows.nodes import Node
@@ -26,7 +27,6 @@ from skep.domain.rows.users import User
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
 from skep.manager.database.raft.offline import bootstrap
 from skep.manager.database.store.core.command import Database

@@ -78,7 +78,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     },
     "ExchangeResult": {RELAYED: "taken_ports", NESTED: "arrivals"},
     "ProbeArrival": {MATCHED: "number", VALIDATED: "source", SCALAR: "is_full_size"},
-    "BecomeManagerRequest": {VALIDATED: "public_key control_address raft_address"},
+    "BecomeManagerRequest": {VALIDATED: "public_key control_address raft_address feature_level"},
     "RenewRequest": {VALIDATED: "public_key storage_key"},
     "LeaveRequest": {SCALAR: "force", NESTED: "machine"},
     "GetOwnNodeRequest": {},

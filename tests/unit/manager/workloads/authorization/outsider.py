@@ -11,6 +11,7 @@ from typing import Any, cast
 from skep.api import codec
 from skep.api.methods import METHODS
 from skep.domain.base import SECOND_NS, ClusterId, ServiceId, Struct, VolumeId, replace
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.calls import Call, CallBatch
 from skep.domain.messages.control import (
@@ -40,7 +41,6 @@ from skep.manager.api.dockerapi.messages import Request, Response
 from skep.manager.api.dockerapi.service import DockerApiRouter
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.timeseries.core.annotations import CRASH
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.permissions import PERMISSIONS

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import ServiceId, Struct, replace
+from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.control import (
     CreateNetworkRequest,
     CreateServiceRequest,
@@ -31,7 +32,6 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import ConfigSpec, Mount, MountKind
-from skep.manager.database.conversions import FEATURE_LEVEL
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.quotas import count_of
