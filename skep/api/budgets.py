@@ -205,6 +205,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ServiceCounters": {"service_id": WORD, "buckets": Budget(items=64, total=10_000)},
     "BucketCounts": {"latencies": Budget(items=32)},
     "PathStatus": {"identity": WORD},
+    "PathProblem": {"id": Budget(length=64), "reason": Budget(length=300)},
     # Never truncated: a copy that is missing from the report counts as lost.
     "CopyReport": {
         "engine": WORD,

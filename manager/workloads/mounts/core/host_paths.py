@@ -38,8 +38,6 @@ from skep.manager.workloads.mounts.core.path_survey import (
 
 # The stack's row must fit into a command. A shortened list still names only suitable nodes.
 NODE_IDS_LIMIT = 8192
-# These bound what a node can add to a row and to a message.
-_ID_LIMIT, _REASON_LIMIT = 64, 300
 
 
 class HostPathChecker:
@@ -111,7 +109,7 @@ class HostPathChecker:
             nodes=tuple(sorted(decision.nodes)),
             may_create=decision.may_create,
             is_in_place=bool(facts.home),
-            accepted_ids=tuple(problem.id[:_ID_LIMIT] for problem in accepted.values()),
+            accepted_ids=tuple(problem.id for problem in accepted.values()),
         )
         return [_format_note(spec, decision)] if decision.note else []
 
@@ -135,7 +133,7 @@ class HostPathChecker:
                 self._tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
         self.accepted.append(
             f"warning: {name} will use {path} as it is on {facts.names((node_id,))}, although "
-            f"{printable(problem.reason[:_REASON_LIMIT])}; if its files are elsewhere, mount or "
+            f"{printable(problem.reason)}; if its files are elsewhere, mount or "
             "restore them first"
         )
 

@@ -172,7 +172,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
         VALIDATED: "requests errors latencies chosen_errors rejected redirects unknown "
         "slow_failures",
     },
-    "PathStatus": {SCALAR: "state", MATCHED: "identity"},
+    "PathStatus": {SCALAR: "state", MATCHED: "identity", NESTED: "problem"},
+    "PathProblem": {BOUNDED: "id reason"},
     "VolumeDeleted": {MATCHED: "id engine requested_at_ns", BOUNDED: "problem"},
     "LogMessage": {NESTED: "header page report", SCALAR: "is_searching"},
     "LogsHeader": {MATCHED: "format cluster_id node_id stream_id"},
