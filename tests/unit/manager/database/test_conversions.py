@@ -94,6 +94,8 @@ def test_the_samples_of_the_release_keep_their_values() -> None:
     for data, old in msgspec.msgpack.decode(samples, type=Samples)["Volume"]:
         volume = read_old(data)
         ledger = volume.ledger
+        for shipment in old["shipments"]:
+            shipment["scopes"] = []  # The conversion drops the scopes of projects in Git.
         assert not differences(old, volume)
         assert not differences(old["retained_copies"], ledger.retained)
         assert [(at.slot, at.node_id) for at in ledger.usable] == [
