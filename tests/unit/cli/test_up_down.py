@@ -195,7 +195,8 @@ def test_project_directory_is_kept(project: Shell, line: str) -> None:
     flag = f"--managers-address {ADDRESSES[0]}"
     assert project.skep(f"{line} -v -y {flag}") == 0, project.err
     (volume,) = project.cluster.all(Volume)
-    assert f"holds ./uploads; to delete it: skep volume rm {volume.name} {flag}\n" in project.err
+    assert volume.project_path == "uploads"
+    assert f"relative mount; to delete it: skep volume rm shop:./uploads {flag}\n" in project.err
     delete_kept_volumes(project)
 
 
