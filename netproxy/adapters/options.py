@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
 import os
 import resource
 from pathlib import Path
@@ -19,7 +18,6 @@ from skep.errors import Rejected
 if TYPE_CHECKING:
     from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 
-log = logging.getLogger(__name__)
 
 PLANES = ("relay", "kernel")
 # File descriptors reserved for listeners, disk, gRPC and metrics.

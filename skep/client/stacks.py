@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import PurePath
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from skep.client.budgets import budget_waits
 from skep.client.errors import (
@@ -26,7 +26,7 @@ from skep.client.stack_lifecycle import StackLifecycle
 from skep.client.storage import write_files
 from skep.client.wait import StackWaiter, is_finishing
 from skep.domain import stackstatus
-from skep.domain.base import SECOND_NS, Struct, pairs, replace
+from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.messages.control import (
     DeployStackRequest,
     DeployStackResponse,
@@ -72,7 +72,6 @@ FINAL_POLL_INTERVAL_S = 0.04
 # The default lifetime of a preview, long enough to last over a weekend.
 PREVIEW_LIFETIME_S = 3 * 86400.0
 
-S = TypeVar("S", bound=Struct)
 Progress = Callable[[StackView], Awaitable[None] | None]
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Coroutine, Hashable, Iterable
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from skep.errors import Retryable
@@ -21,7 +21,6 @@ from skep.runtime.env import Env
 
 M = TypeVar("M")
 T = TypeVar("T")
-K = TypeVar("K", bound=Hashable)
 
 # Enough for a burst from 1,000 nodes. A higher limit would only hide a slow actor.
 DEFAULT_INBOX_LIMIT = 4096
@@ -147,7 +146,7 @@ async def run_concurrently(
 
 
 class Reply(Generic[T]):
-    """The reply to an `ask`. Only the first result or error is recorded."""
+    """The reply to a message. Only the first result or error is recorded."""
 
     def __init__(self) -> None:
         self._future: asyncio.Future[T] = asyncio.Future()
@@ -165,22 +164,6 @@ class Reply(Generic[T]):
     async def wait(self) -> T:
         """Wait for the reply and return its result or raise its error."""
         return await self._future
-
-
-async def ask(
-    env: Env, mailbox: Mailbox[M], make_message: Callable[[Reply[T]], M], deadline_s: float
-) -> T:
-    """Send the message built by `make_message` to an actor and wait for the reply.
-
-    If the actor replies with an error, that error is raised.
-
-    Raises:
-        TimeoutError: No reply arrived within `deadline_s`. The message may still be handled.
-        InboxFull: The mailbox is full.
-    """
-    reply: Reply[T] = Reply()
-    mailbox.send(make_message(reply))
-    return await env.clock.within(deadline_s, reply.wait())
 
 
 @dataclass
@@ -223,76 +206,3 @@ class Actor(Generic[M]):
                 await self.handle(message)
         finally:
             await self.stopped()
-
-
-@dataclass
-class _KeyState:
-    is_running: bool = False
-    is_hinted: bool = False
-
-
-@dataclass
-class KeyedQueue(Generic[K]):
-    """A work queue that deduplicates by key.
-
-    `hint(key)` enqueues a key, and `work(key)` processes it. Up to `concurrency` keys are processed
-    at a time, but never the same key twice concurrently. A key that is enqueued while it is being
-    processed is processed again afterward. Errors are passed to `on_error`, and the key is not
-    retried until it is enqueued again.
-    """
-
-    env: Env
-    name: str
-    work: Callable[[K], Awaitable[None]]
-    on_error: Callable[[K, Exception], None]
-    concurrency: int = 1
-    _keys: dict[K, _KeyState] = field(default_factory=dict)
-    _ready: deque[K] = field(default_factory=deque)
-    _running: set[asyncio.Task[None]] = field(default_factory=set)
-    _is_closed: bool = False
-
-    def __len__(self) -> int:
-        return len(self._keys)
-
-    def hint(self, key: K) -> None:
-        """Schedule `key` for processing, because its state may have changed."""
-        state = self._keys.setdefault(key, _KeyState())
-        if state.is_hinted or self._is_closed:
-            return
-        state.is_hinted = True
-        if not state.is_running:
-            self._ready.append(key)
-            self._start_ready()
-
-    def close(self) -> None:
-        """Cancel running work and ignore further hints."""
-        self._is_closed = True
-        for task in tuple(self._running):
-            task.cancel()
-
-    def _start_ready(self) -> None:
-        while self._ready and len(self._running) < self.concurrency:
-            key = self._ready.popleft()
-            self._keys[key] = _KeyState(is_running=True)
-            task = self.env.spawn(f"{self.name}:{key}", self._run_one(key))
-            self._running.add(task)
-            task.add_done_callback(self._done)
-
-    def _done(self, task: asyncio.Task[None]) -> None:
-        self._running.discard(task)
-        if not self._is_closed:
-            self._start_ready()
-
-    async def _run_one(self, key: K) -> None:
-        try:
-            await self.env.turn()
-            # This run covers all hints received so far.
-            self._keys[key].is_hinted = False
-            await self.work(key)
-        except Exception as error:
-            self.on_error(key, error)
-        finally:
-            state = self._keys.pop(key)
-            if state.is_hinted and not self._is_closed:
-                self._keys[key] = _KeyState(is_hinted=True)
-                self._ready.append(key)

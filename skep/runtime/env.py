@@ -15,9 +15,8 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NewType, ParamSpec, Protocol, TypeVar
+from typing import Any, NewType, Protocol, TypeVar
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 Monotonic = NewType("Monotonic", float)

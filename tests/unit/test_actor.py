@@ -1,15 +1,14 @@
-"""Tests for actors: mailbox policies, requests, sequential handling and keyed work queues."""
+"""Tests for actors: mailbox policies, replies and sequential handling."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from dataclasses import dataclass, field
 
 import pytest
 
 from skep.errors import Retryable
-from skep.runtime.actor import Actor, InboxFull, KeyedQueue, Mailbox, Overflow, Reply, ask
+from skep.runtime.actor import Actor, InboxFull, Mailbox, Overflow, Reply
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 
@@ -150,7 +149,7 @@ def test_canceled_waiters_neither_lose_messages_nor_hang() -> None:
     in_simulation(body, range(30))
 
 
-# -------------------------------------------------------------------------------------------- ask
+# ------------------------------------------------------------------------------------------ reply
 
 
 @dataclass(frozen=True)
@@ -174,54 +173,38 @@ class Doubler(Actor[DoubleRequest]):
         message.reply.set(message.number * 2)
 
 
-def _start_doubler(env: Env, limit: int = 10) -> Mailbox[DoubleRequest]:
-    mailbox: Mailbox[DoubleRequest] = Mailbox("doubler", limit)
+def _start_doubler(env: Env) -> Mailbox[DoubleRequest]:
+    mailbox: Mailbox[DoubleRequest] = Mailbox("doubler")
     env.spawn("doubler", Doubler(env, mailbox).run())
     return mailbox
 
 
-def _spawn_ask(env: Env, mailbox: Mailbox[DoubleRequest], number: int) -> asyncio.Task[int]:
-    return env.spawn("ask", ask(env, mailbox, lambda reply: DoubleRequest(number, reply), 99.0))
+def _send(mailbox: Mailbox[DoubleRequest], number: int) -> Reply[int]:
+    reply: Reply[int] = Reply()
+    mailbox.send(DoubleRequest(number, reply))
+    return reply
 
 
-def test_ask_returns_reply_or_raises_error() -> None:
+def test_reply_returns_result_or_raises_error() -> None:
     async def body(env: Env) -> None:
         mailbox = _start_doubler(env)
-        assert await ask(env, mailbox, lambda reply: DoubleRequest(2, reply), 3.0) == 4
+        assert await _send(mailbox, 2).wait() == 4
         with pytest.raises(Retryable, match="too much"):
-            await ask(env, mailbox, lambda reply: DoubleRequest(6, reply), 7.0)
+            await _send(mailbox, 6).wait()
 
     in_simulation(body)
 
 
-def test_ask_times_out_and_late_reply_is_ignored() -> None:
+def test_late_reply_is_ignored() -> None:
     async def body(env: Env) -> None:
         mailbox = _start_doubler(env)
         started_at = env.now()
         for number in (3, 6):
             with pytest.raises(TimeoutError):
-                await ask(env, mailbox, lambda reply, n=number: DoubleRequest(n, reply), 1.0)  # type: ignore[misc]
+                await env.clock.within(1.0, _send(mailbox, number).wait())
         assert env.now() - started_at == 2.0
         await env.clock.sleep(20.0)
-        assert await ask(env, mailbox, lambda reply: DoubleRequest(1, reply), 2.0) == 2
-
-    in_simulation(body)
-
-
-def test_ask_fails_immediately_if_mailbox_is_full() -> None:
-    async def body(env: Env) -> None:
-        mailbox = _start_doubler(env, limit=1)
-        first: asyncio.Task[int] = env.spawn(
-            "ask", ask(env, mailbox, lambda reply: DoubleRequest(1, reply), 9.0)
-        )
-        await env.clock.sleep(0.1)
-        second: asyncio.Task[int] = env.spawn(
-            "ask", ask(env, mailbox, lambda reply: DoubleRequest(2, reply), 9.0)
-        )
-        await env.clock.sleep(0.1)
-        with pytest.raises(InboxFull):
-            await ask(env, mailbox, lambda reply: DoubleRequest(3, reply), 9.0)
-        assert (await first, await second) == (2, 4)
+        assert await _send(mailbox, 1).wait() == 2
 
     in_simulation(body)
 
@@ -229,9 +212,9 @@ def test_ask_fails_immediately_if_mailbox_is_full() -> None:
 def test_an_actor_handles_one_message_at_a_time_and_in_order() -> None:
     async def body(env: Env) -> None:
         mailbox = _start_doubler(env)
-        requests = [_spawn_ask(env, mailbox, number) for number in (3, 1, 2)]
+        replies = [_send(mailbox, number) for number in (3, 1, 2)]
         started_at = env.now()
-        assert [await task for task in requests] == [6, 2, 4]
+        assert [await reply.wait() for reply in replies] == [6, 2, 4]
         assert env.now() - started_at == 6.0
 
     in_simulation(body)
@@ -277,128 +260,3 @@ def test_stop_hook_runs_on_crash_and_on_cancellation() -> None:
         assert event_log.lines[3:] == ["started", "two", "stopped"]
 
     in_simulation(body)
-
-
-# -------------------------------------------------------------------------------------- keyed work
-
-
-def test_repeated_hints_for_a_key_coalesce() -> None:
-    async def body(env: Env) -> None:
-        runs: list[str] = []
-
-        async def work(key: str) -> None:
-            runs.append(key)
-
-        queue = KeyedQueue(env, "q", work, _fail_on_error)
-        for _ in range(50):
-            queue.hint("a")
-            queue.hint("b")
-        await env.clock.sleep(1.0)
-        assert runs == ["a", "b"]
-        assert len(queue) == 0
-
-    in_simulation(body)
-
-
-def test_hint_during_run_triggers_one_more_run() -> None:
-    async def body(env: Env) -> None:
-        finish_times: list[float] = []
-
-        async def work(key: str) -> None:
-            await env.clock.sleep(1.0)
-            finish_times.append(env.now())
-
-        queue = KeyedQueue(env, "q", work, _fail_on_error)
-        started_at = env.now()
-        queue.hint("a")
-        await env.clock.sleep(0.5)
-        for _ in range(5):
-            queue.hint("a")
-        await env.clock.sleep(9.0)
-        assert [end - started_at for end in finish_times] == [1.0, 2.0]
-
-    in_simulation(body)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("width", [1, 3])
-def test_key_never_runs_concurrently_and_no_hint_is_lost(width: int) -> None:
-    async def body(env: Env) -> None:
-        running: Counter[int] = Counter()
-        max_concurrency = 0
-        started: dict[int, float] = {}
-        hinted: dict[int, float] = {}
-
-        async def work(key: int) -> None:
-            nonlocal max_concurrency
-            running[key] += 1
-            assert running[key] == 1, key
-            max_concurrency = max(max_concurrency, running.total())
-            started[key] = env.now()
-            await env.clock.sleep(env.rng.uniform(0.0, 0.2))
-            running[key] -= 1
-            if env.rng.random() < 0.2:
-                raise Retryable("now and then")
-
-        errors: list[int] = []
-        queue = KeyedQueue(env, "q", work, lambda key, _: errors.append(key), width)
-        for _ in range(200):
-            key = env.rng.randrange(6)
-            queue.hint(key)
-            hinted[key] = env.now()
-            await env.clock.sleep(env.rng.uniform(0.0, 0.1))
-        await env.clock.sleep(20.0)
-        assert max_concurrency == width
-        assert errors
-        assert len(queue) == 0
-        assert all(started[key] >= hinted[key] for key in hinted)
-
-    in_simulation(body)
-
-
-def test_failed_key_is_reported_and_can_be_retried() -> None:
-    async def body(env: Env) -> None:
-        attempts: list[str] = []
-        errors: list[tuple[str, str]] = []
-
-        async def work(key: str) -> None:
-            attempts.append(key)
-            if len(attempts) == 1:
-                raise Retryable("not yet")
-
-        def retry(key: str, error: Exception) -> None:
-            errors.append((key, str(error)))
-            queue.hint(key)
-
-        queue = KeyedQueue(env, "q", work, retry)
-        queue.hint("a")
-        await env.clock.sleep(1.0)
-        assert attempts == ["a", "a"]
-        assert errors == [("a", "not yet")]
-
-    in_simulation(body)
-
-
-def test_closed_queue_cancels_running_work_and_starts_nothing() -> None:
-    async def body(env: Env) -> None:
-        runs: list[str] = []
-
-        async def work(key: str) -> None:
-            runs.append(f"{key} begins")
-            await env.clock.sleep(1.0)
-            runs.append(f"{key} ends")
-
-        queue = KeyedQueue(env, "q", work, _fail_on_error)
-        queue.hint("a")
-        queue.hint("b")
-        await env.clock.sleep(0.5)
-        queue.close()
-        queue.hint("c")
-        await env.clock.sleep(9.0)
-        assert runs == ["a begins"]
-
-    in_simulation(body)
-
-
-def _fail_on_error(key: str, error: Exception) -> None:
-    raise AssertionError(f"{key}: {error!r}")

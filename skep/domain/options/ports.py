@@ -130,7 +130,6 @@ def _host_ip_problem(text: str) -> str:
     return "" if is_address else f"{text[:60]!r} is not a valid host IP address"
 
 
-_HOST_ADDRESS = Type(parse=values.host_ip, problem=_host_ip_problem)
 _NUMBER = Type(
     parse=values.port,
     problem=lambda value: (

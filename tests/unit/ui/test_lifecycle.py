@@ -13,11 +13,9 @@ import pytest
 from skep import client, explain
 from skep.client import Cluster
 from skep.domain.rows.users import UserRole
-from skep.domain.spec.service import ServiceSpec
 from skep.ui import changes, remedies
 from skep.ui.calls import BadRequest, Change, Params, Plan, Result
 from skep.ui.changes import CHANGES, plan_or_apply
-from skep.ui.forms import derive_field
 from tests.support.inprocess import ADDRESSES, InProcessCluster
 from tests.support.ui import list_offers, plan_and_apply, read_page
 
@@ -205,12 +203,6 @@ def test_confirmation_must_be_typed(
     with pytest.raises(BadRequest, match="type 'data' to confirm"):
         asyncio.run(plan_or_apply(sdk, "wipe", {"is_confirmed": True, "confirmation": "date"}))
     assert asyncio.run(plan_and_apply(sdk, "wipe"))["result"]["text"] == "key"
-
-
-def test_field_is_derived_from_a_struct() -> None:
-    mode, replicas = (derive_field(ServiceSpec, name, name) for name in ("mode", "replicas"))
-    assert (mode.kind, mode.value, "global" in mode.options) == ("select", "replicated", True)
-    assert (replicas.kind, replicas.value) == ("number", 1)
 
 
 def test_every_suggested_action_has_a_button() -> None:

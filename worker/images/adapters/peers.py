@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
@@ -35,8 +34,6 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import PIECE_BYTES, BlobStore
 from skep.worker.images.managers import ManagerClient
-
-log = logging.getLogger(__name__)
 
 READ = "skep.v1.ImageNodes/ReadBlob"
 FRAME_LIMIT_BYTES = PIECE_BYTES + 1024

@@ -217,13 +217,5 @@ def _digests(directory: Path) -> list[str]:
     return list(filter(is_digest, (f"sha256:{file.name}" for file in _files(directory))))
 
 
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def _files(directory: Path) -> Iterator[Path]:
     yield from list(directory.iterdir())

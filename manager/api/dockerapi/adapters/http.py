@@ -30,7 +30,6 @@ from skep.runtime.env import Env
 if TYPE_CHECKING:
     from aiohttp import web
 
-log = logging.getLogger(__name__)
 
 Handler = Callable[[Request], Awaitable[Response | Upgrade]]
 

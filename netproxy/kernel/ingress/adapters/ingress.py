@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -35,8 +34,6 @@ from skep.netproxy.kernel.nft.adapters.map_type import map_type
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
 from skep.netproxy.kernel.nft.core.writer import TCP, UDP
 from skep.netproxy.linux.netns import reuse_ports, run_each, run_inside, sysctl
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)

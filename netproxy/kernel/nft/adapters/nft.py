@@ -25,7 +25,7 @@ from skep.netproxy.kernel.nft.core.reader import (
 
 LIBRARY = "libnftables.so.1"
 # Flags of nft_ctx_output_set_flags.
-_JSON, _NUMERIC_PROTOCOLS, _TERSE = 1 << 4, 1 << 7, 1 << 11
+_JSON, _NUMERIC_PROTOCOLS = 1 << 4, 1 << 7
 _POSITION = re.compile(r"\S+:(\d+):\d+")
 _LOCK = threading.Lock()
 # Maximum length of an error message and of the line it quotes. A line can list thousands of
@@ -58,10 +58,10 @@ class Nft:
         self._library.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
         self._library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
 
-    def run(self, script: str, *, terse: bool = False) -> str:
+    def run(self, script: str) -> str:
         """Run a script atomically and return its output as JSON.
 
-        If `terse` is set, set elements are omitted from the output. Raises NftFailed.
+        Raises NftFailed.
         """
         library = self._library
         with _LOCK:
@@ -73,7 +73,7 @@ class Nft:
             try:
                 library.nft_ctx_buffer_output(context)
                 library.nft_ctx_buffer_error(context)
-                flags = _JSON | _NUMERIC_PROTOCOLS | (_TERSE if terse else 0)
+                flags = _JSON | _NUMERIC_PROTOCOLS
                 library.nft_ctx_output_set_flags(context, flags)
                 if self._run_file(context, script) != 0:
                     errors = library.nft_ctx_get_error_buffer(context) or b""

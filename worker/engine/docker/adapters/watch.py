@@ -45,11 +45,6 @@ class ContainerWatcher:
         """The time at which the engine became unavailable, or None if it is available."""
         return self._unavailable_since
 
-    @property
-    def last_error(self) -> str:
-        """The reason the engine is unavailable."""
-        return self._last_error
-
     async def run(self, on_listing: OnListing, on_event: OnEvent) -> None:
         """Watch until canceled, reconnecting with backoff."""
         delay_s = FIRST_DELAY_S

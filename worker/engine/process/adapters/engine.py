@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -69,8 +68,6 @@ from skep.worker.engine.protocol import (
     Started,
     ignore_report,
 )
-
-log = logging.getLogger(__name__)
 
 # Two threads can spawn processes while the rest fsync or read /proc. More would only contend.
 THREADS = 4
