@@ -75,13 +75,8 @@ def _load_upgrades() -> Sequence[Handler]:
 def _load_backups() -> Sequence[Handler]:
     from skep.manager.operations.backups import api
 
-    return api.run_backup, api.remove_backup, api.list_backups
-
-
-def _load_backup_policy() -> Sequence[Handler]:
-    from skep.manager.operations.backups import policy_api as api
-
-    return api.get_backup_policy, api.get_recovery_key, api.set_backup_policy
+    reads = api.list_backups, api.get_backup_policy, api.get_recovery_key
+    return *reads, api.run_backup, api.remove_backup, api.set_backup_policy
 
 
 def _load_destinations() -> Sequence[Handler]:
@@ -155,9 +150,11 @@ FEATURES: Mapping[str, FeatureMethod] = {
     **_declare(_load_moves, writes="MoveVolumes", reads="PlanDrain"),
     **_declare(_load_reboots, writes="RebootNodes", calls="PlanReboot"),
     **_declare(_load_upgrades, writes="UpgradeNodes"),
-    **_declare(_load_backups, writes="RunBackup RemoveBackup", reads="ListBackups"),
     **_declare(
-        _load_backup_policy, reads="GetBackupPolicy GetRecoveryKey", calls="SetBackupPolicy"
+        _load_backups,
+        writes="RunBackup RemoveBackup",
+        reads="ListBackups GetBackupPolicy GetRecoveryKey",
+        calls="SetBackupPolicy",
     ),
     **_declare(
         _load_destinations,

@@ -1,28 +1,168 @@
-"""The drivers of exports and imports."""
+"""The drivers of exports and imports, whose jobs connect the operation's client to a node."""
 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
+from skep.domain.base import NodeId, replace
+from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.execution import ExecStreamRequest, VolumeAction, VolumeJob
+from skep.domain.principal import Principal
+from skep.domain.rows.backups import BackupRun
+from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
-from skep.manager.operations.archives import jobs
+from skep.domain.tasktext import Text, edit_text, error_text
+from skep.errors import CallError, Rejected, StreamBroken
+from skep.explain.text import printable
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import principal_of
 from skep.manager.operations.archives.core import exports
+from skep.manager.operations.backups.adapters.backend import create_context
+from skep.manager.operations.backups.capture import VolumeCapture
+from skep.manager.operations.backups.core import sources
+from skep.manager.operations.backups.core import steps as backup_steps
+from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.core.steps import find_job
+from skep.manager.operations.backups.jobs import JOB_LIMIT_S, MESSAGE_LIMIT
 from skep.manager.operations.core.step import Step
-from skep.manager.operations.driver import Driver, Job
+from skep.manager.operations.driver import CLIENT_LOST, Driver, Job
+from skep.manager.operations.restores import jobs as restore_jobs
+from skep.manager.operations.restores.core import steps as restore_steps
 from skep.manager.operations.restores.driver import RESTORE, run_restore_job
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
+from skep.manager.workloads.resources.core.volume_access import build_job
 
-EXPORT = Driver(
-    phases=exports.PHASES,
-    advance=exports.advance,
-    fail=exports.fail,
-    cancel=exports.cancel,
-    find_job=find_job,
-    run_job=jobs.run_export,
-    needs_client=exports.needs_client,
-)
+
+async def _run_export(job: Job[BackupRun]) -> None:
+    """Send the data between the `before` and `after` commands, or undo an earlier job."""
+    context, export = create_context(job.execs, job.term), exports.get_export(job.state)
+    find_copy = partial(exports.find_copy, context.view, export, job.state.node_id)
+    capture = VolumeCapture(context, job, find_copy)
+    if job.operation.phase is not OperationPhase.REVERTING:
+        attempt_id = context.env.ids.new_id()
+        if not await job.commit(lambda step: backup_steps.begin_attempt(step, attempt_id)):
+            return
+        try:
+            had_writer = await _send(job, capture)
+        except (BackupFailed, CallError) as error:
+            await job.commit(partial(exports.fail, error=_describe(job, error)))
+            return
+        await job.commit(lambda step: exports.record_sent(step, had_writer))
+    failure = await capture.release()
+    await job.commit(lambda step: exports.finish(step, failure))
+
+
+async def _send(job: Job[BackupRun], capture: VolumeCapture) -> bool:
+    """Send the data, and return whether a task could write to the files meanwhile."""
+    context = capture.context
+    view, is_connected = context.view, context.backend.is_connected
+    source = exports.select_source(view, exports.get_export(job.state), is_connected)
+    node_id, dump = exports.plan(view, source, context.store.wall_ns, is_connected)
+    if source.is_dump != exports.get_export(job.state).is_dump:
+        raise BackupFailed("the service's x-backup has changed; run the command again")
+    copy, principal = source.copy, principal_of(job.operation.author)
+    if copy is None:
+        await job.commit(lambda step: step.enter(OperationPhase.COPYING))
+    else:
+        await capture.quiesce(copy, node_id)
+    if dump is not None:
+        principal = principal.limited_by(dump.principal)
+        await capture.read(copy, node_id, _transfer(job, node_id, dump.job, principal))
+        return False
+    started_at_ns = context.store.wall_ns
+    had_writer = copy is not None and sources.has_writer(view, copy, started_at_ns)
+    files = build_job(source.volume, VolumeAction.EXPORT, node_id)
+    work = files if source.retained is None else _build_retained_job(job, files, source.retained)
+    await capture.read(copy, node_id, _transfer(job, node_id, work, principal))
+    return had_writer or (copy is not None and sources.has_writer(view, copy, started_at_ns))
+
+
+def _build_retained_job(job: Job[BackupRun], files: VolumeJob, copy: RetainedCopy) -> BackupJob:
+    return BackupJob(
+        action=BackupAction.EXPORT_RETAINED,
+        operation_id=job.operation.id,
+        volume=files.name,
+        driver=files.driver,
+        driver_options=files.driver_options,
+        engine=copy.engine,
+        retained_id=copy.id,
+    )
+
+
+async def _upload_archive(job: Job[Restore], stage: BackupJob) -> None:
+    """Stage the client's archive; see `skep.manager.operations.restores.jobs.Upload`."""
+    assert job.state.node_id is not None, job.operation.id
+    if job.state.is_load_started:
+        # If the node has not staged it after all, it rejects the swap.
+        return
+    try:
+        before_end = partial(job.commit, lambda step: step.update(is_load_started=True))
+        await _transfer(
+            job, job.state.node_id, stage, principal_of(job.operation.author), before_end
+        )
+    except BackupFailed as error:
+        raise failed_precondition(_describe(job, error)) from None
+
+
+async def _load_dump(job: Job[Restore]) -> None:
+    """Load the client's dump into the isolated run of a restore."""
+    assert job.state.node_id is not None, job.operation.id
+    if not await job.commit(restore_steps.start_load):
+        return
+    result = restore_steps.JobResult()
+    try:
+        view, operation = job.execs.store.tables, job.operation
+        load = restore_jobs.build_job(view, operation, job.state)
+        load = replace(load, action=BackupAction.IMPORT_DUMP)
+        principal = restore_jobs.derive_job_principal(view, operation, job.state)
+        await _transfer(job, job.state.node_id, load, principal)
+    except (BackupFailed, CallError) as error:
+        result = restore_steps.JobResult(error=_describe(job, error))
+    await job.commit(lambda step: restore_steps.record_result(step, result))
+
+
+def _describe(job: Job[Any], error: BackupFailed | CallError) -> Text:
+    """Return the operation's error. Only its client gets the output of a failed command."""
+    if isinstance(error, CallError):
+        return error_text(error)
+    if (link := job.execs.clients.get(job.operation.id)) is not None:
+        link.detail = error.detail
+    return error.message
+
+
+async def _transfer(
+    job: Job[Any],
+    node_id: NodeId,
+    work: VolumeJob | BackupJob,
+    principal: Principal,
+    before_end: Callable[[], Awaitable[None]] | None = None,
+) -> None:
+    """Connect the client to a node until the node has finished. Raises BackupFailed."""
+    execs = job.execs
+    link, sessions = execs.clients.get(job.operation.id), execs.leader.dispatcher
+    if link is None or sessions is None:
+        raise BackupFailed(CLIENT_LOST)
+    link.before_end, link.on_progress = before_end, partial(setattr, job, "done_bytes")
+    request = ExecStreamRequest(stream_id=execs.env.ids.new_id(), principal=principal)
+    if isinstance(work, VolumeJob):
+        request = replace(request, volume=work)
+    else:
+        request = replace(request, backup=work)
+    name = node_name(execs.store.tables, node_id)
+    try:
+        running = execs.run_on_node(link, node_id, request, sessions)
+        await execs.env.clock.within(JOB_LIMIT_S, running)
+    except TimeoutError:
+        raise BackupFailed(f"timed out after {JOB_LIMIT_S / 3600:g} hours") from None
+    except (Rejected, StreamBroken):
+        raise BackupFailed(f"lost the connection to the client or to node {name}") from None
+    except CallError as error:
+        message = edit_text(error_text(error)[:MESSAGE_LIMIT], printable) or "the transfer failed"
+        raise BackupFailed(message, edit_text(link.detail, printable)) from None
 
 
 def _needs_client(step: Step[Restore]) -> bool:
@@ -33,9 +173,18 @@ def _needs_client(step: Step[Restore]) -> bool:
 
 async def _run_import(job: Job[Restore]) -> None:
     if job.operation.phase is OperationPhase.LOADING:
-        await jobs.load_dump(job)
+        await _load_dump(job)
     else:
-        await run_restore_job(job, partial(jobs.upload_archive, job))
+        await run_restore_job(job, partial(_upload_archive, job))
 
 
+EXPORT = Driver(
+    phases=exports.PHASES,
+    advance=exports.advance,
+    fail=exports.fail,
+    cancel=exports.cancel,
+    find_job=find_job,
+    run_job=_run_export,
+    needs_client=exports.needs_client,
+)
 IMPORT = dataclasses.replace(RESTORE, run_job=_run_import, needs_client=_needs_client)

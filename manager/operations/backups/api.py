@@ -1,10 +1,16 @@
-"""Handlers for ListBackups, RunBackup and RemoveBackup."""
+"""Handlers for backups, the backup policy and the recovery key."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from skep.domain.base import replace
+from skep.domain.messages.backup_policy import (
+    BackupPolicyView,
+    GetBackupSettingsRequest,
+    RecoveryKeyView,
+    SetBackupPolicyRequest,
+)
 from skep.domain.messages.catalog import (
     ListBackupsRequest,
     ListBackupsResponse,
@@ -16,7 +22,7 @@ from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupRun, BackupSe
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import ListOperationsResponse, Operation
 from skep.domain.rows.users import User, UserRole
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, invalid_field
 from skep.manager.cluster.context import ApiContext
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.rpc.pauses import with_pauses
@@ -26,8 +32,15 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import catalog, queue, runs
 from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.operations.backups.core.health import list_health
+from skep.manager.operations.backups.core.policy import (
+    confirm_key,
+    describe_policy,
+    remove_policy,
+    require_key,
+    set_policy,
+)
 from skep.manager.operations.backups.core.series import sync_cluster, sync_volume
-from skep.manager.operations.backups.core.settings import get_settings
+from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, get_settings
 from skep.manager.operations.backups.core.sources import check_copy
 from skep.manager.operations.backups.core.stores import why_unavailable
 from skep.manager.operations.core.step import Step
@@ -179,3 +192,32 @@ def _check_not_paused(view: View) -> None:
             "backups are paused because this cluster was restored; once the old cluster is shut "
             "down, run 'skep cluster resume'"
         )
+
+
+async def set_backup_policy(
+    context: ApiContext, request: SetBackupPolicyRequest
+) -> BackupPolicyView:
+    """Call `set_policy`, `remove_policy` or `confirm_key`, which document the errors."""
+    entropy = context.env.rng.randbytes(RECOVERY_KEY_BYTES)
+
+    def change(tx: Transaction, request: SetBackupPolicyRequest) -> BackupPolicyView:
+        if request.confirm_key:
+            if request.policy is not None:
+                raise invalid_field("confirm_key", "cannot be combined with policy")
+            return confirm_key(tx)
+        if request.policy is None:
+            return remove_policy(tx)
+        return set_policy(tx, request.policy, entropy)
+
+    response: BackupPolicyView = await context.mutate(change, request)
+    return response
+
+
+def get_backup_policy(context: ApiContext, request: GetBackupSettingsRequest) -> BackupPolicyView:
+    """Return the policy."""
+    return describe_policy(context.store.tables)
+
+
+def get_recovery_key(context: ApiContext, request: GetBackupSettingsRequest) -> RecoveryKeyView:
+    """Return the recovery key. Raise CallError if the cluster has none yet."""
+    return RecoveryKeyView(recovery_key=require_key(context.store.tables))

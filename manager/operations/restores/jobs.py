@@ -1,36 +1,48 @@
-"""Runs the jobs of a restore on its node."""
+"""Runs the jobs of a restore on its node.
+
+A retained copy that is on another node is staged by relaying it as a tar archive.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from skep.api import codec
-from skep.domain.base import replace
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import BackupAction, BackupJob
-from skep.domain.messages.execution import ExecOutput, ExecSpec, ExecStreamRequest
+from skep.domain.messages.execution import (
+    ExecInput,
+    ExecMessage,
+    ExecOutput,
+    ExecSpec,
+    ExecStreamRequest,
+)
 from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.objects import Revision, Task, revision_id
 from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.spec.storage import SHARED
-from skep.domain.tasktext import error_text, quote
+from skep.domain.tasktext import edit_text, error_text, quote
 from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.explain.text import printable
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.access import repository_for_worker
 from skep.manager.operations.backups.core.restrictions import of_failure
-from skep.manager.operations.backups.jobs import JobFailed, run_job
+from skep.manager.operations.backups.jobs import JOB_LIMIT_S, MESSAGE_LIMIT, JobFailed, run_job
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.mounts import list_mounted_paths
 from skep.manager.operations.restores.core.placement import get_volume
 from skep.manager.operations.restores.core.retained import is_renamed
 from skep.manager.operations.restores.core.steps import JobResult
-from skep.manager.operations.restores.pipe import run_pipe
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import require_holder
@@ -54,6 +66,8 @@ _ACTIONS = {
 
 Upload = Callable[[BackupJob], Awaitable[None]]
 """Runs a job with the client's archive as its input. Raises the errors of `run_job`."""
+
+Work = tuple[NodeId, BackupJob]
 
 
 async def run_current_job(
@@ -113,7 +127,7 @@ async def _stage(
         holder = require_holder(view, get_volume(view, part), copy)
         action = BackupAction.EXPORT_RETAINED
         export = replace(job, action=action, engine=copy.engine, retained_id=copy.id, copy=None)
-        await run_pipe(execs, (holder.id, export), (restore.node_id, archive), principal)
+        await _run_pipe(execs, (holder.id, export), (restore.node_id, archive), principal)
     else:
         await run_job(execs, restore.node_id, job, principal)
 
@@ -221,3 +235,62 @@ class _OutputTail(NullStream):
     async def send(self, frame: bytes) -> None:
         output = codec.decode(ExecOutput, frame)
         self.tail, self.exit_code = (self.tail + output.data)[-TEXT_LIMIT:], output.exit_code
+
+
+class _Source(NullStream):
+    """Turns a node's output into input for another node."""
+
+    def __init__(self) -> None:
+        self.frames: asyncio.Queue[bytes] = asyncio.Queue(1)
+
+    async def send(self, frame: bytes) -> None:
+        output = codec.decode(ExecOutput, frame)
+        if output.data or output.exit_code is not None:
+            data = ExecInput(data=output.data, is_end=output.exit_code is not None)
+            await self.frames.put(codec.encode(ExecMessage(input=data)))
+
+
+class _Target(NullStream):
+    def __init__(self, source: _Source) -> None:
+        self._source = source
+
+    async def receive(self) -> bytes | None:
+        return await self._source.frames.get()
+
+
+async def _run_pipe(execs: ExecProxy, export: Work, stage: Work, principal: Principal) -> None:
+    """Run a job with the output of another one as its input. Raises the errors of `run_job`."""
+    source, env = _Source(), execs.env
+    sending = env.spawn("restore/pipe/out", _run_pipe_end(execs, source, export, principal))
+    receiving = env.spawn(
+        "restore/pipe/in", _run_pipe_end(execs, _Target(source), stage, principal)
+    )
+    try:
+        await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
+        # A node that has already staged the archive does not read it again.
+        if error := (sending.done() and sending.result()) or await receiving:
+            raise error
+    finally:
+        sending.cancel()
+        receiving.cancel()
+        await asyncio.wait((sending, receiving))
+
+
+async def _run_pipe_end(
+    execs: ExecProxy, stream: NullStream, work: Work, principal: Principal
+) -> CallError | None:
+    (node_id, job), sessions = work, execs.leader.dispatcher
+    subject = f"node {node_name(execs.store.tables, node_id)}"
+    if sessions is None or sessions.session_of(node_id) is None:
+        return CallError(Code.UNAVAILABLE, f"{subject} is not connected")
+    request = ExecStreamRequest(stream_id=execs.env.ids.new_id(), principal=principal, backup=job)
+    try:
+        await execs.env.clock.within(
+            JOB_LIMIT_S, execs.run_on_node(stream, node_id, request, sessions)
+        )
+    except CallError as error:
+        reason = edit_text(error_text(error)[:MESSAGE_LIMIT], printable)
+        return CallError(error.code, f"{subject}: " + reason)
+    except (Rejected, StreamBroken, TimeoutError):
+        return CallError(Code.UNKNOWN, f"lost connection to {subject}")
+    return None

@@ -8,7 +8,7 @@ import pytest
 
 from skep.domain.rows.operations import OperationPhase
 from skep.manager.operations.moves.core import steps
-from skep.manager.operations.moves.transfers import Transfer
+from skep.manager.operations.moves.driver import Transfer
 from skep.manager.workloads.mounts.core import read_only
 from skep.worker.volumes.inventory import Inventory
 from tests.sim.ablations.ablation import Ablation

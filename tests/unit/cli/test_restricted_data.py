@@ -21,7 +21,7 @@ from skep.manager.operations.backups.adapters.backend import ResticBackend
 from skep.manager.operations.backups.core.restrictions import of_report
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.jobs import JobFailed
-from skep.manager.operations.moves import transfers
+from skep.manager.operations.moves import driver
 from skep.manager.operations.restores import jobs
 from skep.manager.operations.restores.core import retention
 from skep.manager.operations.restores.core.steps import JobResult
@@ -283,9 +283,9 @@ def test_replaced_files_are_for_admins_unless_they_were_the_volumes(
             get_volume(shell, "files_data").ledger.usable[0].node_id.removesuffix("-id")
         )
     with (
-        mock.patch.object(transfers, "run_job", nodes.run_job),
-        mock.patch.object(transfers.Transfer, "_run", return_value=1),
-        mock.patch.object(transfers.Transfer, "copy"),
+        mock.patch.object(driver, "run_job", nodes.run_job),
+        mock.patch.object(driver.Transfer, "_run", return_value=1),
+        mock.patch.object(driver.Transfer, "copy"),
     ):
         succeed(shell, command % target)
     copy = get_retained(shell)

@@ -21,7 +21,7 @@ def update_node(tx: Transaction, request: UpdateNodeRequest, new_id: NewId) -> N
     is_drain = request.availability is Availability.DRAIN and node.reboot is None
     if is_drain and any(volume.project_path for volume in tx.all(Volume)):
         # Operations are imported on first use.
-        from skep.manager.operations.moves.core import shipped
+        from skep.manager.operations.moves.core import creation
 
-        shipped.start_moves(tx, node, new_id)
+        creation.start_shipped_moves(tx, node, new_id)
     return node

@@ -16,7 +16,6 @@ from skep.explain.text import data_size
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import catalog, dumps
 from skep.manager.operations.backups.core.coverage import list_users
-from skep.manager.operations.backups.core.retention import find_baselines
 
 PIN_NS = 30 * 24 * 3600 * SECOND_NS
 # Lock files and counters change their size all the time.
@@ -84,7 +83,7 @@ def _list_comparisons(
 
     Parts are compared separately, so that large files cannot hide the loss of a database.
     """
-    baselines, previous = find_baselines(history), history[-1]
+    baselines, previous = catalog.find_baselines(history), history[-1]
     for part in new.part_sizes:
         if part in baselines:
             yield baselines[part], partial(_compare_sizes, new, part)

@@ -7,20 +7,23 @@ snapshot is deleted too, it is listed in `BackupSeries.garbage`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from datetime import datetime
+from zoneinfo import ZoneInfo
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.backups import (
     CLUSTER_SERIES,
     Backup,
     BackupGarbage,
+    BackupPart,
     BackupSeries,
     RepositoryLocation,
 )
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.restores import Restore
+from skep.domain.spec.backups import Retention
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core.retention import find_baselines, select_retained
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.volumes.divergence import diverged_reason
@@ -29,6 +32,9 @@ ABANDONED_LIMIT = 32
 REPLACEMENT_DELAY_NS = 300 * SECOND_NS
 REMOVALS_LIMIT = 200
 """Maximum number of backups that expire in one transaction."""
+
+BASELINES_LIMIT = 10
+"""Maximum number of baselines in a series, which bounds a volume whose mounts keep changing."""
 
 
 def get_series(view: View, series_id: str) -> BackupSeries:
@@ -231,3 +237,35 @@ def record_succession(tx: Transaction, backup: Backup, volume: Volume) -> None:
     series = tx.get(BackupSeries, backup.series_id)
     if series is not None and series.volume_id == volume.id:
         tx.update(replace(series, is_copy_succeeded=True))
+
+
+def find_baselines(backups: Iterable[Backup]) -> dict[BackupPart, Backup]:
+    """Return the latest backup that has each part, with which the next such backup is compared."""
+    baselines: dict[BackupPart, Backup] = {}
+    for backup in sorted(backups, key=lambda backup: backup.taken_at_ns, reverse=True):
+        if len({row.id for row in baselines.values()}) < BASELINES_LIMIT:
+            baselines = dict.fromkeys(backup.part_sizes, backup) | baselines
+    return baselines
+
+
+def select_retained(backups: Iterable[Backup], keep: Retention, timezone: str) -> set[str]:
+    """Return the IDs of the backups that `keep` selects, always including the latest one."""
+    latest_first = sorted(backups, key=lambda backup: backup.taken_at_ns, reverse=True)
+    retained = {backup.id for backup in latest_first[: max(keep.last, 1)]}
+    zone = ZoneInfo(timezone)
+    rules = (
+        (keep.hourly, "%F %H %z"),
+        (keep.daily, "%F"),
+        (keep.weekly, "%G %V"),
+        (keep.monthly, "%Y %m"),
+        (keep.yearly, "%Y"),
+    )
+    for count, period_format in rules:
+        periods: dict[str, str] = {}
+        for backup in latest_first:
+            if len(periods) >= count:
+                break
+            taken_at = datetime.fromtimestamp(backup.taken_at_ns // SECOND_NS, zone)
+            periods.setdefault(taken_at.strftime(period_format), backup.id)
+        retained.update(periods.values())
+    return retained

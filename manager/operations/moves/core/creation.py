@@ -1,20 +1,26 @@
-"""Creates moves, for requests and for evacuations."""
+"""Creates moves, for requests, evacuations and drains without `--move-volumes`."""
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator, Sequence
+
 from skep.domain.base import NodeId, replace
+from skep.domain.ingress import survives_drain
 from skep.domain.rows.moves import (
     Evacuation,
     MoveVolumesRequest,
     VolumeMove,
 )
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Volume
-from skep.domain.rows.operations import Operation, OperationKind
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
+from skep.domain.spec.storage import content_of
+from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.core.step import NewId, create, list_states
+from skep.manager.operations.core.step import NewId, Step, create, list_states
 from skep.manager.operations.moves.core import planning, steps
 from skep.manager.workloads.authorization.core.data import restriction_of_volume
 from skep.manager.workloads.resources.core.find import find
@@ -91,3 +97,43 @@ def choose_target(view: View, move: VolumeMove, excluded: set[NodeId]) -> Volume
         problems[problem] = None
     reasons = "; ".join([*problems][:EXPLAINED_LIMIT]) or "there is no other node"
     raise failed_precondition(f"cannot move {', '.join(move.names)}: {reasons}")
+
+
+def start_shipped_moves(tx: Transaction, node: Node, new_id: NewId) -> None:
+    """Start the moves for a node that has just been drained, and redirect those that target it."""
+    sources = [node]
+    for operation, move in list(list_states(tx, VolumeMove)):
+        is_incoming = move.is_shipped_only and move.target_id == node.id
+        if is_incoming and operation.phase is not OperationPhase.STARTING:
+            steps.fail(Step(tx, operation.id, new_id), f"node {node.name} was drained too")
+            sources += filter(None, [tx.get(Node, move.source_id)])
+    for move in plan_shipped_moves(tx, sources):
+        if not find_duplicate(tx, move):
+            start_move(tx, move, new_id)
+
+
+def plan_shipped_moves(view: View, nodes: Sequence[Node]) -> Iterator[VolumeMove]:
+    """Yield the moves that a drain of these nodes attempts, with their targets.
+
+    A writable relative mount is storage, so it pins its services. If the application has never
+    written to it, as with most configuration files, there is nothing to protect. Only the node can
+    tell, and only after the tasks have stopped, so the move itself compares the files.
+    """
+    excluded = {node.id for node in nodes}
+    for node in nodes:
+        for move in list_needed_moves(view, node, Evacuation(node_id=node.id)):
+            if _may_be_as_shipped(view, move):
+                # Without a target, the services wait for their node, as with any other volume.
+                with contextlib.suppress(CallError):
+                    placed = choose_target(view, move, excluded)
+                    yield replace(placed, is_shipped_only=True)
+
+
+def _may_be_as_shipped(view: View, move: VolumeMove) -> bool:
+    """Return whether a move consists of relative mounts, some of which have shipped content."""
+    volumes = planning.list_volumes(view, move)
+    names = {location.service_name for row in volumes for location in row.ledger.usable}
+    specs = [row.spec for name in names if (row := view.named(Service, name)) is not None]
+    mounts = (m for spec in specs for m in spec.task.run.mounts if m.source in move.names)
+    is_relative = all(row.project_path for row in volumes)
+    return is_relative and bool(content_of(mounts)) and not any(map(survives_drain, specs))

@@ -1,8 +1,13 @@
-"""Creates a restore, decides what it claims, and starts it once the claims are granted."""
+"""Creates a restore, decides what it claims, and starts it once the claims are granted.
+
+The restriction of a backup passes on to the volume that it is restored into, and that of the
+previous files to their retained copy.
+"""
 
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import (
@@ -15,18 +20,23 @@ from skep.domain.rows.operations import (
     WaitReason,
 )
 from skep.domain.rows.pool import POOL_ID, StoragePool
-from skep.domain.rows.restores import Restore, RestoreTarget
+from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.spec.preview import READ_ONLY
 from skep.domain.spec.storage import SHARED
+from skep.domain.tasktext import join_text
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, Step, create
-from skep.manager.operations.restores.core import restrictions, retained, runs
-from skep.manager.operations.restores.core.mounts import check_replaceable
+from skep.manager.operations.restores.core import retained, runs
+from skep.manager.operations.restores.core.mounts import check_replaceable, find_service
 from skep.manager.operations.restores.core.placement import choose_node, get_volume
 from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
+from skep.manager.orchestration.services.previews import is_offered
+from skep.manager.orchestration.services.principals import is_in_preview
+from skep.manager.workloads.authorization.core import data
 from skep.manager.workloads.resources.core import holds
 
 # Covers the time that nodes take to reconnect. Only lost data waits for a node indefinitely.
@@ -104,9 +114,9 @@ def start_on(step: Step[Restore], node_id: NodeId, wait: OperationWait | None) -
             held_id = node_id if restore.target is RestoreTarget.LOST else None
             holds.hold_volume(step.tx, part.volume_id, step.id, node_id=held_id, is_restore=True)
     check_runs(step)
-    restrictions.restrict_previous(step, node_id)
+    _restrict_previous(step, node_id)
     for part in restore.parts:
-        restrictions.restrict_target(step, part)
+        _restrict_target(step, part)
     step.enter(OperationPhase.STAGING)
 
 
@@ -114,7 +124,7 @@ def check_runs(step: Step[Restore]) -> None:
     """Raise CallError unless a placed restore could now create its runs and hand over its data."""
     for part in step.state.parts:
         check_replaceable(step.tx, step.state, part)
-        restrictions.check_readers(step.tx, step.state, part)
+        _check_readers(step.tx, step.state, part)
         for index in range(len(part.dumps) or runs.needs_run(step.state, part)):
             runs.start_run(step.within(Transaction(step.tx, step.tx.now_ns)), part, index)
 
@@ -183,3 +193,68 @@ def locate_copy(view: View, restore: Restore) -> NodeId | None:
     if len(own) != 1 or restore.requested_node_id is not None:
         raise failed_precondition(f"the selected copy of volume {part.volume} was moved or lost")
     return own[0].node_id
+
+
+def _find_inherited(view: View, part: RestorePart) -> DataRestriction | None:
+    """Return a backup's restriction, unless the target's users may mount its source anyway."""
+    backup = view.get(Backup, part.backup_id)
+    if backup is None or backup.home_volume_id == part.volume_id:
+        return None
+    source = view.get(Volume, backup.home_volume_id)
+    if source is not None and data.restriction_of_volume(view, source) is None:
+        offer = f"volume:{source.name}{READ_ONLY}"
+        if is_offered(view, get_volume(view, part).stack, source.stack, offer):
+            return None
+    return backup.restriction
+
+
+def _check_readers(view: View, restore: Restore, part: RestorePart) -> None:
+    """Raise CallError if a part would hand restricted data to a service that may not have it.
+
+    This applies to admins too: such a service could print the data as soon as it starts.
+    """
+    if (restriction := _find_inherited(view, part)) is None:
+        return
+    indexes = range(len(part.dumps) or runs.needs_run(restore, part))
+    loaders = [find_service(view, part, index) for index in indexes]
+    for service in (*loaders, *data.list_readers(view, get_volume(view, part))):
+        if data.may_receive(view, service, restriction):
+            continue
+        if is_in_preview(view, service):
+            problem = "belongs to a preview; to share the data anyway, export and import it"
+        elif service in loaders:
+            problem = "has a deployer's spec; roll it back to an admin's revision first"
+        else:
+            problem = "has a deployer's spec; restore into a new volume with --to"
+        raise failed_precondition(
+            f"only {restriction.audience} may read {part.source}, but service {service.name} would "
+            f"receive its data, and {problem}"
+        )
+
+
+def _restrict_previous(step: Step[Restore], node_id: NodeId) -> None:
+    """Record the restriction of the files that a restore will set aside on a node."""
+
+    def restrict(part: RestorePart) -> RestorePart:
+        restriction = data.restriction_of_files(step.tx, get_volume(step.tx, part), node_id)
+        return replace(part, previous_restriction=restriction)
+
+    step.update(parts=tuple(map(restrict, step.state.parts)))
+
+
+def _restrict_target(step: Step[Restore], part: RestorePart) -> None:
+    """Restrict a part's volume, and the restore's output, before they receive any data."""
+    volume = get_volume(step.tx, part)
+    source = step.tx.get(Backup, part.backup_id) or part.retained
+    step.restrict(
+        data.restriction_of_volume(step.tx, volume), source.restriction if source else None
+    )
+    restriction = merge_restrictions(volume.restriction, _find_inherited(step.tx, part))
+    if restriction is None or restriction == volume.restriction:
+        return
+    step.tx.update(replace(volume, restriction=restriction))
+    if step.state.target is not RestoreTarget.SCRATCH:
+        warning = (
+            f"like {part.source}, volume {volume.display_name} is only for {restriction.audience}"
+        )
+        step.write(warning=join_text("\n", filter(None, (step.operation.warning, warning))))

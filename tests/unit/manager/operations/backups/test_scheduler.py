@@ -21,7 +21,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.operations.backups import api
 from skep.manager.operations.backups.core import catalog, queue, runs
-from skep.manager.operations.backups.core.retention import select_retained
+from skep.manager.operations.backups.core.catalog import select_retained
 from skep.manager.operations.core import claims
 from skep.manager.operations.moves import driver as moves
 from skep.manager.workloads.authorization.core.permissions import check_service, stack_deployer
