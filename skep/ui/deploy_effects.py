@@ -11,11 +11,10 @@ from skep.domain.messages.planning import PlannedChange, PlannedService, PlanSta
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.service import ServiceSpec
-from skep.explain.anonymous_volumes import anonymous_volume_notes
 from skep.explain.canary import describe_strategy
 from skep.explain.handovers import describe_handover
 from skep.explain.mounts import mount_notes
-from skep.explain.storage import may_have_notes, placement_notes
+from skep.explain.storage import anonymous_volume_notes, may_have_notes, placement_notes
 from skep.explain.text import join_names
 from skep.ui.accounts import compute
 

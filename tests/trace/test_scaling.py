@@ -15,7 +15,7 @@ from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import Port, UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.explain.anonymous_volumes import unmounted_volume_notes
+from skep.explain.storage import unmounted_volume_notes
 from skep.manager.api.dockerapi.core.services import service_object, spec_index
 from skep.manager.api.dockerapi.core.specs import current_spec
 from skep.manager.database.store.core.transaction import Transaction

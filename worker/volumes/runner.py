@@ -27,8 +27,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.core import copies as rules
 from skep.worker.volumes.core import jobs
-from skep.worker.volumes.core.history import mark_after, mark_before
-from skep.worker.volumes.core.jobs import Access, Job, VolumeRef
+from skep.worker.volumes.core.jobs import Access, Job, VolumeRef, mark_after, mark_before
 from skep.worker.volumes.inventory import Inventory
 from skep.worker.volumes.strays import StrayTasks
 

@@ -66,8 +66,7 @@ from skep.manager.orchestration.services.revisions import (
     rollback_target,
     spec_of,
 )
-from skep.manager.orchestration.volumes.member_data import record_writer
-from skep.manager.orchestration.volumes.writer_images import record_image
+from skep.manager.orchestration.volumes.member_data import record_image, record_writer
 from skep.runtime.actor import Mailbox
 from skep.runtime.env import Env
 

@@ -9,7 +9,7 @@ from skep.cli.terminal import output
 from skep.client import Cluster, NotFound
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
-from skep.explain import anonymous_volumes, storage
+from skep.explain import storage
 
 
 async def print_placement(
@@ -26,7 +26,7 @@ async def print_placement(
 async def print_anonymous(cluster: Cluster, specs: Sequence[ServiceSpec]) -> None:
     """Print whether the anonymous volumes of these services are retained."""
     names = [spec.name for spec in specs if spec.task.engine == DOCKER]
-    _print(anonymous_volumes.anonymous_volume_notes(specs, await _tasks(cluster, names)))
+    _print(storage.anonymous_volume_notes(specs, await _tasks(cluster, names)))
 
 
 async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
@@ -36,7 +36,7 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
     volumes = [volume for volume in await _volumes(cluster) if volume.stack == stack.name]
     names = {name for volume in volumes if volume.anonymous for name in volume.anonymous.services}
     tasks = await _tasks(cluster, names)
-    _print(anonymous_volumes.unmounted_volume_notes(stack.services, tasks, volumes))
+    _print(storage.unmounted_volume_notes(stack.services, tasks, volumes))
 
 
 async def print_losses(cluster: Cluster, node_name: str) -> None:

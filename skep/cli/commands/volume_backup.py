@@ -1,22 +1,39 @@
-"""`skep backup ls`, `status`, `run` and `rm`."""
+"""`skep backup ls`, `status`, `run`, `rm`, `policy` and `key`."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+import msgspec
+
 from skep.cli.cluster import operation_wait, session
 from skep.cli.cluster.deletion import confirm
+from skep.cli.cluster.session import on_cluster
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.volume_backup import BackupListOptions, BackupRemoveOptions, BackupRunOptions
+from skep.cli.parser.volume_backup import (
+    BackupListOptions,
+    BackupRemoveOptions,
+    BackupRunOptions,
+    PolicyOptions,
+    RecoveryKeyOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster, OperationFailed
 from skep.domain.base import SECOND_NS, matches_id
+from skep.domain.messages.backup_policy import BackupPolicyView
 from skep.domain.messages.catalog import ListBackupsResponse
-from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries
+from skep.domain.rows.backups import Backup, BackupHealth, BackupSeries, UncoveredData
 from skep.domain.rows.operations import Operation
 from skep.domain.spec.backups import BackupPolicy
-from skep.explain.backup_status import describe_backup, describe_series, list_warnings
+from skep.explain.backup_status import (
+    KEY_ADVICE,
+    describe_backup,
+    describe_series,
+    format_retention,
+    list_warnings,
+    parse_retention,
+)
 from skep.explain.operations import describe_failure, display_id
 from skep.explain.text import (
     ago,
@@ -171,3 +188,88 @@ async def rm(cluster: Cluster, options: BackupRemoveOptions) -> None:
 def _warn(catalog: ListBackupsResponse) -> None:
     for warning in list_warnings(catalog):
         output.warn(warning)
+
+
+@on_cluster
+async def policy(cluster: Cluster, options: PolicyOptions) -> None:
+    """Display the policy or, if any setting is given, change it."""
+    has_settings = (options.timezone, options.keep, options.destination) != (None, None, None)
+    if options.schedule is None and not has_settings:
+        await _show_policy(cluster, options)
+    elif options.format != "table" or options.stale:
+        raise Failure("--format and --stale cannot be used when changing the policy", Exit.USAGE)
+    elif options.schedule != "off":
+        await _set_policy(cluster, options)
+    elif has_settings:
+        raise Failure("--schedule off removes the policy, so it takes no settings", Exit.USAGE)
+    else:
+        await cluster.backup_policy.remove()
+        print("removed the backup policy; existing backups and the recovery key are retained")
+        output.warn("only services that set x-backup.schedule are backed up from now on")
+
+
+async def _set_policy(cluster: Cluster, options: PolicyOptions) -> None:
+    """Create or update the policy, and print the recovery key."""
+    for flag in ("schedule", "timezone", "destination"):
+        if getattr(options, flag) == "":
+            raise Failure(f"--{flag} must not be empty", Exit.USAGE)
+    try:
+        keep = None if options.keep is None else parse_retention(options.keep)
+    except ValueError as error:
+        raise Failure(f"--keep: {error}", Exit.USAGE) from None
+    changes = BackupPolicy(
+        schedule=options.schedule or "",
+        timezone=options.timezone or "",
+        keep=keep,
+        destination=options.destination or "",
+    )
+    view = await cluster.backup_policy.set(changes)
+    _print_policy(view, (await cluster.backups.list()).uncovered)
+    if not options.quiet:
+        print(f"\nRecovery key: {await cluster.backup_policy.recovery_key()}")
+        print(KEY_ADVICE)
+        if not view.is_key_saved:
+            print("Once you have saved it, run: skep backup key --confirm")
+    print("\nVolumes are first backed up at the scheduled time. To start now: skep backup run")
+
+
+async def _show_policy(cluster: Cluster, options: PolicyOptions) -> None:
+    """Print the policy and the data that no schedule covers."""
+    view = await cluster.backup_policy.get(allow_stale=options.stale)
+    uncovered = (await cluster.backups.list(allow_stale=options.stale)).uncovered
+    if options.format == "table":
+        _print_policy(view, uncovered)
+    else:
+        document = {"policy": view.policy, "warnings": view.warnings, "uncovered": uncovered}
+        output.write(msgspec.to_builtins(document), shape=options.format)
+
+
+@on_cluster
+async def key(cluster: Cluster, options: RecoveryKeyOptions) -> None:
+    """Print the recovery key, or record that it is saved."""
+    if not options.confirm:
+        print(await cluster.backup_policy.recovery_key(allow_stale=options.stale))
+    elif options.stale:
+        raise Failure("--stale cannot be used with --confirm", Exit.USAGE)
+    else:
+        await cluster.backup_policy.confirm_key()
+        print("recorded that the recovery key is saved outside the cluster")
+
+
+def _print_policy(view: BackupPolicyView, uncovered: tuple[UncoveredData, ...]) -> None:
+    if (policy := view.policy) is None:
+        print(
+            "The cluster has no backup policy. Create one with: skep backup policy --schedule "
+            "@daily"
+        )
+    else:
+        print(f"Schedule:     {policy.schedule} ({policy.timezone})")
+        print(f"Keep:         {format_retention(policy.keep)}")
+        print(f"Destination:  {policy.destination}")
+    if uncovered:
+        print("\nNot covered:")
+    for data in uncovered:
+        user = f" ({data.service})" if data.service else ""
+        print(printable(f"  {data.name}{user}: {data.reason}"))
+    for warning in view.warnings:
+        output.warn(printable(warning))

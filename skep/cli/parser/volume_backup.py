@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
 from skep.cli.parser import volume_restore
-from skep.cli.parser.backup_policy import add_policy_commands
 from skep.cli.parser.destinations import destination
-from skep.cli.parser.options import Subparsers, command, listing, stale, target
+from skep.cli.parser.options import Subparsers, command, listing, report, stale, target
 
 
 class BackupListOptions(ClusterOptions, ListOptions, StaleOptions):
@@ -33,7 +32,7 @@ class BackupRemoveOptions(ClusterOptions):
 def backup(backup: Subparsers) -> None:
     """Add the commands of `skep backup`."""
     destination(backup)
-    add_policy_commands(backup)
+    _add_policy_commands(backup)
     flags = listing, target, stale
     ls = command(backup, "ls", "volume_backup.ls", BackupListOptions, "list backups", *flags)
     text = "show each volume's backup schedule and problems"
@@ -50,3 +49,37 @@ def backup(backup: Subparsers) -> None:
     rm = command(backup, "rm", "volume_backup.rm", BackupRemoveOptions, "delete backups", target)
     rm.refs("ID")
     rm.switch("-f --force", "do not prompt for confirmation")
+
+
+class PolicyOptions(ClusterOptions, StaleOptions):
+    """Options for `skep backup policy`."""
+
+    schedule: str | None
+    timezone: str | None
+    keep: str | None
+    destination: str | None
+    quiet: bool
+    format: str
+
+
+class RecoveryKeyOptions(ClusterOptions, StaleOptions):
+    """Options for `skep backup key`."""
+
+    confirm: bool
+
+
+def _add_policy_commands(backup: Subparsers) -> None:
+    """Add `skep backup policy` and `skep backup key`."""
+    text = "show or change the policy that backs up all volumes and the cluster on a schedule"
+    policy = command(
+        backup, "policy", "volume_backup.policy", PolicyOptions, text, target, stale, report
+    )
+    text = "when to back up (initially '0 3 * * *'); 'off' removes the policy, but no backups"
+    policy.value("--schedule", "CRON|off", text)
+    policy.value("--timezone", "ZONE", "time zone of the schedule (initially UTC)")
+    policy.value("--keep", "RULES", "backups to retain (initially last=3,daily=7,weekly=4)")
+    policy.value("--destination", "NAME", "where to store backups (initially nodes)")
+    policy.switch("-q --quiet", "do not print the recovery key after a change")
+    text = "print the recovery key"
+    key = command(backup, "key", "volume_backup.key", RecoveryKeyOptions, text, target, stale)
+    key.switch("--confirm", "record that the key is saved outside the cluster, without printing it")

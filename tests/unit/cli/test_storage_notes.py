@@ -19,8 +19,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import SHARED, Mount
-from skep.explain.anonymous_volumes import anonymous_volume_notes
-from skep.explain.storage import placement_notes
+from skep.explain.storage import anonymous_volume_notes, placement_notes
 from tests.unit.domain.mounts import bind, service
 from tests.unit.manager.build import node
 from tests.unit.manager.orchestration.scheduler.volumes import placed_at

@@ -32,9 +32,12 @@ from skep.manager.orchestration.scheduler.core.members import (
     list_instance_tasks,
     plan_service,
 )
-from skep.manager.orchestration.scheduler.core.paths import restrict_to_paths
 from skep.manager.orchestration.scheduler.core.place import count_loads
-from skep.manager.orchestration.scheduler.core.storage import ServiceStorage, StorageReader
+from skep.manager.orchestration.scheduler.core.storage import (
+    ServiceStorage,
+    StorageReader,
+    restrict_to_paths,
+)
 from skep.manager.orchestration.scheduler.core.task_requirements import HostPort, TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, belongs_to_slot
 from skep.manager.orchestration.services.principals import revision_principal

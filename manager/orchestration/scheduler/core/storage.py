@@ -1,9 +1,9 @@
-"""Reads the storage of tasks from their specs, and records its locations."""
+"""Reads the storage and the host paths of tasks, and records the locations of their storage."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import VolumeId, pairs, replace
@@ -15,6 +15,7 @@ from skep.domain.colocation import (
     placed_with,
     shares_files,
 )
+from skep.domain.devices import is_listed_path
 from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
@@ -246,3 +247,32 @@ def store_bindings(
             row = replace(volume, id=VolumeId(new_id()), driver=BIND if volume.is_bind else "")
             owner = "" if service is None else service.owner
             tx.create(replace(row, stack=stack_name(tx, service), owner=owner))
+
+
+def restrict_to_paths(
+    view: View,
+    requirements: TaskRequirements,
+    service: Service,
+    spec: ServiceSpec,
+    group: StorageGroup | None,
+) -> TaskRequirements:
+    """Return the requirements with the nodes that have all paths of the service and its group."""
+    specs = (spec,) if group is None else group.services
+    listed = _find_listed_devices(view, specs)
+    rows = [r for r in host_paths_of(view, service, specs) if r.nodes and r.path not in listed]
+    if not rows or not spec.mode.is_counted:
+        return requirements
+    nodes = frozenset(rows[0].nodes).intersection(*(row.nodes for row in rows))
+    rarest = min(rows, key=lambda row: len(row.nodes))
+    return replace(requirements, path_nodes=nodes, rarest_path=rarest.path)
+
+
+def _find_listed_devices(view: View, specs: Iterable[ServiceSpec]) -> set[str]:
+    """Return the device paths that the nodes keep reporting, which supersedes a deploy's probe.
+
+    Such a device can be plugged in or moved after the deploy.
+    """
+    devices = (device for spec in specs for device in spec.task.run.container.devices)
+    paths = {device.source for device in devices if is_listed_path(device.source)}
+    is_reported = paths and any(node.description.inventory.lists_paths for node in view.all(Node))
+    return paths if is_reported else set()

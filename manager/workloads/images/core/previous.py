@@ -22,7 +22,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import has_writable_storage, write_same_storage, writes_to_any
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.downgrades import last_started
-from skep.manager.orchestration.volumes.writer_images import list_recent_revisions
+from skep.manager.orchestration.volumes.member_data import list_recent_revisions
 
 
 @dataclass(frozen=True)

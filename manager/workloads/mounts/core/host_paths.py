@@ -9,32 +9,34 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import NodeId, lookup, replace
 from skep.domain.colocation import placed_with
 from skep.domain.filesystems import is_network_path
 from skep.domain.hostpaths import PathUse, can_be_directory, find_path_uses, uses_subpath
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.paths import HostPathState, PathProblem
 from skep.domain.options.option import with_value
-from skep.domain.rows.nodes import Node
+from skep.domain.project import display
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Node, has_engine
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import HostPath, Stack
 from skep.domain.rows.states import DesiredState
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import StorageKind, are_nested, normalize_path, storage_of
 from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.services.revisions import needs_new_tasks
-from skep.manager.workloads.mounts.core.in_place import describe_copies, find_in_place
 from skep.manager.workloads.mounts.core.path_rules import Nodes, PathDecision, PathFacts, decide
 from skep.manager.workloads.mounts.core.path_survey import (
     PathSurvey,
     eligible_nodes,
     paths_to_probe,
 )
+from skep.manager.workloads.mounts.core.project_mounts import find_undecided
 
 # The stack's row must fit into a command. A shortened list still names only suitable nodes.
 NODE_IDS_LIMIT = 8192
@@ -53,7 +55,7 @@ class HostPathChecker:
         self._tx = tx
         self._survey = survey
         self._is_rollback = request.rollback
-        self.in_place = find_in_place(tx, request, survey)
+        self.in_place = _find_in_place(tx, request, survey)
         self.accepted: list[str] = []
         self._copies = describe_copies(tx, request, survey)
         self._requested = {normalize_path(path) for path in request.spec.created_paths}
@@ -288,3 +290,63 @@ def _uses_path(spec: ServiceSpec, path: str) -> bool:
 
 def _format_note(spec: ServiceSpec, decision: PathDecision) -> str:
     return f"{'warning' if decision.is_warning else 'note'}: {spec.name}: {decision.note}"
+
+
+def _find_in_place(
+    view: View, request: DeployStackRequest, survey: PathSurvey
+) -> dict[str, frozenset[NodeId]]:
+    """Return the new project paths to use in place, with the nodes that they are on.
+
+    This is the case when a user deploys from the server on which Compose ran the application. A
+    path counts only if the client and the node see the same file, not merely the same name.
+
+    Read-only content is shipped if possible, so that its service can run on any node. Previews
+    never use a path in place, because they must not write to the data of another stack.
+
+    Raises:
+        CallError: The client runs on a node that did not respond, so a copy of live data might be
+            deployed.
+    """
+    if not survey.is_allowed or request.preview is not None or request.lifetime_ns is not None:
+        return {}
+    local_paths = {local.path: local for local in request.spec.local_paths}
+    homes = {}
+    for mount in find_undecided(view, request.spec):
+        local = None if mount.project is None else local_paths.get(mount.project.path)
+        if local is None or not local.identity or (mount.is_read_only and not local.problem):
+            continue
+        nodes = [node for node in view.all(Node) if has_engine(node, DOCKER)]
+        statuses = {node.id: survey.status(node.id, normalize_path(mount.source)) for node in nodes}
+        same = {
+            id_: status for id_, status in statuses.items() if status.identity == local.identity
+        }
+        if any(status.state is HostPathState.CONTENT for status in same.values()):
+            homes[mount.source] = frozenset(same)
+        for node in () if same else nodes:
+            boot_id = lookup(node.description.attributes, BOOT_ATTRIBUTE)
+            is_client = boot_id == local.identity.partition(":")[0]
+            if is_client and statuses[node.id].state is HostPathState.UNKNOWN:
+                raise failed_precondition(
+                    f"{display(local.path)} may hold data on node {node.name}, which did not "
+                    "report on it; make sure that the node is ready, and try again"
+                )
+    return homes
+
+
+def describe_copies(view: View, request: DeployStackRequest, survey: PathSurvey) -> list[str]:
+    """Return a warning for each path that is copied only because the caller is not an admin.
+
+    This relies on the client's own description of its files, so it reveals nothing about a node's.
+    """
+    if survey.is_allowed or request.preview is not None or request.lifetime_ns is not None:
+        return []
+    mounts = find_undecided(view, request.spec)
+    written = {mount.project.path for mount in mounts if mount.project and not mount.is_read_only}
+    nodes = view.all(Node) if written else ()
+    boot_ids = {lookup(node.description.attributes, BOOT_ATTRIBUTE) for node in nodes}
+    return [
+        f"warning: {display(local.path)} is copied to a volume, because only admins can use a "
+        "directory on a node in place; later changes to either copy do not affect the other"
+        for local in request.spec.local_paths
+        if local.path in written and local.identity and local.identity.partition(":")[0] in boot_ids
+    ]

@@ -14,12 +14,15 @@ from dataclasses import dataclass, field
 from skep.domain.base import replace
 from skep.domain.bundles import EMPTY_DIGEST
 from skep.domain.messages.paths import FileVerdict, MountState
-from skep.domain.project import display, display_volume
-from skep.domain.rows.objects import Volume
+from skep.domain.project import can_provide, can_seed_volumes, display, display_volume
+from skep.domain.rows.nodes import Node, has_engine
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.shipments import ALL_FILES, FileChoices, Shipment
 from skep.domain.shipping import covers, list_layers, unpack_manifest
+from skep.domain.spec.service import DOCKER, StackSpec
 from skep.domain.spec.storage import LocalPath, LocalPathState, MountKind, ProjectMount
 from skep.explain import shipping as explain
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
@@ -33,7 +36,6 @@ from skep.manager.workloads.mounts.core.file_reports import Delivery, Report, re
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.mounts.core.project_content import Contents
 from skep.manager.workloads.mounts.core.project_layout import Layout, Root, locate
-from skep.manager.workloads.mounts.core.project_support import can_seed
 
 _KEEP_ALL = FileChoices(use_node=("",))
 
@@ -171,7 +173,7 @@ class VolumeFiles:
                 self._select_tracked(selection, local)
         elif local.problem and local.tracked is not None:
             raise self._contents.error(local.path, explain.describe_unseeded(local))
-        elif local.state is not LocalPathState.EMPTY or can_seed(self._view):
+        elif local.state is not LocalPathState.EMPTY or _can_seed(self._view):
             selection.project = replace(project, content=self._contents.take(local))
         if local.tracked is None and not local.has_git_failed:
             selection.scopes = ALL_FILES
@@ -321,3 +323,37 @@ def _keep_formerly_tracked(selection: Selection) -> None:
                 comparisons[node_id] = replace(item, groups=others)
     selection.choices = replace(selection.choices, use_node=tuple(sorted(kept)))
     selection.report = Report(comparisons, selection.report.unknown)
+
+
+def _can_seed(view: View) -> bool:
+    """Return whether a node can seed volumes, or may do so because none has joined yet."""
+    nodes = _list_nodes(view)
+    return not nodes or any(can_seed_volumes(node.description.attributes) for node in nodes)
+
+
+def check_support(view: View, spec: StackSpec) -> None:
+    """Raise CallError if the cluster has container nodes, but none can provide a new mount.
+
+    Its tasks would otherwise wait forever.
+    """
+    nodes = _list_nodes(view)
+    for number, service in enumerate(spec.services if nodes else ()):
+        old = view.named(Service, service.name)
+        for mount in service.task.run.mounts:
+            if mount.project is None or (old is not None and mount in old.spec.task.run.mounts):
+                continue
+            if not any(can_provide(node.description.attributes, mount) for node in nodes):
+                field = f"spec.services[{number}].task.run.mounts"
+                rejections.reject(
+                    view,
+                    failed_precondition(
+                        f"{field}: no node can provide {display(mount.project.path)}, because "
+                        "seeding a volume requires an agent that runs as root; use a named volume "
+                        "or an absolute path",
+                        field,
+                    ),
+                )
+
+
+def _list_nodes(view: View) -> list[Node]:
+    return [node for node in view.all(Node) if has_engine(node, DOCKER)]

@@ -40,9 +40,8 @@ from skep.manager.workloads.authorization.core.permissions import is_admin_servi
 from skep.manager.workloads.mounts.core.file_reports import Delivery, check_chosen_paths
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.mounts.core.project_content import Contents
-from skep.manager.workloads.mounts.core.project_files import VolumeFiles
+from skep.manager.workloads.mounts.core.project_files import VolumeFiles, check_support
 from skep.manager.workloads.mounts.core.project_layout import Layout, Root, locate
-from skep.manager.workloads.mounts.core.project_support import check_support
 from skep.manager.workloads.mounts.core.read_only import ReadOnlyPaths
 
 

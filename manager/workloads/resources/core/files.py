@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
 from skep.domain.base import RegistryId, replace
+from skep.domain.bundles import BUNDLE_LIMIT_BYTES
 from skep.domain.checks.files import (
     NAME_LIMIT,
     check_config,
@@ -40,13 +41,18 @@ from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
+from skep.manager.orchestration.services.revisions import files_of
 from skep.manager.workloads.resources.core.checks import find_removal_blocker, list_needed_specs
-from skep.manager.workloads.resources.core.content_history import find_expired_content
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
 NewId = Callable[[], str]
 F = TypeVar("F", Config, Secret)
+
+HISTORY_LIMIT_BYTES = 3 * BUNDLE_LIMIT_BYTES
+"""Maximum size of a stack's content, including the current revision. With one more upload, this is
+half of the default quota.
+"""
 
 
 def create_config(tx: Transaction, request: CreateConfigRequest, new_id: NewId) -> ConfigView:
@@ -200,7 +206,7 @@ def collect_files(tx: Transaction, stack: Stack) -> None:
     ]
     if not candidates:
         return
-    used = _find_used(tx) - find_expired_content(tx, stack)
+    used = _find_used(tx) - _find_expired_content(tx, stack)
     for row in candidates:
         if row.id not in used:
             tx.remove(type(row), row.id)
@@ -449,3 +455,25 @@ def registry_view(row: Registry) -> RegistryView:
         created_at_ns=row.created_at_ns,
         updated_at_ns=row.updated_at_ns,
     )
+
+
+def _find_expired_content(view: View, stack: Stack) -> set[str]:
+    """Return the IDs of the secrets with content that only revisions beyond the limit use.
+
+    Every revision of a large directory is a full copy, so ten of them could exceed a deployer's
+    quota and block the next deploy.
+
+    The latest two complete revisions, and content that a service needs, are kept at any size.
+    """
+    kept: set[str] = set()
+    expired: set[str] = set()
+    size_bytes = complete = 0
+    for revision in revisions_of(view, stack):
+        mounts = (mount for spec in revision.list_specs() for mount in spec.task.run.mounts)
+        ids = {use.id for use in content_of(mounts)} - kept - expired
+        size_bytes += sum(len(row.spec.data) for id_ in ids if (row := view.get(Secret, id_)))
+        is_kept = complete < 2 or size_bytes <= HISTORY_LIMIT_BYTES
+        (kept if is_kept else expired).update(ids)
+        complete += revision.number <= stack.complete_revision and not revision.failure
+    specs = (*list_needed_specs(view), *stack.spec.services) if expired else ()
+    return expired - {use.id for spec in specs for _, use in files_of(spec)}

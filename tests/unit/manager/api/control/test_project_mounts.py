@@ -27,7 +27,6 @@ from skep.errors import CallError, Rejected
 from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.workloads.authorization.core.previews.boundary import can_write
-from skep.manager.workloads.resources.core import content_history
 from skep.stackfile import ReadOptions, StackText, stack_values
 from skep.ui.uploads import scan_uploads
 from skep.worker.engine.docker.core.project import as_read_only
@@ -145,7 +144,7 @@ def test_steps_with_absolute_bind_mounts_do_not_run_again(tmp_path: Path) -> Non
 def test_old_revisions_keep_a_limited_amount_of_content(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(content_history, "HISTORY_LIMIT_BYTES", 3500)
+    monkeypatch.setattr("skep.manager.workloads.resources.core.files.HISTORY_LIMIT_BYTES", 3500)
     world, specs = World(), []
     for number in range(6):
         (tmp_path / "site").write_bytes(random.Random(number).randbytes(1000))

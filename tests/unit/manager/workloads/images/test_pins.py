@@ -28,7 +28,7 @@ from skep.domain.spec.service import ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.volumes.writer_images import record_image
+from skep.manager.orchestration.volumes.member_data import record_image
 from skep.manager.workloads.images.core import promotion
 from tests.unit.manager.workloads.images.resolving import (
     ALWAYS,

@@ -41,7 +41,7 @@ from skep.manager.orchestration.scheduler.core.place import place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import store_bindings
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.workloads.mounts.core.in_place import describe_copies
+from skep.manager.workloads.mounts.core.host_paths import describe_copies
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey, paths_to_probe
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
