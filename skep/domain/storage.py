@@ -34,8 +34,8 @@ a row.
 """
 
 _SOCKET_SUFFIXES = (".sock", ".socket")
-# A source with one of these templates is different for every task.
-_PER_TASK_TEMPLATES = (".Task.ID", ".Task.Name", ".Task.Address")
+PER_TASK_TEMPLATES = (".Task.ID", ".Task.Name", ".Task.Address")
+"""Templates that expand differently for each task in a slot."""
 
 
 class StorageKind(enum.Enum):
@@ -321,7 +321,7 @@ def are_nested(first: str, second: str) -> bool:
 
 
 def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
-    if any(template in mount.source for template in _PER_TASK_TEMPLATES):
+    if any(template in mount.source for template in PER_TASK_TEMPLATES):
         return None
     source = mount.source.replace("{{.Service.Name}}", spec.name)
     if mount.kind is MountKind.BIND:

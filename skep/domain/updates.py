@@ -27,13 +27,11 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.domain.storage import StorageKind, writable_storage_of
+from skep.domain.storage import PER_TASK_TEMPLATES, StorageKind, writable_storage_of
 from skep.domain.tasktext import Text
 
 KERNEL = "kernel"
 UNLESS_IMAGES = " unless its image has one"
-# Templates that expand differently for each task in a slot.
-_PER_TASK_TEMPLATES = (".Task.ID", ".Task.Name", ".Task.Address")
 _OWN_ADDRESS = (".Task.Address", "SKEP_TASK_ADDRESS")
 
 
@@ -199,7 +197,7 @@ def _exclusive_resource_obstacles(spec: ServiceSpec) -> Iterator[Obstacle]:
         yield Obstacle("a port published in host mode", "publish it in ingress mode")
     if container.network_mode == "host":
         yield Obstacle("host networking", "remove 'network_mode'")
-    if container.hostname and not _mentions_any(_PER_TASK_TEMPLATES, container.hostname):
+    if container.hostname and not _mentions_any(PER_TASK_TEMPLATES, container.hostname):
         yield Obstacle(f"the hostname {container.hostname}", "remove 'hostname'")
     if requests_devices(container) or container.is_privileged:
         yield Obstacle("access to host devices")

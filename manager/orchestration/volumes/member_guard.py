@@ -17,6 +17,7 @@ from skep.domain.rows.objects import Revision, Service, Volume, VolumeWriter, re
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import (
+    PER_TASK_TEMPLATES,
     Storage,
     StorageKind,
     may_retain_anonymous_volumes,
@@ -33,9 +34,6 @@ from skep.manager.orchestration.volumes.member_data import (
     list_written_slots,
     may_mount,
 )
-
-# Data cannot depend on a hostname that differs for each task.
-_PER_TASK_TEMPLATES = (".Task.ID", ".Task.Name", ".Task.Address")
 
 
 class DataGuard:
@@ -177,7 +175,8 @@ class DataGuard:
 
     def _check_hostname(self, spec: ServiceSpec, data: SlotData) -> Iterator[str]:
         writer = data.writer
-        if not writer.hostname or any(word in writer.hostname for word in _PER_TASK_TEMPLATES):
+        # Data cannot depend on a hostname that differs for each task.
+        if not writer.hostname or any(word in writer.hostname for word in PER_TASK_TEMPLATES):
             return
         numbers = (find_slot_in_name(item.name, data.name) for item in storage_of(spec))
         slot = next(filter(None, numbers), data.slot)
