@@ -35,6 +35,7 @@ from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.images import Blob, Image
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
 
 T = TypeVar("T")
@@ -48,11 +49,10 @@ def archive_name(image: Image) -> str:
     return f"image-{image.digest.partition(':')[2]}.tar"
 
 
-class ImageConnection:
+class ImageConnection(NullStream):
     """The leader's end of a push. `ExecProxy` uses it in place of a client's stream."""
 
     peer = "leader"
-    certificate = b""
 
     def __init__(self, execs: ExecProxy) -> None:
         self._execs = execs
@@ -109,9 +109,6 @@ class ImageConnection:
     async def receive(self) -> bytes | None:
         """Return the next request for the node."""
         return await self._requests.get()
-
-    async def close(self) -> None:
-        """Do nothing, because `connect` owns the connection."""
 
 
 @contextlib.asynccontextmanager

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import TYPE_CHECKING
 
 from skep.api import codec
 from skep.domain.base import NodeId
@@ -28,13 +27,12 @@ from skep.domain.principal import Principal
 from skep.domain.rows.nodes import Node
 from skep.domain.tasktext import Text, edit_text, error_text, join_text
 from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.operations.backups.store_jobs import authorize_job
 from skep.restic.errors import Failure
 from skep.runtime.env import Env
-
-if TYPE_CHECKING:
-    from skep.manager.cluster.nodeproxy.exec import ExecProxy
 
 SILENCE_LIMIT_S = 12 * JOB_HEARTBEAT_S
 # Nodes enforce shorter limits, but are not trusted to.
@@ -98,11 +96,8 @@ async def _run(
         raise _translate_error(error, stream, node) from None
 
 
-class _JobStream:
+class _JobStream(NullStream):
     """Takes the place of an exec client. It retains only the latest data from the node."""
-
-    peer = ""
-    certificate = b""
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -124,9 +119,6 @@ class _JobStream:
             except TimeoutError:
                 raise StreamBroken("the node stopped responding") from None
         raise failed_precondition(f"timed out after {JOB_LIMIT_S / 3600:g} hours")
-
-    async def close(self) -> None:
-        """Do nothing, because there is no connection."""
 
 
 def _parse_result(job: BackupJob, data: bytes) -> BackupResult:

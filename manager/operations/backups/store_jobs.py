@@ -25,6 +25,7 @@ from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.explain.text import printable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.peers import create_link
+from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.operations.backups.core.destinations import get_destination
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
@@ -163,11 +164,8 @@ async def _run_until_failure(
     return CallError(code, f"{subject} is not responding")
 
 
-class _StoreStream:
+class _StoreStream(NullStream):
     """Takes the place of an exec client, and stays open."""
-
-    peer = ""
-    certificate = b""
 
     def __init__(self, execs: ExecProxy) -> None:
         self._clock = execs.env.clock
@@ -185,8 +183,4 @@ class _StoreStream:
 
     async def receive(self) -> bytes | None:
         await self._clock.within(START_DEADLINE_S, self.ready.wait())
-        await asyncio.Event().wait()
-        return None
-
-    async def close(self) -> None:
-        """Do nothing, because there is no connection."""
+        return await super().receive()
