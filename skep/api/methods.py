@@ -174,8 +174,8 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "ListVolumes": Method(files.ListVolumesRequest, files.ListVolumesResponse),
         "PlanTeardown": Method(planning.PlanTeardownRequest, planning.PlanTeardownResponse),
         "RestoreBackup": Method(restores.RestoreBackupRequest, operations.Operation),
-        "PlanRecovery": Method(control.GetRequest, restores.RecoveryPlan),
-        "RecoverService": Method(restores.RecoverServiceRequest, operations.Operation),
+        "PlanRecovery": Method(restores.PlanRecoveryRequest, restores.RecoveryPlan),
+        "RecoverVolume": Method(restores.RecoverVolumeRequest, restores.RecoveryResult),
         "CreateVolume": Method(files.CreateVolumeRequest, files.VolumeView),
         "RemoveVolume": Method(control.RemoveRequest, control.RemoveResponse),
         "ListOperations": Method(
@@ -192,7 +192,6 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "PlanReboot": Method(reboots.PlanRebootRequest, reboots.PlanRebootResponse),
         "RebootNodes": Method(reboots.RebootNodesRequest, operations.Operation),
         "UpgradeNodes": Method(upgrades.UpgradeNodesRequest, operations.Operation),
-        "RenewVolume": Method(files.RenewVolumeRequest, files.VolumeView),
         "ListBackups": Method(catalog.ListBackupsRequest, catalog.ListBackupsResponse),
         "RunBackup": Method(catalog.RunBackupRequest, operations.ListOperationsResponse),
         "RemoveBackup": Method(control.RemoveRequest, control.RemoveResponse),

@@ -1,12 +1,15 @@
-"""Client for restoring and verifying scheduled backups, and for recovering services."""
+"""Client for restoring and verifying scheduled backups, and for recovering volumes."""
 
 from __future__ import annotations
 
 from skep.client.calls import ResourceClient
 from skep.domain.messages.restores import (
-    RecoverServiceRequest,
+    PlanRecoveryRequest,
+    RecoverVolumeRequest,
+    RecoveryAction,
     RecoveryChoice,
     RecoveryPlan,
+    RecoveryResult,
     RestoreBackupRequest,
 )
 from skep.domain.rows.operations import Operation
@@ -112,45 +115,62 @@ class Restores(ResourceClient):
         )
         return await self._caller.call("RestoreBackup", request, Operation)
 
-    async def plan_recovery(self, service: str) -> RecoveryPlan:
-        """List the ways to recover a service whose data is lost or on a node that is down.
+    async def plan_recovery(
+        self, ref: str, *, action: RecoveryAction | None = None, node: str = "", source: str = ""
+    ) -> RecoveryPlan:
+        """List the choices for data that is lost, is on a node that is down, or needs a decision.
 
         Args:
-            service: Name, ID, or unique ID prefix of the service.
+            ref: A volume or host path, or a service for all volumes that it had on one node.
+            action: If several copies need a decision, prefer one that has this choice.
+            node: Prefer the copy whose files are on this node.
+            source: Select the copy that was on the node with this name.
 
         Returns:
             The affected volumes, the choices, and what each choice loses.
 
         Raises:
-            NotFound: The service does not exist.
-            FailedPrecondition: The service has nothing to recover.
+            NotFound: There is no such volume, service or node.
+            FailedPrecondition: There is nothing to recover.
         """
-        return await self._get("PlanRecovery", service, RecoveryPlan, allow_stale=False)
+        request = PlanRecoveryRequest(ref=ref, action=action, node=node, source=source)
+        return await self._caller.call("PlanRecovery", request, RecoveryPlan)
 
     async def recover(
-        self, service: str, choice: RecoveryChoice, *, node: str = "", no_retain: bool = False
-    ) -> Operation:
-        """Start recovering a service on another node. The old node's files are retained.
+        self,
+        ref: str,
+        choice: RecoveryChoice | RecoveryAction,
+        *,
+        node: str = "",
+        source: str = "",
+        no_retain: bool = False,
+    ) -> RecoveryResult:
+        """Carry out a choice. Any files that it replaces are retained.
 
         Args:
-            service: Name, ID, or unique ID prefix of the service.
-            choice: One of the choices from `plan_recovery`.
-            node: Name or ID of the node that receives the data.
-            no_retain: Delete any files that this node has under the volumes' names, instead of
-                retaining them.
+            ref: A volume or host path, or a service for all volumes that it had on one node.
+            choice: One of the choices from `plan_recovery`, or an action that needs no backup.
+            node: Name or ID of the node that receives the data, or that has the existing files.
+            source: Select the copy that was on the node with this name.
+            no_retain: Delete the replaced files instead of retaining them.
 
         Returns:
-            The restore. See `Operations.wait`.
+            The result. If it has an operation, see `Operations.wait`.
 
         Raises:
-            FailedPrecondition: The choice no longer applies, or no node is eligible.
+            NotFound: There is no such volume, service or node.
+            FailedPrecondition: The choice does not apply, or no node is eligible.
         """
-        request = RecoverServiceRequest(
+        if isinstance(choice, RecoveryAction):
+            choice = RecoveryChoice(action=choice)
+        request = RecoverVolumeRequest(
             request_id=self._caller.ids.new_id(),
-            ref=service,
+            ref=ref,
+            action=choice.action,
+            source=source,
             backups=tuple(backup.id for backup in choice.backups),
             empty=choice.empty,
             no_retain=no_retain,
-            node=node,
+            node=node or choice.node,
         )
-        return await self._caller.call("RecoverService", request, Operation)
+        return await self._caller.call("RecoverVolume", request, RecoveryResult)

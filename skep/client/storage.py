@@ -40,7 +40,6 @@ from skep.domain.messages.files import (
     ListVolumesResponse,
     RegistryView,
     RemoveRetainedCopyRequest,
-    RenewVolumeRequest,
     RetryCertificatesRequest,
     RetryCertificatesResponse,
     SecretView,
@@ -395,46 +394,6 @@ class Volumes(ResourceClient):
         request_id = self._caller.ids.new_id()
         request = RemoveRequest(request_id=request_id, ref=volume.id, delete_data=True)
         return await self._caller.call("RemoveVolume", request, RemoveResponse)
-
-    async def renew(
-        self,
-        ref: str,
-        *,
-        node: str = "",
-        empty: bool = False,
-        stop: bool = False,
-        accept_partial: bool = False,
-    ) -> VolumeView:
-        """Unblock tasks that are waiting for a lost or partially restored volume.
-
-        By default, slots that lost the volume start with an empty volume.
-
-        Args:
-            ref: Name, ID, or unique ID prefix of the volume.
-            node: Use the volume's existing files on this node instead.
-            empty: With `node`, start with an empty volume on that node.
-            stop: If the volume's directory on `node` has changed, stop the tasks that write to the
-                former one. Without this, they continue in the new directory, once they have exited.
-            accept_partial: Accept the files that an interrupted import or restore left behind.
-
-        Returns:
-            The updated volume.
-
-        Raises:
-            NotFound: The volume or the node does not exist.
-            FailedPrecondition: The volume was not lost, is being restored, or is partially restored
-                and requires `accept_partial` or `node`. Also raised if the node has no files to
-                use, or has files although the volume should start empty.
-        """
-        request = RenewVolumeRequest(
-            request_id=self._caller.ids.new_id(),
-            ref=ref,
-            node=node,
-            empty=empty,
-            stop=stop,
-            accept_partial=accept_partial,
-        )
-        return await self._caller.call("RenewVolume", request, VolumeView)
 
     async def enable_shared(
         self, nodes: Sequence[str] = (), *, replace_after_s: float | None = None

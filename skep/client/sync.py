@@ -441,7 +441,6 @@ class Volumes(Blocking[files.Volumes]):
     export = iterating(files.Volumes.export)
     import_ = blocking(files.Volumes.import_, callback="progress")
     measure = blocking(files.Volumes.measure)
-    renew = blocking(files.Volumes.renew)
 
 
 class Backups(Blocking[backups.Backups]):

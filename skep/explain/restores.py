@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.restores import RecoveryChoice
+from skep.domain.messages.restores import RecoveryChoice, RecoveryPlan
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.explain.text import ago, format_time, short_id
+from skep.explain.volume_recovery import name_command
+
+CHOICES_LIMIT = 15
 
 
 def describe_source(part: RestorePart) -> str:
@@ -27,7 +30,7 @@ def list_doubts(part: RestorePart) -> list[str]:
 
 def ask_to_replace(restore: Restore) -> str:
     """Return the question that confirms a restore, or "" if it replaces no data."""
-    if restore.target is not RestoreTarget.EXISTING:
+    if restore.target not in (RestoreTarget.EXISTING, RestoreTarget.LOST):
         return ""
     part = restore.parts[0]
     restarts = f", and restart {', '.join(restore.services)}" if restore.services else ""
@@ -42,11 +45,28 @@ def describe_verified(restore: Restore) -> str:
 
 
 def describe_choice(choice: RecoveryChoice) -> str:
-    """Return what a choice for a recovery does, such as "start empty"."""
-    if not choice.backups:
-        return "start empty"
-    names = " and ".join(f"{row.kind.value} backup {short_id(row.id)}" for row in choice.backups)
-    return f"restore {names} ({_describe_time(min(row.taken_at_ns for row in choice.backups))})"
+    """Return what a choice for a recovery does, and what it loses."""
+    effect = choice.effect
+    if backups := choice.backups:
+        names = " and ".join(f"{row.kind.value} backup {short_id(row.id)}" for row in backups)
+        effect = f"restore {names} ({_describe_time(min(row.taken_at_ns for row in backups))})"
+    return f"{effect}, which loses {choice.loss}" if choice.loss else effect
+
+
+def format_choice(ref: str, choice: RecoveryChoice, node: str, source: str) -> str:
+    """Return the command that selects a choice for a volume or service."""
+    words = [name_command(ref), f"--{choice.action.value}"]
+    if choice.backups:
+        words.append(short_id(max(choice.backups, key=lambda row: row.taken_at_ns).id))
+        words += ["--allow-empty"] if choice.empty else []
+    words += ["--from", source] if source else []
+    words += ["--node", node] if (node := node or choice.node) else []
+    return " ".join(words)
+
+
+def list_recent(plan: RecoveryPlan) -> list[RecoveryChoice]:
+    """Return a plan's choices, without the older backups."""
+    return [c for index, c in enumerate(plan.choices) if index < CHOICES_LIMIT or not c.backups]
 
 
 def _describe_time(at_ns: int) -> str:

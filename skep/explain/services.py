@@ -362,7 +362,7 @@ def _hold_findings(inputs: DiagnosisInput) -> list[Observation]:
     reason = "" if inputs.service.is_stopped else inputs.service.hold_reason()
     advice = (
         "its tasks start automatically afterward; if 'skep operation ls' shows that the operation "
-        f"is waiting for a lost node, run 'skep service recover {inputs.name}'"
+        f"is waiting for a lost node, run 'skep volume recover {inputs.name}'"
     )
     if all(hold.node_id for hold in inputs.service.holds):
         advice = AHEAD_ADVICE

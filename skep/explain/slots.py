@@ -451,8 +451,8 @@ def _diagnose_pending(
     ]
     if _is_data_unavailable(task.status.cause, nodes):
         origin = task.as_origin().service_name
-        recover = command(f"skep service recover {origin}", "recover-service", origin)
-        advice.append("to see the backups and the other choices: " + recover)
+        recover = command(f"skep volume recover {origin}", "recover-service", origin)
+        advice.append("to see the choices for all of its volumes: " + recover)
     return f"pending for {since}: {reason}", join(advice)
 
 

@@ -42,8 +42,8 @@ from skep.domain.writers import (
     count_writers,
     list_common_storage,
 )
-from skep.explain.copies import advise_losses
 from skep.explain.text import join_names
+from skep.explain.volume_recovery import Case, explain
 
 
 def placement_notes(
@@ -151,8 +151,7 @@ def loss_notes(
 ) -> list[str]:
     """Warn about volumes that were lost with a removed node, and explain how to recover."""
     return [
-        f"warning: {volume.display_name} was lost with {node_name}, so tasks that mount it cannot "
-        f"start: {advise_losses(operations, volume.display_name, losses)}"
+        f"warning: {explain(Case(volume, losses[0], node_name), operations)}"
         for volume in volumes
         if (losses := volume.ledger.lost_on(node_name))
     ]

@@ -80,6 +80,7 @@ def _suggest_option(name: str, options: Sequence[str]) -> str:
 
 # Commands of Docker that have different names in Skep.
 _COMMAND_HINTS = {
+    "service recover": "use 'skep volume recover', which also accepts a service",
     "swarm": "'skep init' creates a cluster, and 'skep join' adds a node to it",
     "info": "'skep cluster status' and 'skep node ls' describe the cluster",
     "container": (

@@ -11,20 +11,21 @@ from collections.abc import Awaitable, Callable, Mapping
 from urllib.parse import quote
 
 from skep.client import Cluster
-from skep.client.volume_data import use_old_files
-from skep.domain.messages.restores import RecoveryChoice, RecoveryPlan
+from skep.domain.messages.restores import RecoveryChoice
 from skep.domain.project import parse_volume
 from skep.domain.rows.backups import CLUSTER_SERIES
 from skep.domain.rows.restores import RestoreTarget
 from skep.domain.rows.users import UserRole
-from skep.explain.restores import ask_to_replace, describe_choice, describe_source, list_doubts
+from skep.explain.restores import (
+    ask_to_replace,
+    describe_choice,
+    describe_source,
+    format_choice,
+    list_doubts,
+)
 from skep.explain.text import join_names, short_id
 from skep.ui.calls import BadRequest, Change, Params, Plan, Result, require_str
 from skep.ui.forms import Field
-
-EXISTING = "existing"
-"""The choice that recovers a service with its old files."""
-_EMPTY = "empty"
 
 _IGNORE_BUDGET = Field(
     name="ignore_budget", label="Stop tasks even if a disruption budget forbids it", kind="checkbox"
@@ -72,7 +73,10 @@ def get_volume_path(name: str) -> str:
 
 def name_choice(choice: RecoveryChoice) -> str:
     """Return the parameter that selects a choice of a recovery."""
-    return ",".join(backup.id for backup in choice.backups) or _EMPTY
+    return (
+        ",".join(backup.id for backup in choice.backups)
+        or f"{choice.action.value} {choice.node}".strip()
+    )
 
 
 def _read(params: Params, name: str) -> str:
@@ -166,13 +170,12 @@ async def restore(cluster: Cluster, params: Params) -> Plan:
     plan = (await start(dry_run=True)).restore
     assert plan is not None
     part, question = plan.parts[0], ask_to_replace(plan)
-    state = "lost" if plan.target is RestoreTarget.LOST else "new"
     effects = [
         *list_doubts(part),
         question
-        or f"{describe_source(part)} will be restored into the {state} volume {part.display_name}",
+        or f"{describe_source(part)} will be restored into the new volume {part.display_name}",
     ]
-    if question and not no_retain:
+    if plan.target is RestoreTarget.EXISTING and not no_retain:
         effects.append("The current data is retained for three days, so you can undo this.")
     flags: dict[str, str | bool] = {"backup": short_id(backup), "retained": retained, "to": to}
     flags |= {"no_retain": no_retain, "ignore_budget": ignore_budget}
@@ -215,51 +218,30 @@ async def remove_retained(cluster: Cluster, params: Params) -> Plan:
 
 
 async def recover(cluster: Cluster, params: Params) -> Plan:
-    """Plan to recover the data of the service `ref` with one of the choices of its plan."""
-    plan = await cluster.restores.plan_recovery(require_str(params, "ref"))
-    name, node = require_str(params, "choice"), _read(params, "node")
-    if name == EXISTING:
-        return _plan_old_files(cluster, plan, node)
+    """Plan to recover the volume or service `ref` with one of the choices of its plan."""
+    ref, name = require_str(params, "ref"), require_str(params, "choice")
+    plan, node = await cluster.restores.plan_recovery(ref), _read(params, "node")
     choice = next((choice for choice in plan.choices if name_choice(choice) == name), None)
     if choice is None:
-        raise BadRequest(f"this choice no longer applies to {plan.service}; select another one")
-    flags: dict[str, str | bool] = {
-        "backup": short_id(choice.backups[0].id) if choice.backups else "",
-        "allow_empty": bool(choice.backups and choice.empty),
-        "empty": not choice.backups,
-        "node": node,
-    }
+        raise BadRequest(f"this choice no longer applies to {ref}; select another one")
+    where = node or choice.node or "an eligible node"
     effects = [
         *(f"warning: {text}" for text in plan.notes),
-        f"{', '.join(plan.volumes)}: {describe_choice(choice)}, which loses {choice.loss}",
-        f"this recovers {', '.join(plan.services)} on {node or 'an eligible node'}",
+        f"{', '.join(plan.volumes)}: {describe_choice(choice)}",
+        f"this recovers {', '.join(plan.services) or ref} on {where}",
     ]
-    if plan.old_node:
+    if plan.old_node and choice.loss:
         effects.append(
             f"any old files on {plan.old_node} are retained, but never used automatically"
         )
     if plan.remaining:
-        effects.append(f"warning: {plan.service} has more lost data, which you must recover next")
+        effects.append(f"warning: {ref} has more lost data, which you must recover next")
     return Plan(
         effects=tuple(effects),
-        command=_format_command("service recover", [plan.service], flags),
-        apply=lambda: cluster.restores.recover(plan.service, choice, node=node),
+        command=format_choice(ref, choice, node, plan.old_node if plan.remaining else ""),
+        apply=lambda: cluster.restores.recover(ref, choice, node=node, source=plan.old_node),
         is_dangerous=True,
         identity=(name, node, choice.empty, plan.volumes, plan.services, plan.old_node),
-    )
-
-
-def _plan_old_files(cluster: Cluster, plan: RecoveryPlan, node: str) -> Plan:
-    if not (plan.can_use_old_files or node):
-        raise BadRequest(plan.old_files)
-    where = node or plan.surviving_node or plan.old_node or "the shared storage"
-    return Plan(
-        effects=(
-            f"{', '.join(plan.services)} will use the existing files of "
-            f"{', '.join(plan.volumes)} on {where}",
-        ),
-        command=_format_command("service recover", [plan.service], {EXISTING: True, "node": node}),
-        apply=lambda: use_old_files(cluster, plan, node),
     )
 
 
@@ -308,7 +290,7 @@ CHANGES = (
     Change("remove-retained", "Control/RemoveRetainedCopy", remove_retained),
     Change(
         "recover-service",
-        "Control/RecoverService",
+        "Control/RecoverVolume",
         recover,
         (Field(name="node", label="Node", kind="select"),),
     ),

@@ -9,8 +9,8 @@ from skep.client.volume_data import measure_copies
 from skep.domain.base import replace
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.messages.files import VolumeView
-from skep.domain.messages.restores import RecoveryPlan
-from skep.domain.principal import DataRestriction, merge_restrictions
+from skep.domain.messages.restores import RecoveryAction, RecoveryPlan
+from skep.domain.principal import merge_restrictions
 from skep.domain.project import parse_volume
 from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.copies import RetainedCopy
@@ -19,21 +19,25 @@ from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.storage import SHARED
-from skep.explain import copies
-from skep.explain.restores import describe_choice
+from skep.explain import copies, volume_recovery
+from skep.explain.restores import describe_choice, list_recent
 from skep.explain.retained import describe_copy, list_retained, name_copy
 from skep.explain.text import to_seconds
 from skep.ui import backups
 from skep.ui.calls import Params, Read, require_str
 from skep.ui.forms import Option
 from skep.ui.offers import Offer
-from skep.ui.volume_changes import EXISTING, get_volume_path, name_choice
+from skep.ui.volume_changes import get_volume_path, name_choice
 
 Nodes = Mapping[str, Node]
 """Nodes by ID."""
 
-# `skep service recover` can select older backups.
-MAX_CHOICES = 15
+_LABELS = {
+    RecoveryAction.BACKUP: ("Recover", "from a backup"),
+    RecoveryAction.EXISTING: ("Use the files", "with its old files"),
+    RecoveryAction.EMPTY: ("Start empty", "without its data"),
+    RecoveryAction.STOP: ("Stop", "by stopping its tasks first"),
+}
 _WORST_FIRST = ("bad", "warning", "busy", "", "good")
 
 
@@ -60,9 +64,14 @@ async def volume(cluster: Cluster, params: Params) -> dict[str, object]:
     operations = tuple(row for row in all_operations if name in backups.list_volume_names(row))
     if not (views or catalog.series or operations):
         raise NotFound(f"volume {name[:100]!r} not found")
-    advice = [text for view in views for text in _list_advice(view, nodes, all_operations)]
+    names = {node.id: node.name for node in nodes.values()}
+    advice = [
+        text
+        for v in views
+        for text in volume_recovery.explain_volume(v.volume, names, all_operations)
+    ]
     data = {
-        "warnings": [*advice, *backups.list_concerns(catalog)],
+        "warnings": backups.list_concerns(catalog),
         "activity": backups.list_activity(operations, catalog, views),
         **backups.list_backups(catalog),
     }
@@ -72,10 +81,12 @@ async def volume(cluster: Cluster, params: Params) -> dict[str, object]:
     is_restoring = any(row.restore and not row.is_finished for row in operations)
     is_restoring |= _has_pending_restore(view.volume, all_operations)
     can_recover = role is not UserRole.VIEWER and not is_restoring
+    recoveries = await _list_recoveries(cluster, view, nodes) if can_recover else []
     return data | {
+        "warnings": [*(() if recoveries else advice), *backups.list_concerns(catalog)],
         "volume": _build_volume(view, nodes, catalog),
         "retained": [_build_copy(view.volume, c, nodes) for c in list_retained(view.volume)[::-1]],
-        "recoveries": await _list_recoveries(cluster, view, nodes) if can_recover else [],
+        "recoveries": recoveries,
     }
 
 
@@ -145,21 +156,10 @@ def _rate_volume(row: Volume, nodes: Nodes, names: Mapping[str, str]) -> tuple[s
 
 
 def _has_pending_restore(row: Volume, operations: Sequence[Operation]) -> bool:
-    return any(copies.advise_pending(operations, row.name, lost) for lost in row.ledger.losses)
-
-
-def _list_advice(view: VolumeView, nodes: Nodes, operations: Sequence[Operation]) -> list[str]:
-    """Explain how to resolve the states for which the page has no recovery choices."""
-    row = view.volume
-    diverged = (nodes.get(copy.node_id) for copy in row.ledger.diverged)
-    advice = [copies.advise_diverged(row.display_name, node.name) for node in diverged if node]
-    if row.ledger.losses and (
-        _has_pending_restore(row, operations) or not _list_stranded(view, nodes)
-    ):
-        advice.append(copies.advise_losses(operations, row.display_name, row.ledger.losses))
-    if row.ledger.partial_nodes and not row.lock:
-        advice.append("no task can use this volume until you restore a backup or a retained copy")
-    return advice
+    return any(
+        volume_recovery.advise_pending(operations, case)
+        for case in volume_recovery.list_cases(row, {})
+    )
 
 
 def _is_down(node: Node | None) -> bool:
@@ -237,7 +237,7 @@ async def find_recovery_path(cluster: Cluster, service: str) -> str:
 async def _list_recoveries(
     cluster: Cluster, view: VolumeView, nodes: Nodes
 ) -> list[dict[str, object]]:
-    plans: dict[object, RecoveryPlan] = {}
+    plans: dict[object, dict[str, object]] = {}
     for service in _list_stranded(view, nodes):
         if (await cluster.users.permissions(service=service)).denial_reason:
             continue
@@ -245,37 +245,28 @@ async def _list_recoveries(
             plan = await cluster.restores.plan_recovery(service)
         except (FailedPrecondition, NotFound, PermissionDenied):
             continue
-        plans.setdefault((plan.volumes, plan.old_node), plan)
-    return [_build_recovery(plan, nodes) for plan in plans.values()]
+        plans.setdefault((plan.volumes, plan.old_node), _build_recovery(service, plan, nodes))
+    return list(plans.values())
 
 
-def _build_recovery(plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
-    def offer(label: str, choice: str, title: str, data: DataRestriction | None = None) -> Offer:
-        targets: list[Option] = [("", "Automatic"), *_list_targets(nodes)]
-        options = {"node": targets}
-        params = {"ref": plan.service, "choice": choice}
-        return Offer(
-            label, "recover-service", params, title=title, options=options, restriction=data
+def _build_recovery(service: str, plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
+    targets: list[Option] = [("", "Automatic"), *_list_targets(nodes)]
+    choices = []
+    for choice in list_recent(plan):
+        label, source = _LABELS[choice.action]
+        offer = Offer(
+            label,
+            "recover-service",
+            {"ref": service, "choice": name_choice(choice)},
+            title=f"Recover {service} {source}",
+            options={"node": targets},
+            restriction=merge_restrictions(*(backup.restriction for backup in choice.backups)),
         )
-
-    old_files = offer("Use the files", EXISTING, f"Recover {plan.service} with its old files")
-    choices = [
-        {
-            "text": plan.old_files,
-            "loss": "nothing, if the files are intact",
-            "offers": [old_files] if plan.can_use_old_files else [],
-        }
-    ]
-    for choice in (*plan.choices[:-1][:MAX_CHOICES], plan.choices[-1]):
-        label = "Recover" if choice.backups else "Start empty"
-        source = "from a backup" if choice.backups else "without its data"
-        data = merge_restrictions(*(backup.restriction for backup in choice.backups))
-        offers = [offer(label, name_choice(choice), f"Recover {plan.service} {source}", data)]
-        choices.append({"text": describe_choice(choice), "loss": choice.loss, "offers": offers})
+        choices.append({"text": describe_choice(choice), "offers": [offer]})
     return {
         "services": plan.services,
         "volumes": plan.volumes,
-        "notes": plan.notes,
+        "notes": (*plan.problems, *plan.notes),
         "choices": choices,
     }
 

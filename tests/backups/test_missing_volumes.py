@@ -87,8 +87,8 @@ def deploy(cluster: Cluster, name: str, service: dict[str, Any]) -> Stack:
 
 
 def suggestion(output: str) -> list[str]:
-    """Return the arguments of the last command that a message has in quotes."""
-    return shlex.split(re.findall(r"'skep ([^']+)'", output)[-1])
+    """Return the arguments of the first `skep volume recover` that a message has in quotes."""
+    return shlex.split(re.findall(r"'skep (volume recover [^']+)'", output)[0])
 
 
 def test_a_pruned_database_waits_for_its_backup(cluster: Cluster) -> None:
@@ -120,13 +120,12 @@ def test_a_replaced_volume_is_used_or_set_aside_as_requested(cluster: Cluster) -
         stack.wait_for_finding("was replaced")
 
     replace_volume("wanted")
-    stack.project.skep("service", "recover", "replaced_app", "--existing")
+    stack.project.skep("volume", "recover", "replaced_app", "--existing")
     stack.start()
     assert stack.execute("cat", "/data/file") == "wanted"
 
     replace_volume("unwanted")
-    command = suggestion(stack.fail("volume", "recover", "replaced_data", "--empty"))
-    stack.project.skep(*command, "-y")
+    stack.project.skep("volume", "recover", "replaced_data", "--empty", "-y")
     stack.start()
     assert stack.execute("ls", "-A", "/data") == ""
     stack.shell("grep -rqx --include=file unwanted /var/lib/docker")
@@ -145,8 +144,8 @@ def test_a_bind_mount_returns_by_itself_or_starts_empty(cluster: Cluster) -> Non
 
     stack.stop()
     stack.shell("mv /srv/bound /srv/away")
-    command = (*suggestion(stack.wait_for_finding("is missing")), "--empty", "-y")
-    assert "create the directory" in stack.fail(*command)
+    stack.wait_for_finding("is missing")
+    assert "restore it" in stack.fail("volume", "recover", "bound_app", "--empty", "-y")
     stack.shell("mkdir /srv/bound")
     stack.project.skep("start", "-p", "bound", "--detach")
     stack.project.skep("service", "wait", "bound_app")
@@ -169,7 +168,7 @@ def test_a_disk_below_a_bind_mount_returns_or_is_given_up(cluster: Cluster) -> N
 
     stack.stop()
     stack.shell("umount /srv/nest/db")
-    stack.project.skep(*suggestion(stack.wait_for_finding("is not mounted")), "--existing", "-y")
+    stack.project.skep(*suggestion(stack.wait_for_finding("is not mounted")))
     stack.start()
     assert stack.execute("ls", "/data/db") == ""
 
@@ -192,7 +191,7 @@ def test_a_moved_data_root_loses_no_commits(cluster: Cluster) -> None:
     assert "stale copy" in stack.fail("volume", "export", "moved_data", "-", "--raw")
     stack.project.skep("backup", "run", "moved")
     steps = re.findall(r"^    (\S.*)$", stack.fail(*suggestion(finding)), re.MULTILINE)
-    assert "stop it first" in stack.fail(*shlex.split(steps[-1])[1:])
+    assert "--stop" in stack.fail(*shlex.split(steps[-1])[1:])
     for step in steps:
         if step.startswith("skep "):
             stack.project.skep(*shlex.split(step)[1:])

@@ -82,7 +82,7 @@ def test_merged_relative_mounts_with_the_documented_commands(machines: Cluster) 
 
     name = project.rows("service", "ps", "store_db")[0]["node"]
     project.skep("node", "rm", "--force", name)
-    project.skep("service", "recover", "store_db", "--backup", good["id"], "--allow-empty", "-y")
+    project.skep("volume", "recover", "store_db", "--backup", good["id"], "--allow-empty", "-y")
     check_data()
     assert shell("ls /etc/nginx") == "", "the image has populated a restored volume"
 

@@ -160,7 +160,7 @@ def test_recovery_survives_the_client_and_the_leader(lost: LostCluster, new: Loc
     assert "skep volume recover shop_scratch --empty" in incomplete.stderr
     eventually(lambda: new.running("shop_web"), WITHIN_S)
     assert not new.running("shop_scratch") + new.running("shop_reports")
-    new.skep("volume", "recover", "shop_scratch", "--empty")
+    new.skep("volume", "recover", "shop_scratch", "--empty", "-y")
     assert "has been restored" in new.skep("cluster", "restore", within_s=WITHIN_S)
 
     check_data(lost, new)

@@ -102,7 +102,7 @@ def test_bind_mounts_of_a_removed_node(machines: Cluster) -> None:
     shutil.copytree(old.path("/srv/copied"), new.path("/srv/copied"))
     project.skep(*find_command(warnings, "copied --existing", NODE=new.name))
     new.execute("mkdir", "/srv/abandoned")
-    project.skep(*find_command(warnings, "abandoned --empty"))
+    project.skep(*find_command(warnings, "abandoned --empty"), "-y")
     for name, content in (("copied", "file"), ("abandoned", "")):
         project.skep("service", "wait", name)
         assert project.skep("exec", f"{name}.1", "--", "ls", "/data").strip() == content

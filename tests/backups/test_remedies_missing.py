@@ -79,7 +79,7 @@ def test_a_sleeping_service_waits_for_its_pruned_volume(
     shutil.copy(cluster.home / "existing/file", directories["existing"])
     for name, message in {**advice, "empty": failure}.items():
         if name != "mounted":
-            stack.follow(message, "service recover", f"--{name}", "-y")
+            stack.follow(message, "volume recover", f"--{name}", "-y")
     for name, client in clients.items():
         with client, client.makefile("rb") as response:
             head, _, body = response.read().partition(b"\r\n\r\n")
@@ -108,14 +108,14 @@ def test_a_removed_stack_is_deployed_again_or_discarded(
     stack.skep("stack", "rm", "gone")
     for name in ("db", "cache"):
         shutil.rmtree(stack.directory(name, "w1"))
-    assert "deploy gone_db again" in wait_for_notification(receiver, "volume rm gone_db")
+    assert "recover gone_db" in wait_for_notification(receiver, "volume rm gone_db")
     stack.follow(wait_for_notification(receiver, "volume rm gone_cache"), "volume rm", "-f")
 
     # The deploy waits for the data, and must not block what brings it back.
     stack.skep(*stack.deploy_command, "--detach")
     message = stack.why("db", "is missing on node w1")
     stack.skep("restart", "-p", "gone", "cache", "--detach")
-    stack.follow(message, "service recover", "--latest", "-y")
+    stack.follow(message, "volume recover", "--latest", "-y")
     stack.skep("service", "wait", "-p", "gone")
     assert [stack.read(name) for name in services] == ["db", "", "web"]
 
@@ -148,13 +148,12 @@ def test_an_old_copy_is_used_or_deleted(cluster: LocalCluster) -> None:
     stack.skep(*commands["used"], *flags.split())
     assert (stack.node("used"), stack.read("used")) == ("w1", "old")
 
-    start_empty = ("volume", "recover", "old_deleted", "--empty", "--node", "w1")
-    stack.follow(stack.fail(*start_empty), "volume rm", "-f")
-    stack.skep(*start_empty)
+    stack.skep("volume", "recover", "old_deleted", "--empty", "--node", "w1", "-y")
+    assert cluster.sdk.volumes.get("old_deleted").volume.ledger.retained
     assert (stack.node("deleted"), stack.read("deleted")) == ("w1", "")
 
     stack.skep("service", "update", "-d", "--constraint-add=node.hostname==w1", "old_outdated")
-    stack.skep("volume", "recover", "old_outdated", "--empty")
+    stack.skep("volume", "recover", "old_outdated", "--empty", "-yd")
     message = stack.why("outdated", "has an outdated copy")
     assert (stack.directory("outdated", "w1") / "file").exists()
     stack.follow(message, "volume rm", "-f")
@@ -176,12 +175,10 @@ def test_the_directory_of_a_running_task_is_taken_away(cluster: LocalCluster) ->
     steps = stack.fail(*find_command(stack.why("db", "mounted over"), "volume recover"))
     assert "mounted over" in stack.fail("backup", "run", "live")
     assert "only admins" in stack.fail(*find_command(steps, "--stop"), "--context=anna")
-    accept = ("volume", "recover", "live_db", "--existing", "--node=w1", "--context=anna")
-    assert "only admins" in stack.fail(*accept)
     assert [row["id"] for row in cluster.running("live_db")] == [task["id"]]
 
     [root] = re.findall(r"/proc/PID/\w+", steps)
     assert Path(root.replace("PID", str(task["pid"])) + FILE).read_text() == "newer\n"
-    stack.follow(stack.follow(steps, "--stop"), "service recover", "--latest", "-y")
+    stack.follow(stack.follow(steps, "--stop"), "volume recover", "--latest", "-y")
     assert stack.read("db") == "saved"
     assert (cluster.home / "away/file").read_text() == "newer\n"

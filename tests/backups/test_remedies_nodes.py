@@ -59,7 +59,7 @@ def test_data_that_was_lost_with_a_node(make_cluster: MakeCluster, tmp_path: Pat
     for name, pattern in (("imported", "import shop_imported"), ("empty", "shop_empty --empty")):
         message = stack.why(name, "was lost with node w1")
         assert find_command(message, pattern) == find_command(warnings, pattern)
-        stack.follow(message, pattern, FILE=archive)
+        stack.follow(message, pattern, *["-y"] * ("--empty" in pattern), FILE=archive)
         assert (stack.node(name), stack.read(name)) == ("w2", contents[name])
 
 
@@ -97,7 +97,7 @@ def test_volumes_of_a_restored_cluster(make_cluster: MakeCluster, tmp_path: Path
         output = stack.skep("cluster", "restore", backup, "--workers=1")
         path = "default/shared/volumes/shop_kept"
         shutil.copytree(old.home / path, new.home / path)
-        rejection = stack.fail("service", "recover", "shop_blank", "--empty", "-y")
+        rejection = stack.fail("volume", "recover", "shop_blank", "--empty", "-y")
         for name, message, pattern, content in (
             ("local", output, "import shop_local", "saved"),
             ("empty", output, "shop_empty --empty", ""),
@@ -105,7 +105,7 @@ def test_volumes_of_a_restored_cluster(make_cluster: MakeCluster, tmp_path: Path
             ("kept", stack.why("kept", "predates"), "--existing", "saved"),
             ("blank", rejection, "volume recover", ""),
         ):
-            stack.follow(message, pattern, FILE=archive)
+            stack.follow(message, pattern, *["-y"] * ("--empty" in pattern), FILE=archive)
             assert stack.read(name) == content
     finally:
         new.down()

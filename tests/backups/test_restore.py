@@ -82,7 +82,7 @@ class Shop:
         node = str(self.task("db")["node"])
         self.cluster.kill(node)
         why = ("why", f"{self.name}_db")
-        eventually(lambda: "skep service recover" in self.cluster.run(*why).stdout, WITHIN_S)
+        eventually(lambda: "skep volume recover" in self.cluster.run(*why).stdout, WITHIN_S)
         return node
 
     def list_files(self, name: str) -> list[str]:
@@ -178,11 +178,11 @@ def test_recover_and_old_node_returns(
     shop.deploy()
     shop.save("saved")
     old_task, old_node = shop.task("db")["id"], shop.kill_node()
-    choices = shop.fail("service", "recover", "shop_db")
+    choices = shop.fail("volume", "recover", "shop_db")
     assert f"repair node {old_node}" in choices
     assert "loses all changes since then" in choices
 
-    shop.skep("service", "recover", "shop_db", "--latest", "-y")
+    shop.skep("volume", "recover", "shop_db", "--latest", "-y")
 
     assert shop.shell(f"cat {ORDERS} /srv/logs/log").split() == ["saved", "log"]
     shop.cluster.start(old_node)
@@ -199,14 +199,14 @@ def test_failed_recovery_leaves_the_other_choices(
     failing: dict[str, Any] = {**DUMP, "restore": f"cat > {ORDERS}; exit 5"}
     shop.deploy(**failing)
     shop.save("saved")
-    old_node, recover = shop.kill_node(), ("service", "recover", "shop_db", "-y")
+    old_node, recover = shop.kill_node(), ("volume", "recover", "shop_db", "-y")
     assert "exited with code 5" in shop.fail(*recover, "--latest", "--allow-empty")
     assert shop.cluster.sdk.volumes.get(shop.volume).volume.ledger.losses
     assert not shop.cluster.running("shop_db")
 
     shop.cluster.start(old_node)
     restores = shop.cluster.sdk.restores
-    eventually(lambda: restores.plan_recovery("shop_db").can_use_old_files, WITHIN_S)
+    eventually(lambda: not restores.plan_recovery("shop_db").choices[0].loss, WITHIN_S)
     shop.skep(*recover, "--existing")
     assert shop.read() == "current"
 

@@ -43,8 +43,8 @@ def test_postgres_in_an_anonymous_volume(machines: Cluster) -> None:
     name = project.rows("service", "ps", "shop_db")[0]["node"]
     next(node for node in machines.nodes if node.name == name).power_off()
     why = ("why", "shop_db")
-    eventually(lambda: "skep service recover" in project.run(*why).stdout, WITHIN_S)
-    project.skep("service", "recover", "shop_db", "--latest", "-y")
+    eventually(lambda: "skep volume recover" in project.run(*why).stdout, WITHIN_S)
+    project.skep("volume", "recover", "shop_db", "--latest", "-y")
     assert query("select count(*) from orders") == "50000"
 
     files = {**DATABASE, "x-backup": {"stop": True}}

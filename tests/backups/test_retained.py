@@ -165,7 +165,7 @@ def test_dump_of_the_wrong_database_can_be_undone_even_after_a_prune(machines: C
     assert b"shop_data" not in node.run("docker", "volume", "ls").stdout
     eventually(lambda: "missing on" in project.skep("volume", "ls"), WITHIN_S)
     command = find_command(output, "backup restore")
-    assert " ".join(command) in project.run("service", "recover", "shop_db").stdout
+    assert " ".join(command) in project.run("volume", "recover", "shop_db").stdout
     project.skep(*command, "-y")
     project.skep("service", "scale", "shop_db=1")
     assert query("select count(*) from orders") == "5000"

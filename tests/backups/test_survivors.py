@@ -73,7 +73,7 @@ def test_surviving_copies_win_over_their_backups(tmp_path: Path) -> None:
         asking = new.run("cluster", "restore", within_s=WITHIN_S)
         assert asking.returncode == 1, asking.stderr
         assert "last written by a release of app_app" in asking.stderr
-        (command,) = re.findall(r"'skep (volume recover [^']*)'", asking.stderr)
+        (command,) = re.findall(r"'skep (volume recover \S+ --existing)'", asking.stderr)
         deploy(new, tmp_path, "app", app=writer("app", "v2", deploy=on_second))
         new.skep(*shlex.split(command))
         assert "has been restored" in new.skep("cluster", "restore", within_s=WITHIN_S)

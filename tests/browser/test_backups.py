@@ -191,10 +191,10 @@ def recover(shop: Shop) -> None:
     shop.window.click("Volumes")
     shop.window.sees(f"node {lost} is down", within_s=WITHIN_S)
     shop.window.click("Recover")
-    shop.window.sees("all changes since then", "start empty")
+    shop.window.sees("all changes since then", "start without the data")
     shop.screenshot("lost")
     shop.window.click("Recover shop_db from a backup")
-    submit(shop.window, "Recover", "skep service recover shop_db --backup", "possibly inconsistent")
+    submit(shop.window, "Recover", "skep volume recover shop_db --backup", "possibly inconsistent")
     eventually(lambda: shop.node() != lost, WITHIN_S)
     assert shop.orders().read_text() == "backed up"
     assert shop.window.errors() == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -216,7 +217,11 @@ class Cluster:
                     raise DataLossError(f"{database.name} started before its data was restored")
             tasks = [str(task) for task in self.query("ps")]
             return all(
-                any(self.service(database) in task and " recover " in task for task in tasks)
+                any(
+                    self.service(database) in task
+                    and re.search(" recover |--accept-new-storage", task)
+                    for task in tasks
+                )
                 for database in databases
             )
 

@@ -68,7 +68,7 @@ def _prune(cluster: Cluster, machine: DockerMachine) -> None:
 
 def _recover_from_backup(cluster: Cluster) -> None:
     cluster.expect_waiting([LOCAL])
-    cluster.skep("service", "recover", cluster.service(LOCAL), "--latest", "--force")
+    cluster.skep("volume", "recover", cluster.service(LOCAL), "--latest", "--force")
 
 
 def mount_disks_late(cluster: Cluster, random: Random) -> None:

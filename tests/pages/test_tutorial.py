@@ -75,7 +75,7 @@ def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
             """
         },
         inputs=dict.fromkeys(
-            ("skep rollback -p git", "skep service recover *"), (KeyInput("?", "y\n"),)
+            ("skep rollback -p git", "skep volume recover *"), (KeyInput("?", "y\n"),)
         ),
         elsewhere={"apt-get install *": SERVERS, "skep join *": SERVERS[1:]},
     )
@@ -116,7 +116,7 @@ def test_tutorial_and_disaster_recovery(s3: S3Server, tmp_path: Path) -> None:
     create_repository(site, "scheduled")
     wait_for_scheduled_backups()
 
-    lost = lose_the_database(reader, take_through(recovery, "skep service recover"), site)
+    lost = lose_the_database(reader, take_through(recovery, "skep volume recover"), site)
     replace_manager(take_through(recovery, "skep join SKEP"), lost)
 
     replace_machines(*SERVERS)
@@ -199,7 +199,7 @@ def turn_off(site: Site, server: str, service: str) -> None:
         # The cluster still accepts changes.
         inside(survivors[0], "skep", "node", "update", f"--label-add=off={server}", survivors[0])
         if service:
-            advice = "skep service recover"
+            advice = "skep volume recover"
             eventually(lambda: advice in ask("why", service), LOST_S, advice)
             assert server in ask("why", service)
             assert not any(site.repositories(name) for name in survivors)
@@ -243,10 +243,10 @@ def lose_the_database(reader: Reader, steps: list[text.Step], site: Site) -> str
     survivors = [name for name in SERVERS if name != nodes["git_db"]]
     subprocess.run((PROGRAM, "off", nodes["git_db"]), check=True, timeout=LOST_S)
     why = (survivors[0], "skep", "why", "git_db")
-    eventually(lambda: "skep service recover" in inside(*why, check=False), LOST_S, "the advice")
+    eventually(lambda: "skep volume recover" in inside(*why, check=False), LOST_S, "the advice")
     reader.play(steps, survivors[0])
     if nodes["git_web"] == nodes["git_db"]:
-        inside(survivors[0], "skep", "service", "recover", "git_web", "--latest", "-y")
+        inside(survivors[0], "skep", "volume", "recover", "git_web", "--latest", "-y")
     site.wait_until_serving(*survivors)
     check_data(site, survivors[0])
     return nodes["git_db"]

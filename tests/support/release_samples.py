@@ -45,6 +45,7 @@ SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
 GONE = "a removed field"
 
 CHANGED: dict[str, str] = {
+    "RecoveryPlan.service": "Only clients read plans, and their recovery methods are removed.",
     "Shipment.untracked_version": "Untracked files are no longer rolled back.",
     **{
         f"Volume.{name}": "converted to Volume.ledger, which test_conversions.py checks"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
+from skep.domain.messages.paths import HostPathState
+from skep.domain.messages.restores import RecoverVolumeRequest, RecoveryAction, RecoveryResult
 from skep.domain.rows.backups import (
     Backup,
     BackupDestination,
@@ -14,6 +16,7 @@ from skep.domain.rows.backups import (
 from skep.domain.rows.objects import Volume
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, ensure_recovery_key
+from skep.manager.operations.restores.core.recovery import list_probes, recover_volume
 from skep.manager.workloads.resources.core.find import find
 
 NODE_ATTRIBUTES = ((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),)
@@ -49,3 +52,20 @@ def add_backup(
     for row in (BackupDestination(id="s3", endpoint=endpoint), series, backup):
         if tx.get(type(row), row.id) is None:
             tx.create(row)
+
+
+def recover(
+    tx: Transaction,
+    ref: str,
+    action: str,
+    node: str = "",
+    found: HostPathState = HostPathState.CONTENT,
+) -> RecoveryResult:
+    """Run `skep volume recover REF --ACTION`. Each probe of a node has the result `found`."""
+    request = RecoverVolumeRequest(
+        request_id="r", ref=ref, action=RecoveryAction(action), node=node
+    )
+    findings = {
+        (id_, name): found for id_, names in list_probes(tx, request).items() for name in names
+    }
+    return recover_volume(tx, request, lambda: f"recovery-{tx.now_ns}", findings=findings)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.messages.sleep import ServiceActivity, TaskActivity
 from skep.domain.rows.copies import LocalCopy
 from skep.domain.rows.ledger import CopyDecision
@@ -23,7 +22,7 @@ from skep.manager.controllers.notifications.core.copies import observe_copies
 from skep.manager.controllers.sleep.core import steps as sleep_steps
 from skep.manager.controllers.sleep.core.reports import Reports
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
-from skep.manager.workloads.resources.core.volumes import renew_volume
+from tests.support.restores import recover
 from tests.trace.support import moves, reboots
 from tests.trace.support.copies import DIVERGED, copy, report
 from tests.trace.support.events import stage
@@ -96,8 +95,10 @@ def test_other_services_can_be_deployed(stage: Stage) -> None:
 
 
 def decide(stage: Stage, *, stop: bool) -> None:
-    message = RenewVolumeRequest(request_id="r", ref="data", node="n1", stop=stop)
-    as_request(stage, lambda stage: stage.store.commit(lambda tx: renew_volume(tx, message)))
+    action = "stop" if stop else "existing"
+    as_request(
+        stage, lambda stage: stage.store.commit(lambda tx: recover(tx, "data", action, "n1"))
+    )
 
 
 def accepted_directory(stage: Stage) -> str:
@@ -108,8 +109,8 @@ def accepted_directory(stage: Stage) -> str:
 
 def test_the_new_directory_is_accepted_only_after_the_task_has_exited(stage: Stage) -> None:
     diverge(stage)
-    for _ in range(2):
-        with pytest.raises(CallError, match="still using /old/data"):
+    for reason in ("not available.*--stop", "still using /old/data"):
+        with pytest.raises(CallError, match=reason):
             decide(stage, stop=False)
         decide(stage, stop=True)
     for _ in range(4):

@@ -10,9 +10,7 @@ import pytest
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
 from skep.domain.messages.control import RemoveRequest
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.messages.paths import HostPathState
-from skep.domain.messages.restores import RecoverServiceRequest
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.ledger import CopyCondition, CopyRole
 from skep.domain.rows.operations import OperationPhase
@@ -26,18 +24,18 @@ from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, 
 from skep.manager.controllers.notifications.core.copies import observe_copies
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import steps as restore_steps
-from skep.manager.operations.restores.core.recovery import recover_service
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.nodes.core.nodes import delete_node
 from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.resources.core.volumes import remove_volume, renew_volume
+from skep.manager.workloads.resources.core.volumes import remove_volume
+from tests.support.restores import recover
 from tests.trace.support import moves
 from tests.trace.support.copies import copy, report, volume
 from tests.trace.support.events import stage
 from tests.trace.support.members import serving
 from tests.trace.support.moves import nodes, run_until
-from tests.trace.support.operations import IDS, advance_operations, get_latest
+from tests.trace.support.operations import advance_operations, get_latest
 from tests.trace.support.stacks import (
     DATA,
     OPT_IN,
@@ -73,17 +71,14 @@ def start(stage: Stage) -> set[str | None]:
     return nodes(stage)
 
 
-def renew(stage: Stage, state: HostPathState | None, name: str = "data", **options: Any) -> None:
-    message = RenewVolumeRequest(request_id="r", ref=name, **options)
-    findings = {} if state is None else {(N1, name): state}
-    stage.store.commit(lambda tx: renew_volume(tx, message, findings))
+def use_files(stage: Stage, state: HostPathState = CONTENT) -> None:
+    stage.store.commit(lambda tx: recover(tx, "data", "existing", "n1", state))
 
 
 def recover_empty(stage: Stage, state: HostPathState, name: str = "data") -> list[OperationPhase]:
     """Start a service without its data, and return the jobs that its node has to run."""
     stage.register("n1", attributes=((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),))
-    message = RecoverServiceRequest(request_id="r", ref="db", empty=(name,))
-    stage.store.commit(lambda tx: recover_service(tx, message, IDS.__next__, {(N1, name): state}))
+    stage.store.commit(lambda tx: recover(tx, name, "empty", "n1", state))
     jobs = []
 
     def finish_job(step: Step[Restore]) -> None:
@@ -202,7 +197,7 @@ def test_a_running_task_stays_until_its_data_is_replaced(stage: Stage) -> None:
     report(stage, copy("y"))
     run(stage)
     assert serving(stage)["db.1"].id == old
-    renew(stage, CONTENT, node="n1")
+    use_files(stage)
     run(stage)
     assert serving(stage)["db.1"].id != old
 
@@ -273,27 +268,24 @@ def test_a_loss_passes_to_the_removed_node(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize(
-    ("state", "options", "message"),
+    ("state", "message"),
     [
-        (MISSING, {"node": "n1"}, "has no files"),
-        (EMPTY, {"node": "n1"}, "has no files"),
-        (None, {"node": "n1"}, "could not inspect"),
-        (CONTENT, {}, "skep service recover db --empty"),
-        (CONTENT, {"node": "n1", "empty": True}, "has files"),
-        (None, {}, "could not inspect"),
+        (MISSING, "has no files"),
+        (EMPTY, "has no files"),
+        (HostPathState.UNKNOWN, "could not inspect"),
     ],
 )
 def test_a_choice_that_the_disk_contradicts_is_rejected(
-    stage: Stage, state: HostPathState | None, options: dict[str, Any], message: str
+    stage: Stage, state: HostPathState, message: str
 ) -> None:
     stop_and_prune(stage)
     with pytest.raises(CallError, match=message):
-        renew(stage, state, **options)
+        use_files(stage, state)
 
 
 def test_accepted_files_become_the_recorded_copy(stage: Stage) -> None:
     stop_and_prune(stage)
-    renew(stage, CONTENT, node="n1")
+    use_files(stage)
     report(stage, is_new=False)
     report(stage, copy("y"))
     assert start(stage) == {"n1"}
@@ -303,7 +295,7 @@ def test_accepted_files_become_the_recorded_copy(stage: Stage) -> None:
 
 def test_a_report_that_predates_accepted_files_does_not_lose_them_for_good(stage: Stage) -> None:
     stop_and_prune(stage)
-    renew(stage, CONTENT, node="n1")
+    use_files(stage)
     report(stage)
     report(stage, copy("y", is_empty=True))
     assert not start(stage)
@@ -323,15 +315,13 @@ def test_a_copy_that_returns_after_an_empty_start_is_not_used(stage: Stage) -> N
     assert not recover_empty(stage, MISSING)
     report(stage, copy())
     assert not start(stage)
-    renew(stage, CONTENT, node="n1")
+    use_files(stage)
     report(stage, copy())
     assert nodes(stage) == {"n1"}
 
 
-def test_a_bind_mount_starts_empty_only_in_an_empty_directory(stage: Stage) -> None:
+@pytest.mark.parametrize("action", ["existing", "empty"])
+def test_a_missing_host_path_is_left_to_a_deploy(stage: Stage, action: str) -> None:
     stop_and_prune(stage, BIND.source, mounts=(BIND,))
-    for state, message in ((CONTENT, "move them away"), (HostPathState.VANISHED, "create the dir")):
-        with pytest.raises(CallError, match=message):
-            recover_empty(stage, state, BIND.source)
-    assert not recover_empty(stage, EMPTY, BIND.source)
-    assert start(stage) == {"n1"}
+    with pytest.raises(CallError, match=r"--accept-new-storage"):
+        stage.store.commit(lambda tx: recover(tx, BIND.source, action, found=MISSING))

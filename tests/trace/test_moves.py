@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Volume
@@ -19,7 +18,7 @@ from skep.manager.api.control.core.lifecycle import stop_stack
 from skep.manager.workloads.nodes.core.nodes import delete_node
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.volumes import renew_volume
+from tests.support.restores import recover
 from tests.trace.support.events import stage
 from tests.trace.support.members import members, node_of, serving
 from tests.trace.support.moves import advance_moves, nodes, run_until, start
@@ -61,8 +60,7 @@ def test_the_old_copy_is_never_used_automatically(stage: Stage) -> None:
     del stage.workers[stage.node("n2").id]
     stage.store.commit(lambda tx: delete_node(tx, stage.node("n2"), "was removed"))
     assert not nodes(stage)
-    request = RenewVolumeRequest(request_id="r", ref="data", node="n1")
-    stage.store.commit(lambda tx: renew_volume(tx, request))
+    stage.store.commit(lambda tx: recover(tx, "data", "existing", "n1"))
     assert nodes(stage) == {"n1"}
 
 

@@ -19,13 +19,6 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 REMEDIES = {
-    "backups/test_missing_volumes.py::test_a_moved_data_root_loses_no_commits": (
-        "volume recover --node",
-        "volume recover --stop --node",
-    ),
-    "backups/test_missing_volumes.py::test_a_replaced_volume_is_used_or_set_aside_as_requested": (
-        "service recover --empty",
-    ),
     "backups/test_mixed_dumps.py::test_several_dumps": ("cluster resume",),
     "backups/test_nodes.py::test_full_store": ("backup rm",),
     "backups/test_policy.py::test_key_is_printed_audited_and_not_leaked": ("backup key",),
@@ -38,7 +31,6 @@ REMEDIES = {
     ),
     "backups/test_remedies_containers.py::test_local_content_is_chosen_or_copied": ("cp",),
     "backups/test_remedies_missing.py::test_a_removed_stack_is_deployed_again_or_discarded": (
-        "service recover",
         "volume rm",
     ),
     "backups/test_remedies_missing.py::test_an_old_copy_is_used_or_deleted": (
@@ -51,11 +43,7 @@ REMEDIES = {
         "node update --availability --move-volumes",
         "volume export --node",
     ),
-    "backups/test_remedies_nodes.py::test_volumes_of_a_restored_cluster": (
-        "volume import",
-        "volume recover --empty",
-        "volume recover --existing",
-    ),
+    "backups/test_remedies_nodes.py::test_volumes_of_a_restored_cluster": ("volume import",),
     "backups/test_remedies_restores.py::test_a_canceled_restore_can_be_brought_back": (
         "backup restore",
         "operation cancel",
@@ -79,7 +67,6 @@ REMEDIES = {
     "backups/test_survivors.py::test_surviving_copies_win_over_their_backups": (
         "stack deploy --detach",
         "leave --force",
-        "volume recover --existing --node",
     ),
     "compose/test_edited_files.py::test_table_in_git": ("backup restore --retained",),
     "compose/test_existing_volumes.py::test_volumes_on_the_wrong_nodes_are_brought_together": (
@@ -89,6 +76,7 @@ REMEDIES = {
     "e2e/machines/test_storage.py::test_shared_volumes_on_built_in_storage": (
         "cluster update --storage",
     ),
+    "unit/cli/test_copy_conditions.py::test_each_choice_leads_to_its_data": ("volume recover",),
     "unit/manager/workloads/authorization/test_ownership.py"
     "::test_later_stack_with_a_nested_name_does_not_use_a_volume_silently": ("stack deploy",),
 }

@@ -92,7 +92,7 @@ def _load_restores() -> Sequence[Handler]:
     from skep.manager.operations.restores.core import recovery, requests
     from skep.manager.workloads.resources.core.retained import remove_retained_copy
 
-    writes = requests.restore_backup, recovery.recover_service, remove_retained_copy
+    writes = requests.restore_backup, recovery.recover_volume, remove_retained_copy
     return *writes, reads.plan_recovery
 
 
@@ -164,7 +164,7 @@ FEATURES: Mapping[str, FeatureMethod] = {
     ),
     **_declare(
         _load_restores,
-        writes="RestoreBackup RecoverService RemoveRetainedCopy",
+        writes="RestoreBackup RecoverVolume RemoveRetainedCopy",
         reads="PlanRecovery",
     ),
     **_declare(_load_image_checks, calls="CheckImages"),

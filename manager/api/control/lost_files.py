@@ -4,27 +4,31 @@ from __future__ import annotations
 
 import contextlib
 
-from skep.domain.base import NodeId, Struct
+from skep.domain.base import NodeId
 from skep.domain.identity import current_caller
 from skep.domain.messages.paths import PATHS_LIMIT, HostPathState, PathRequest
+from skep.domain.messages.restores import RecoverVolumeRequest
 from skep.errors import Retryable
 from skep.manager.api.control.paths import PROBE_DEADLINE_S
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.store import Store
-from skep.manager.workloads.resources.core.lost_files import Findings, list_probes, read_findings
+from skep.manager.workloads.resources.core.lost_files import Findings, read_findings
 from skep.runtime.actor import run_concurrently
 from skep.runtime.env import Env
 
 
 async def probe_lost_files(
-    env: Env, store: Store, leader: LeaderClient, request: Struct
+    env: Env, store: Store, leader: LeaderClient, request: RecoverVolumeRequest
 ) -> Findings:
     """Return what the nodes that a recovery request concerns have on their disks.
 
     Raises:
-        CallError: The cluster has no quorum, or the request has an unknown reference.
+        CallError: The cluster has no quorum.
     """
+    # Restores are loaded on first use.
+    from skep.manager.operations.restores.core.recovery import list_probes
+
     await catch_up(store)
     principal = caller_principal(current_caller.get())
     findings: dict[tuple[NodeId, str], HostPathState] = {}

@@ -12,7 +12,7 @@ from skep.domain.base import NodeId, Struct
 from skep.domain.hostpaths import find_path_uses
 from skep.domain.identity import Caller
 from skep.domain.messages.control import DeployStackRequest, RollbackServiceRequest
-from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest
+from skep.domain.messages.files import CreateVolumeRequest
 from skep.domain.messages.paths import (
     PATHS_LIMIT,
     FileComparison,
@@ -21,6 +21,7 @@ from skep.domain.messages.paths import (
     PathRequest,
     PathResponse,
 )
+from skep.domain.messages.restores import RecoverVolumeRequest
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.stacks import Stack
@@ -233,5 +234,5 @@ def _has_storage(view: View, request: Struct) -> bool:
         specs += stack.spec.services
     has_mounts = any(spec.task.run.mounts or find_path_uses(spec) for spec in specs)
     return has_mounts or isinstance(
-        request, CreateVolumeRequest | RenewVolumeRequest | RollbackServiceRequest
+        request, CreateVolumeRequest | RecoverVolumeRequest | RollbackServiceRequest
     )

@@ -119,7 +119,6 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         files.remove_registry,
         adoption.create_volume,
         volumes.remove_volume,
-        adoption.renew_volume,
         registry.remove_image,
         autolock.set_autolock,
         cluster.update_cluster,

@@ -56,7 +56,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "RollbackService RemoveService RemoveTask RestartTask RunJob PauseJob RemoveStack "
             "StopStack StartStack RestartStack TakeDownStack OverrideBudget RunBackup RemoveBackup "
             "RemoveNetwork RemoveConfig RemoveSecret RemoveVolume "
-            "RenewVolume SetRegistry RemoveRegistry RemoveImage",
+            "SetRegistry RemoveRegistry RemoveImage",
         ),
         (
             DEPLOYERS,
@@ -71,7 +71,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
         (ADMINS, BATCH, "SetBackupDestination RemoveBackupDestination GetBackupUsage"),
         (READERS, SMALL, "ListOperations GetOperation"),
         (DEPLOYERS, SMALL, "CancelOperation"),
-        (DEPLOYERS, SMALL, "RestoreBackup RemoveRetainedCopy PlanRecovery RecoverService"),
+        (DEPLOYERS, SMALL, "RestoreBackup RemoveRetainedCopy PlanRecovery RecoverVolume"),
         # A plan includes the stack's configs and secrets.
         (DEPLOYERS, BATCH, "PlanStack"),
         (

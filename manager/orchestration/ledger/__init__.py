@@ -38,7 +38,7 @@ from skep.manager.orchestration.ledger.reports import (
     observe_start,
 )
 from skep.manager.orchestration.ledger.survivors import (
-    describe_choice,
+    describe_survivor,
     find_survivor,
     use_survivors,
 )
@@ -57,7 +57,7 @@ __all__ = [
     "choose_empty",
     "decide",
     "delete_unknown",
-    "describe_choice",
+    "describe_survivor",
     "drop_old_copy",
     "drop_retained",
     "fill",

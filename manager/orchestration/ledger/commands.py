@@ -135,6 +135,11 @@ def choose(
     With `has_files`, the node must have files, and reports their ID. Otherwise, the slots start
     empty. `engine` defaults to that of the lost copy.
     """
+    # An abandoned copy that has returned keeps its ID, even if it is emptied.
+    returned = {copy.id for copy in list_found(volume, node_id, engine)}
+    for copy in list_in_state(volume, State.ABANDONED):
+        if copy.id in returned:
+            volume = apply(volume, Event.CHOOSE, copy, None)
     for lost in volume.ledger.lost_on(lost_node):
         if not lost.bindings:
             volume = apply(volume, Event.CHOOSE, lost, None)
@@ -145,9 +150,9 @@ def choose(
     return volume
 
 
-def choose_empty(volume: Volume) -> Volume:
-    """Give up all lost copies, so that their slots can start on any node."""
-    for lost in volume.ledger.losses:
+def choose_empty(volume: Volume, lost_node: str) -> Volume:
+    """Give up a node's lost copies, so that their slots can start on any node."""
+    for lost in volume.ledger.lost_on(lost_node):
         volume = apply(abandon(volume, lost.node_name), Event.CHOOSE, lost, None)
     return volume
 

@@ -6,7 +6,6 @@ After a cluster restore it is used automatically, unless there is a reason to do
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -152,9 +151,8 @@ def use_survivors(view: View, volume: Volume) -> Volume:
     return volume
 
 
-def describe_choice(volume: Volume, finding: Finding) -> str:
-    """Describe a surviving copy that is not used automatically, and the command that uses it."""
+def describe_survivor(volume: Volume, finding: Finding) -> str:
+    """Describe a surviving copy that is not used automatically."""
     doubt = f", but {finding.doubt}" if finding.doubt else ""
     node, subject = finding.node.name, name_storage(volume.display_name)
-    command = f"skep volume recover {shlex.quote(volume.display_name)} --existing --node {node}"
-    return f"node {node} has a copy of {subject}{doubt}; to use it, run '{command}'"
+    return f"node {node} has a copy of {subject}{doubt}"

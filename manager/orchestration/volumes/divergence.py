@@ -13,7 +13,7 @@ from skep.domain.rows.ledger import Copy, CopyDecision
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import TaskState, order
-from skep.explain.copies import advise_diverged, describe_diverged
+from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.volumes.copies import list_task_copies
 
@@ -28,9 +28,7 @@ def diverged_reason(view: View, volume: Volume, node_id: NodeId | None = None) -
     for copy in list_diverged(volume, node_id):
         node = view.get(Node, copy.node_id)
         name = copy.node_id if node is None else node.name
-        return (
-            f"{describe_diverged(volume, copy, name)}; {advise_diverged(volume.display_name, name)}"
-        )
+        return explain(Case(volume, copy, name))
     return ""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import NodeId
 from skep.domain.rows.objects import Volume
+from skep.explain.volume_recovery import Case, explain
 
 
 def locked_reason(volume: Volume) -> str:
@@ -24,14 +25,7 @@ def unusable_reason(volume: Volume) -> str:
 
 def incomplete_reason(volume: Volume, node_id: NodeId) -> str:
     """Return why a volume's files may be incomplete on a node, or "" if they are complete."""
-    is_per_node = volume.is_per_node
-    if not volume.ledger.partial_nodes or (
-        is_per_node and node_id not in volume.ledger.partial_nodes
-    ):
-        return ""
-    node = f" --node {node_id}" if is_per_node else ""
-    return (
-        f"an import or restore of volume {volume.display_name} was interrupted, so its files may "
-        f"be incomplete: run 'skep volume import {volume.display_name} FILE{node}', or accept them "
-        f"as they are with 'skep volume recover {volume.display_name} --existing{node}'"
-    )
+    for copy in volume.ledger.partial:
+        if copy.node_id == node_id or not volume.is_per_node:
+            return explain(Case(volume, copy, copy.node_id))
+    return ""

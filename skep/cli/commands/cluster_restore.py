@@ -22,7 +22,7 @@ from skep.domain.base import ClusterId
 from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
-from skep.explain.copies import list_recovery_commands
+from skep.explain.volume_recovery import describe, list_cases, list_choices
 from skep.machine.managerdisk import write_initial_database
 from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
 from skep.manager.orchestration.pause import is_cluster_paused
@@ -188,20 +188,10 @@ def _restore_first_manager(path: str, backup: ClusterBackup) -> None:
 
 
 def _print_lost(volumes: Iterable[Volume]) -> None:
-    for volume in volumes:
-        if not volume.ledger.losses:
-            continue
-        nodes = sorted({place.node_name for place in volume.ledger.losses} - {""})
-        where = f"was on {', '.join(nodes)}" if nodes else "is shared"
-        services = sorted({place.service_name for place in volume.ledger.waiting} - {""})
-        tasks = ", ".join(services) if services else "tasks that mount it"
-        print(
-            f"  {'bind mount' if volume.is_bind else 'volume'} {volume.display_name} {where}; "
-            f"{tasks} will not start until its machine rejoins with the data, or you run one of:"
-        )
-        commands = list_recovery_commands(volume.display_name, min(nodes, default=""))
-        for effect, command in commands.items():
-            print(f"    {command}  # {effect}")
+    for case in (case for volume in volumes for case in list_cases(volume, {})):
+        print(f"  {describe(case)}; its tasks wait until you do one of the following:")
+        for choice in list_choices(case):
+            print("    " + "  # ".join(filter(None, (choice.command, choice.effect))))
 
 
 def print_manual_steps(backup: ClusterBackup) -> None:

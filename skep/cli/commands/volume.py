@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from skep import client
@@ -18,8 +18,10 @@ from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.client.volume_data import measure_copies
 from skep.domain.messages.files import VolumeView
+from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
+from skep.explain import volume_recovery
 from skep.explain.copies import describe_state
 from skep.explain.retained import describe_copy, list_retained, name_copy
 from skep.explain.text import megabytes, to_seconds
@@ -119,9 +121,25 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         )
         fields = (*fields[:-1], size, fields[-1])
     show(matching, fields, options, key="name")
+    if not (options.quiet or options.stale or options.format != "table"):
+        await note_choices(cluster, matching)
 
 
-_LOSSES = {"": "", "node": "lost with ", "missing": "missing on ", "replaced": "replaced on "}
+async def note_choices(cluster: Cluster, views: Iterable[VolumeView]) -> None:
+    """Print the choices for the copies of these volumes that need a decision."""
+    if volumes := [view.volume for view in views if volume_recovery.list_cases(view.volume, {})]:
+        names = {node.id: node.name for node in await cluster.nodes.list()}
+        operations = await cluster.operations.list()
+        for volume in volumes:
+            for text in volume_recovery.explain_volume(volume, names, operations):
+                output.note(f"warning: {text}")
+
+
+def _describe_node(location: dict[str, Any]) -> str:
+    cause, node = location.get("cause"), str(location["node"])
+    if cause == CopyCondition.NODE_GONE.value:
+        return f"lost with {node}"
+    return f"{cause} on {node}" if cause else node
 
 
 def _list_retained(volume: Volume, names: Mapping[str, str]) -> list[dict[str, Any]]:
@@ -143,9 +161,9 @@ def _join_descriptions(copies: list[dict[str, Any]]) -> str:
 
 def _text(locations: list[dict[str, Any]]) -> str:
     return ", ".join(
-        f"{_LOSSES[location.get('cause', '')]}{location['node']} ({location['name']})"
+        f"{_describe_node(location)} ({location['name']})"
         if location["service"]
-        else f"{_LOSSES[location.get('cause', '')]}{location['node']}"
+        else _describe_node(location)
         if location["node"]
         else "waiting for restore"
         for location in locations
@@ -190,14 +208,3 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
             for description in data:
                 deletion.confirm(f"Delete all data in volume {description}?")
         await deletion.remove_volume(cluster, view.volume, timeout_s)
-
-
-def note_lost(view: VolumeView) -> None:
-    """Print the response's notes, and name the slots that still wait for a lost copy."""
-    for note in view.notes:
-        output.note(f"skep: {note}")
-    for place in view.volume.ledger.waiting:
-        output.note(
-            f"{place.service_name}.{place.slot} is still waiting for its copy of "
-            f"{view.volume.display_name} from {place.copy.node_name}; recover that copy too"
-        )

@@ -11,7 +11,7 @@ from typing import BinaryIO
 
 from skep.cli.cluster import operation_wait, session
 from skep.cli.commands.cluster_backup import open_atomic
-from skep.cli.commands.volume import note_lost
+from skep.cli.commands.volume import note_choices
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import VolumeExportOptions, VolumeImportOptions
 from skep.cli.terminal import output
@@ -103,7 +103,7 @@ def import_(options: VolumeImportOptions) -> None:
                 progress=reporter.update,
             )
         await operation_wait.follow(cluster, operation)
-        note_lost(await cluster.volumes.get(options.name))
+        await note_choices(cluster, [await cluster.volumes.get(options.name)])
 
     try:
         with _open_input(options.file) as file:

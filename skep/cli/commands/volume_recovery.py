@@ -3,95 +3,153 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+import time
 
-from skep.cli.cluster import session
-from skep.cli.commands.volume import note_lost
+from skep.cli.cluster import deletion, restore_wait, session
+from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.storage import VolumeRecoverOptions
+from skep.cli.parser.volume_restore import VolumeRecoverOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.domain.messages.files import VolumeView
-from skep.domain.rows.ledger import Copy
+from skep.domain.base import matches_id
+from skep.domain.messages.restores import (
+    RecoveryAction,
+    RecoveryChoice,
+    RecoveryPlan,
+    RecoveryResult,
+)
 from skep.domain.rows.nodes import NodeState
-from skep.explain import copies
-from skep.explain.retained import advise_deletion
+from skep.explain.restores import describe_choice, format_choice, list_recent
+from skep.explain.text import pluralize
+from skep.explain.volume_recovery import name_command
+
+UNCHANGED = "nothing was changed"
 
 
 @session.on_cluster
 async def recover(cluster: Cluster, options: VolumeRecoverOptions) -> None:
-    """Resume using a lost, partly restored or diverged volume without a backup."""
-    choices = options.empty + options.existing + options.stop
-    view = await cluster.volumes.get(options.name)
-    node_id = (await cluster.nodes.get(options.node)).id if options.node else None
-    diverged = [c for c in view.volume.ledger.diverged if node_id in (None, c.node_id)]
-    if len(diverged) == 1 and choices <= 1 and not options.empty:
-        await _recover_diverged(cluster, view, diverged[0], options)
-    elif choices != 1:
-        raise Failure(
-            "specify either --empty (start without data) or --existing (keep the files on the "
-            "node); to use a backup, run 'skep service recover' or 'skep volume import'",
-            Exit.USAGE,
+    """Show the choices for a volume or a service, and carry out the selected one."""
+    action = _read_action(options)
+    while True:
+        plan = await cluster.restores.plan_recovery(
+            options.ref, action=action, node=options.node, source=options.source
         )
+        for text in plan.notes:
+            note(f"warning: {text}")
+        choice = _select(plan, action, options) if action else _prompt(plan, options)
+        result = await _apply(cluster, plan, choice, options)
+        if not plan.remaining or options.detach or options.backup or options.node:
+            break
+    for text in result.problems:
+        note(f"warning: {text}")
+    if not options.detach:
+        await restore_wait.wait_for_services(cluster, result.starting)
+
+
+def _read_action(options: VolumeRecoverOptions) -> RecoveryAction | None:
+    actions = [RecoveryAction.BACKUP for flag in (options.latest, options.at) if flag]
+    actions += (action for action in RecoveryAction if getattr(options, action.value))
+    if len(actions) > 1:
+        flags = "--latest, --at, --backup, --existing, --empty or --stop"
+        raise Failure(f"specify only one of {flags}", Exit.USAGE)
+    return actions[0] if actions else None
+
+
+def _prompt(plan: RecoveryPlan, options: VolumeRecoverOptions) -> RecoveryChoice:
+    """Print the choices and return the user's selection."""
+    print("\n".join((*plan.problems, *plan.steps)), flush=True)
+    if plan.steps or not plan.choices:
+        raise Failure(UNCHANGED, Exit.USAGE)
+    users = f", used by {', '.join(plan.services)}" if plan.services else ""
+    print(f"\nChoices for {', '.join(plan.volumes)}{users}:")
+    choices = {str(number): choice for number, choice in enumerate(list_recent(plan), 1)}
+    source = plan.old_node if plan.remaining else options.source
+    for number, choice in choices.items():
+        command = format_choice(options.ref, choice, options.node, source)
+        print(f"{number:>2}. {describe_choice(choice)}\n    {command}", flush=True)
+    if older := len(plan.choices) - len(choices):
+        note(f"{pluralize(older, 'older backup')} can be selected with --at or --backup")
+    if not sys.stdin.isatty():
+        raise Failure(f"{UNCHANGED}; run one of these commands", Exit.USAGE)
+    note(f"Select a choice [1-{len(choices)}]:")
+    if (selection := choices.get(sys.stdin.readline().strip())) is None:
+        raise Failure(UNCHANGED, Exit.REFUSED)
+    return selection
+
+
+async def _apply(
+    cluster: Cluster, plan: RecoveryPlan, choice: RecoveryChoice, options: VolumeRecoverOptions
+) -> RecoveryResult:
+    names = ", ".join(plan.volumes)
+    if choice.loss:
+        note(f"{names}: {describe_choice(choice)}")
+        if not options.force:
+            deletion.confirm(f"Recover {', '.join(plan.services) or names}?", UNCHANGED)
+    result = await cluster.restores.recover(
+        options.ref, choice, node=options.node, source=plan.old_node, no_retain=options.no_retain
+    )
+    if choice.action is RecoveryAction.STOP:
+        await _wait_until_stopped(cluster, plan)
+        print(f"no task is using {names} on node {plan.old_node} anymore")
+    elif result.operation is None:
+        print(f"recovered {names}", flush=True)
+    elif options.detach:
+        print(result.operation.id)
     else:
-        await _recover_lost(cluster, view, options)
+        restore = await restore_wait.follow(cluster, result.operation)
+        node = await cluster.nodes.get(restore.node_id or "")
+        print(f"recovered {names} on node {node.name}", flush=True)
+        if plan.old_node and not options.no_retain:
+            note(f"any old files on {plan.old_node} are retained, but never used automatically")
+    for text in result.notes:
+        print(text, flush=True)
+    return result
 
 
-async def _recover_lost(cluster: Cluster, view: VolumeView, options: VolumeRecoverOptions) -> None:
-    volume, node = view.volume, options.node or ""
-    if options.existing and not node and volume.ledger.waiting:
+async def _wait_until_stopped(cluster: Cluster, plan: RecoveryPlan) -> None:
+    """Return only when the live files no longer change, because the user copies them next."""
+    while any(
+        task.as_origin().service_name in plan.services and not (task.is_wanted or task.is_terminal)
+        for task in await cluster.tasks.list(node=plan.old_node, all=True)
+    ):
+        if (await cluster.nodes.get(plan.old_node)).state is NodeState.DOWN:
+            raise Failure(f"node {plan.old_node} is down, so its tasks may still be running")
+        await asyncio.sleep(session.POLL_INTERVAL_S)
+
+
+def _select(
+    plan: RecoveryPlan, action: RecoveryAction, options: VolumeRecoverOptions
+) -> RecoveryChoice:
+    if action is not RecoveryAction.BACKUP:
+        # The manager decides whether the state has this choice.
+        losing = (choice for choice in plan.choices if choice.action is action and choice.loss)
+        return next(losing, RecoveryChoice(action=action))
+    at_ns = parse_at(options.at, time.time_ns())
+    ids = {row.id for choice in plan.choices for row in choice.backups}
+    ids = {id_ for id_ in ids if not options.backup or matches_id(options.backup, id_)}
+    matches = [
+        choice
+        for choice in plan.choices
+        if any(row.id in ids for row in choice.backups)
+        and all(at_ns is None or row.taken_at_ns <= at_ns for row in choice.backups)
+    ]
+    if not matches or (options.backup and len(ids) > 1):
         raise Failure(
-            f"--existing requires --node, to identify the node that has {volume.display_name}",
-            Exit.USAGE,
-        )
-    may_conflict = options.empty and node and volume.ledger.old_copies
-    if may_conflict and volume.ledger.old_copy_on((await cluster.nodes.get(node)).id):
-        raise Failure(
-            f"node {node} has an old copy of {volume.display_name}; use it with --existing, or, "
-            f"{advise_deletion(volume.display_name, node)}",
+            f"{'several backups match' if matches else 'no usable backup matches'}; run "
+            f"'{name_command(options.ref)}' to see the choices",
             Exit.REFUSED,
         )
-    if options.existing and volume.ledger.losses and not volume.is_bind:
-        # This fails if the node has no files for the volume.
-        await cluster.volumes.measure(volume.id, node=node)
-    accept_partial = options.existing and bool(volume.ledger.partial_nodes)
-    note_lost(
-        await cluster.volumes.renew(
-            options.name,
-            node=node,
-            empty=options.empty,
-            stop=options.stop,
-            accept_partial=accept_partial,
+    choice = min(matches, key=_rank_by_consistency) if options.backup else matches[0]
+    if choice.empty and not options.allow_empty:
+        raise Failure(
+            f"there is no matching backup of {', '.join(choice.empty)}; use --allow-empty to "
+            "continue without that data",
+            Exit.REFUSED,
         )
-    )
+    return choice
 
 
-async def _recover_diverged(
-    cluster: Cluster, view: VolumeView, copy: Copy, options: VolumeRecoverOptions
-) -> None:
-    name, node = view.volume.name, (await cluster.nodes.get(copy.node_id)).name
-    if not (options.stop or options.existing):
-        print(copies.describe_diverged(view.volume, copy, node))
-        print("\n".join(copies.list_diverged_steps(view.volume, copy, node)), flush=True)
-        raise Failure("nothing was changed", Exit.USAGE)
-    await cluster.volumes.renew(view.volume.id, node=copy.node_id, stop=options.stop)
-    if options.existing:
-        print(f"using the files in {copy.directory}")
-        if copy.live_directory != copy.directory:
-            note(f"Skep no longer uses {copy.live_directory}, and does not delete it")
-        return
-    await _wait_until_stopped(cluster, view, copy)
-    note(f"no task is using {name} on node {node} anymore")
-    print("\n".join(copies.list_diverged_steps(view.volume, copy, node, is_stopped=True)))
-
-
-async def _wait_until_stopped(cluster: Cluster, view: VolumeView, copy: Copy) -> None:
-    """Return only when the live files no longer change, because the user copies them next."""
-    services = {at.service_name for at in copy.bindings}
-    while any(
-        task.as_origin().service_name in services and not (task.is_wanted or task.is_terminal)
-        for task in await cluster.tasks.list(node=copy.node_id, all=True)
-    ):
-        node = await cluster.nodes.get(copy.node_id)
-        if node.state is NodeState.DOWN:
-            raise Failure(f"node {node.name} is down, so its tasks may still be running")
-        await asyncio.sleep(session.POLL_INTERVAL_S)
+def _rank_by_consistency(choice: RecoveryChoice) -> tuple[int, int]:
+    times = [backup.taken_at_ns for backup in choice.backups]
+    return len(choice.empty), max(times) - min(times)

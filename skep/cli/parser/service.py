@@ -38,7 +38,6 @@ from skep.cli.parser.options import (
     waiting,
 )
 from skep.cli.parser.project import project_flags
-from skep.cli.parser.volume_restore import add_recover_command
 
 QUIET = "suppress progress output"
 
@@ -107,7 +106,6 @@ def add(service: Subparsers) -> None:
     command(
         service, "ps", "service.ps", ServiceTasksOptions, text, listing, target, task_filter, stale
     ).refs("SERVICE")
-    add_recover_command(service)
     text = "fetch the logs of services or tasks"
     logs_parser = command(service, "logs", "logs.logs", ServiceLogsOptions, text, target)
     logs_parser.refs("SERVICE|TASK")

@@ -25,6 +25,7 @@ from skep.cli.parser.options import (
     target,
     waiting,
 )
+from skep.cli.parser.volume_restore import add_recover_command
 
 
 def config(config: Subparsers) -> None:
@@ -260,16 +261,6 @@ class VolumeImportOptions(ClusterOptions):
     node: str | None
 
 
-class VolumeRecoverOptions(ClusterOptions):
-    """Options for `skep volume recover`."""
-
-    name: str
-    node: str | None
-    empty: bool
-    existing: bool
-    stop: bool
-
-
 def volume(volume: Subparsers) -> None:
     """Add the commands of `skep volume`."""
     create = command(
@@ -325,11 +316,8 @@ def _add_archives(volume: Subparsers) -> None:
     export = command(volume, "export", "volume_archive.export", VolumeExportOptions, text, target)
     text = "replace a volume's data with a tar archive or an exported dump"
     import_ = command(volume, "import", "volume_archive.import_", VolumeImportOptions, text, target)
-    text = "use the files that a node has, or start empty, without a backup"
-    recover = command(
-        volume, "recover", "volume_recovery.recover", VolumeRecoverOptions, text, target
-    )
-    for parser in (export, import_, recover):
+    add_recover_command(volume)
+    for parser in (export, import_):
         parser.argument("name", "VOLUME")
         parser.value("--node", "NODE", "node to use, if the volume exists on several nodes")
     export.argument("file", "FILE", "file to write, or '-' for stdout")
@@ -338,6 +326,3 @@ def _add_archives(volume: Subparsers) -> None:
     retained_copy(export, "export this retained copy instead of the current data")
     retention_waiver(import_)
     export.switch("--overwrite", "overwrite FILE if it exists")
-    recover.switch("--empty", "replace a lost volume with an empty one")
-    recover.switch("--existing", "keep the existing files, on --node or in shared storage")
-    recover.switch("--stop", "stop the tasks that write to the volume's former directory")

@@ -1,8 +1,8 @@
-"""Flags for the commands that restore backups: `skep backup ...` and `skep service recover`."""
+"""Flags for the commands that restore backups: `skep backup ...` and `skep volume recover`."""
 
 from __future__ import annotations
 
-from skep.cli.options import ClusterOptions, ServiceRefOptions
+from skep.cli.options import ClusterOptions
 from skep.cli.parser.options import (
     Subparsers,
     command,
@@ -44,13 +44,15 @@ class BackupVerifyOptions(BackupSelectionOptions):
     check: str
 
 
-class ServiceRecoverOptions(BackupSelectionOptions, ServiceRefOptions):
-    """Options for `skep service recover`."""
+class VolumeRecoverOptions(BackupSelectionOptions):
+    """Options for `skep volume recover`."""
 
     ref: str
     latest: bool
     empty: bool
     existing: bool
+    stop: bool
+    source: str
     allow_empty: bool
     no_retain: bool
     force: bool
@@ -87,16 +89,19 @@ def add_backup_commands(backup: Subparsers) -> None:
     verify.value("--check", "LINE", text, default="")
 
 
-def add_recover_command(service: Subparsers) -> None:
-    """Add `skep service recover`."""
-    text = "recover a service whose data is on a failed node"
-    handler = "service_recovery.recover"
-    recover = command(service, "recover", handler, ServiceRecoverOptions, text, target)
-    recover.argument("ref", "SERVICE")
+def add_recover_command(volume: Subparsers) -> None:
+    """Add `skep volume recover`."""
+    text = "choose how to continue when tasks wait for their data"
+    handler = "volume_recovery.recover"
+    recover = command(volume, "recover", handler, VolumeRecoverOptions, text, target)
+    recover.argument("ref", "NAME", "a volume, a host path, or a service for all of its volumes")
+    text = "node that had the data, if replicas have separate copies"
+    recover.value("--from", "NODE", text, default="", dest="source")
     recover.switch("--latest", "use the latest backup of each volume")
     _selection(recover)
     recover.switch("--existing", "use the files on the old node, or on --node")
     recover.switch("--empty", "start without any data")
+    recover.switch("--stop", "stop the tasks that write to the volume's former directory")
     recover.switch("--allow-empty", "let volumes that have no backup start empty")
     retention_waiver(recover)
     recover.switch("-f --force -y --yes", "do not prompt for confirmation")

@@ -182,23 +182,6 @@ class RemoveRetainedCopyRequest(Struct, frozen=True, kw_only=True):
     """The ID of the copy or, for an old copy, its node."""
 
 
-class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
-    """Unblocks service slots that are waiting for a lost or diverged volume."""
-
-    request_id: str
-    ref: str
-    node: str = ""
-    """The node with the copy of the volume to use. By default, the slots start with an empty volume
-    on any suitable node.
-    """
-    empty: bool = False
-    """With `node`, start with an empty volume on that node instead of using its files."""
-    stop: bool = False
-    """Stop the tasks that use the diverged copy on `node`. Otherwise, its new directory is used."""
-    accept_partial: bool = False
-    """Accept the partial data left by an interrupted restore."""
-
-
 class ListVolumesRequest(Struct, frozen=True, kw_only=True):
     """Requests all volumes, and the bind mounts that are waiting for a restore."""
 

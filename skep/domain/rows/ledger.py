@@ -288,9 +288,14 @@ class Ledger(Struct, frozen=True, kw_only=True):
         return [copy for copy in self.copies if copy.is_undecided]
 
     @property
+    def partial(self) -> list[Copy]:
+        """The files of interrupted imports and restores."""
+        return [copy for copy in self.copies if copy.role is CopyRole.PARTIAL]
+
+    @property
     def partial_nodes(self) -> list[NodeId]:
         """The nodes on which an import or restore was interrupted."""
-        return [copy.node_id for copy in self.copies if copy.role is CopyRole.PARTIAL]
+        return [copy.node_id for copy in self.partial]
 
     @property
     def has_obstacles(self) -> bool:

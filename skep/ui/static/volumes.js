@@ -71,13 +71,13 @@ export const volumes = volumePage(
 );
 
 function recoverySection({ services, volumes: names, notes, choices }) {
-  const cells = (choice) => [el("div", { class: "prose" }, choice.text), el("div", { class: "prose" }, choice.loss), rowButtons(choice.offers)];
+  const cells = (choice) => [el("div", { class: "prose" }, choice.text), rowButtons(choice.offers)];
   return el(
     "section",
     {},
     el("div", { class: "heading" }, el("h2", {}, `Recover ${names.join(", ")} for ${services.join(", ")}`)),
     notes.map(warning),
-    dataTable(["Choice", "Loses", ""], choices.map(cells)),
+    dataTable(["Choice", ""], choices.map(cells)),
   );
 }
 

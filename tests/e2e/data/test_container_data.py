@@ -273,7 +273,7 @@ def test_lost_volume_is_restored_only_from_existing_data(site: Site) -> None:
     site.skep("volume", "export", volume, archive)
     site.skep("node", "rm", "--force", home)
     rejected = site.cluster.run("volume", "recover", volume, "--existing", "--node", other_node)
-    assert (rejected.returncode, "no data on this node" in rejected.stderr) == (5, True)
+    assert (rejected.returncode, "has no files" in rejected.stderr) == (5, True)
     assert site.cluster.running("bank_db") == []
     site.skep("volume", "import", volume, archive)
     site.skep("service", "wait", "bank_db")

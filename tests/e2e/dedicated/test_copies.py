@@ -134,12 +134,8 @@ def test_a_lost_disk_is_given_up_as_advised(site: Site, tmp_path: Path) -> None:
         site.skep("stop", "-p", "gone")
     finally:
         subprocess.run(("umount", "-l", path), check=True)
-    site.wait_for_finding("gone", "was replaced")
-    command = "service", "recover", "gone_db", "--empty", "-y"
-    assert "deleting an empty mount point" in site.cluster.run(*command).stderr
-    path.rmdir()
-    path.mkdir()
-    site.skep(*command)
+    site.wait_for_finding("gone", "is not mounted")
+    site.skep("volume", "recover", "gone_db", "--existing")
     site.skep("start", "-p", "gone")
     site.inside("gone", "touch /data/new")
     assert [entry.name for entry in path.iterdir()] == ["new"]

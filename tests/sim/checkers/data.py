@@ -19,7 +19,7 @@ import msgspec
 from skep.domain.base import ServiceId, TaskId, lookup
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
 from skep.domain.messages.control import RemoveResponse, WatchAction
-from skep.domain.messages.files import VolumeView
+from skep.domain.messages.restores import RecoveryResult
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import IdempotencyRecord, Service, Task, Volume
@@ -146,12 +146,16 @@ class DataChecker:
         self._movable.update((name, mount.target) for mount in mounts if mount.is_movable)
 
     def _follow_request(self, request: IdempotencyRecord) -> None:
-        """Track volume removals and renewals, which are the only ways to discard data."""
+        """Track volume removals and recoveries, which are the only ways to discard data."""
         method = request.method.rpartition("/")[2]
         if method == "RemoveVolume":
             self._give_up(msgspec.msgpack.decode(request.response, type=RemoveResponse).name)
-        elif method == "RenewVolume":
-            self._give_up(msgspec.msgpack.decode(request.response, type=VolumeView).volume.name)
+        elif method == "RecoverVolume":
+            result = msgspec.msgpack.decode(request.response, type=RecoveryResult)
+            restore = result.operation.restore if result.operation else None
+            restored = {part.volume for part in restore.parts if part.backup_id} if restore else ()
+            for name in (name for name in result.volumes if name not in restored):
+                self._give_up(name)
 
     def _give_up(self, name: str) -> None:
         self.on_discard(name)

@@ -10,7 +10,7 @@ import msgspec
 
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.control import WatchAction
-from skep.domain.messages.files import VolumeView
+from skep.domain.messages.restores import RecoveryResult
 from skep.domain.rows.moves import VolumeMove
 from skep.domain.rows.nodes import Node, RemovedVolume
 from skep.domain.rows.objects import (
@@ -85,8 +85,10 @@ class StorageChecker:
                         self._fail(
                             f"{KINDS[type(row)]} {row.name} has different content than before"
                         )
-                case IdempotencyRecord() if row.method.endswith("/RenewVolume") and not is_gone:
-                    self._renewed(msgspec.msgpack.decode(row.response, type=VolumeView))
+                case IdempotencyRecord() if row.method.endswith("/RecoverVolume") and not is_gone:
+                    self._recovered(
+                        msgspec.msgpack.decode(row.response, type=RecoveryResult), tables
+                    )
                 case Service() if row.heirs != getattr(change.old, "heirs", ()):
                     self._renamed(row, tables)
                 case Operation() if row.move:
@@ -143,10 +145,11 @@ class StorageChecker:
         for homes in (self._homes.get(name, {}) for name in move.names):
             homes.update({slot: new_id for slot, at in homes.items() if at == old_id})
 
-    def _renewed(self, view: VolumeView) -> None:
+    def _recovered(self, result: RecoveryResult, tables: Tables) -> None:
         """Let slots follow an operator's choice of another copy."""
-        homes = self._homes.get(view.volume.name, {})
-        homes.update({(at.service_name, at.slot): at.node_id for at in view.volume.ledger.usable})
+        for volume in filter(None, (tables.named(Volume, name) for name in result.volumes)):
+            homes = self._homes.get(volume.name, {})
+            homes.update({(at.service_name, at.slot): at.node_id for at in volume.ledger.usable})
 
     def _loss_resolved(self, old: Volume, new: Volume) -> None:
         """Free the slots that an operator has allowed to start without their data."""

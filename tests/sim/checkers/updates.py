@@ -121,7 +121,7 @@ class UpdateChecker:
                 task = msgspec.msgpack.decode(request.response, type=Task)
                 is_new = task.id not in self._tasks.get(task.service_id, {})
                 (self._successors if is_new else self._given_up).add(task.id)
-            elif _method_name(request) == "RenewVolume":
+            elif _method_name(request) == "RecoverVolume":
                 # The user has decided about the data that these tasks were using.
                 tasks = (change.row for change in changes if isinstance(change.row, Task))
                 self._given_up.update(task.id for task in tasks if not task.is_wanted)

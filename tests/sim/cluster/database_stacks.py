@@ -15,6 +15,7 @@ from functools import partial
 from skep.client import Cluster
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.control import ResolveImage
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.stacks import Stack
@@ -197,7 +198,9 @@ class Databases:
             spare.volumes.create_volume(name, directory.generations, engine=directory.engine)
         for view in await self.client.volumes.list():
             if view.volume.ledger.losses:
-                await self.client.volumes.renew(view.volume.name, node=spare.name)
+                await self.client.restores.recover(
+                    view.volume.name, RecoveryAction.EXISTING, node=spare.name
+                )
 
     def observe(self) -> None:
         """Fill in the cells from the currently running processes."""

@@ -16,6 +16,7 @@ from skep.client import Cluster
 from skep.client.errors import ClientError, FailedPrecondition, NotFound
 from skep.domain.base import replace
 from skep.domain.messages.control import ResolveImage
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Availability, NodeState
 from skep.domain.rows.objects import Volume
@@ -213,16 +214,18 @@ class DataOperator:
 
     async def _accept_loss(self, volume: Volume) -> None:
         """Start empty or, if the node has other files under that name, with those files."""
-        try:
-            await self._client.volumes.renew(volume.name)
-        except FailedPrecondition:
-            await self._client.volumes.renew(volume.name, node=volume.ledger.losses[0].node_name)
+        for lost in volume.ledger.losses:
+            plan = await self._client.restores.plan_recovery(volume.name, source=lost.node_name)
+            for choice in [choice for choice in plan.choices if not choice.backups][::-1]:
+                with contextlib.suppress(FailedPrecondition):
+                    await self._client.restores.recover(volume.name, choice, source=lost.node_name)
+                    break
 
     async def _copy_live_data(self, name: str, copy: Copy) -> None:
         (worker,) = (worker for worker in self._cluster.workers if worker.name == copy.node_id)
-        await self._client.volumes.renew(name, node=worker.name, stop=True)
+        await self._client.restores.recover(name, RecoveryAction.STOP, node=worker.name)
         await asyncio.sleep(STOPPED_S)
         live = worker.volumes.find_at(name, copy.engine, copy.live_directory)
         if live is not None and name in worker.volumes.local:
             worker.volumes.local[name].generations |= live.generations
-        await self._client.volumes.renew(name, node=worker.name)
+        await self._client.restores.recover(name, RecoveryAction.EXISTING, node=worker.name)

@@ -14,6 +14,7 @@ import pytest
 
 from skep.client import Cluster, FailedPrecondition
 from skep.domain.messages.control import ResolveImage
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -97,7 +98,7 @@ async def unknown_copy(world: World) -> None:
         await client.stacks.stop("shop")
         await world.eventually("it stops", lambda: not cluster.list_running(), within_s=WITHIN_S)
         await asyncio.sleep(SETTLED_S)
-        await client.volumes.renew(db.name, node=home.name)
+        await client.restores.recover(db.name, RecoveryAction.EXISTING, node=home.name)
         await client.stacks.start("shop", [db.name])
         await world.eventually("it starts", lambda: bool(cluster.list_running()), within_s=WITHIN_S)
         _check_mounted(cluster, db.name, real)

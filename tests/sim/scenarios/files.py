@@ -12,6 +12,7 @@ from contextlib import suppress
 from skep.client import Cluster
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Secret, Service
@@ -177,7 +178,7 @@ async def lost_volumes(world: World) -> None:
         await asyncio.sleep(WAITS_S)
         if cluster.starts["database.1"] > 1:
             raise Violation("a database started with an empty volume that no operator accepted")
-        await client.volumes.renew("data")
+        await client.restores.recover("data", RecoveryAction.EMPTY)
         await wait_for_services(cluster)
 
 

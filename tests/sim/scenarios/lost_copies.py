@@ -6,6 +6,7 @@ import asyncio
 
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import replace
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
 from skep.manager.database.store.core.transaction import Transaction
@@ -61,11 +62,11 @@ async def moved_data_root(world: World) -> None:
         await client.nodes.update(home.name, availability=Availability.ACTIVE)
         names = [volume.name for volume in lifecycle.read_tables(cluster).all(Volume)]
         for name in names:
-            await client.volumes.renew(name, node=home.name, stop=True)
+            await client.restores.recover(name, RecoveryAction.STOP, node=home.name)
         await asyncio.sleep(NOTICED_S)
         for name in names:
             home.volumes.local[name].generations |= live[name].generations
-            await client.volumes.renew(name, node=home.name)
+            await client.restores.recover(name, RecoveryAction.EXISTING, node=home.name)
         await _check_data(databases)
 
 

@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 
 from skep.client import Cluster
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.nodes import Node
 from skep.manager.operations.recovery.core.database import ClusterBackup
@@ -48,7 +49,7 @@ async def reverted_worker(world: World) -> None:
             latest.revert(cluster)
         else:
             for volume in volumes:
-                await client.volumes.renew(volume.name, node=home.name)
+                await client.restores.recover(volume.name, RecoveryAction.EXISTING, node=home.name)
         await asyncio.sleep(SETTLED_S)
         await databases.settle()
         for name, directory in (latest if world.seed % 2 else earlier).directories.items():
@@ -97,7 +98,7 @@ async def forgotten_move(world: World) -> None:
         await client.recovery.resume()
         await asyncio.sleep(SETTLED_S)
         if not cluster.list_running():
-            await client.volumes.renew(VOLUME, node=target.name)
+            await client.restores.recover(VOLUME, RecoveryAction.EXISTING, node=target.name)
         await _expect_data(cluster, target, written)
 
 
@@ -112,12 +113,11 @@ async def restored_before_move(world: World) -> None:
         written = set(target.volumes.local[VOLUME].generations)
         await _expect_no_task(cluster)
         plan = await client.restores.plan_recovery("shop_db")
-        assert plan.surviving_node == source.name, plan
-        assert f"later moved to node {target.name}" in plan.old_files, plan
+        assert plan.notes[0].startswith(f"node {source.name} has a copy"), plan
+        assert f"later moved to node {target.name}" in plan.notes[0], plan
         world.network.heal_all()
         await _expect_no_task(cluster)
-        plan = await client.restores.plan_recovery("shop_db")
-        await client.volumes.renew(VOLUME, node=plan.surviving_node)
+        await client.restores.recover(VOLUME, RecoveryAction.EXISTING)
         await _expect_data(cluster, target, written)
 
 

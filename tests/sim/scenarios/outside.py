@@ -14,6 +14,7 @@ from functools import partial
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.paths import PROBE_ATTRIBUTE, HostPathState, PathStatus
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import Port
 from tests.sim.cluster import lifecycle
@@ -146,7 +147,9 @@ async def _prune(scene: Scene) -> None:
     await asyncio.sleep(NOTICED_S)
     databases.awaited = Outcome.AFTER_DECISION
     for name in pruned:
-        await databases.client.volumes.renew(name, node=databases.home.name)
+        await databases.client.restores.recover(
+            name, RecoveryAction.EXISTING, node=databases.home.name
+        )
 
 
 async def _boot_without_disk(scene: Scene) -> None:
@@ -182,9 +185,9 @@ async def _move_data_root(scene: Scene) -> None:
     for view in await databases.client.volumes.list():
         if view.volume.ledger.diverged:
             name = view.volume.name
-            await databases.client.volumes.renew(name, node=home.name, stop=True)
+            await databases.client.restores.recover(name, RecoveryAction.STOP, node=home.name)
             home.volumes.local[name].generations |= live[name].generations
-            await databases.client.volumes.renew(name, node=home.name)
+            await databases.client.restores.recover(name, RecoveryAction.EXISTING, node=home.name)
 
 
 async def _revert_managers(scene: Scene) -> None:

@@ -10,6 +10,7 @@ import asyncio
 
 from skep.client import Cluster, connect
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.rows.backups import SETTINGS_ID, BackupDestination, BackupSettings
 from skep.domain.rows.objects import Task
 from skep.domain.spec.jobs import Schedule
@@ -57,7 +58,7 @@ async def recovery(world: World) -> None:
         await asyncio.sleep(OBSERVED_S)
         await expect("cache", stage="while the cluster was paused and data was missing")
         await client.recovery.resume()
-        await client.volumes.renew("data")
+        await client.restores.recover("data", RecoveryAction.EMPTY)
         await expect("cache", "db", "web", "report", stage="after the recovery")
 
 

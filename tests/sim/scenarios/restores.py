@@ -149,7 +149,9 @@ async def restores(world: World, *, is_stranded: bool = False) -> None:
         await asyncio.sleep(DOWN_S)
         for nodes.failing in (BackupAction.SWAP, None):
             plan = await client.restores.plan_recovery(DB)
-            restore = await client.restores.recover(DB, plan.choices[0])
+            result = await client.restores.recover(DB, plan.choices[0])
+            assert result.operation is not None
+            restore = result.operation
             assert await _succeeds(client, restore) == (nodes.failing is None)
         volume = (await client.volumes.get(VOLUME)).volume
         assert [copy.is_partial for copy in volume.ledger.old_copies] == [is_stranded]

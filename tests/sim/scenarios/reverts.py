@@ -11,6 +11,7 @@ from unittest import mock
 
 from skep.client import Cluster, FailedPrecondition
 from skep.domain.base import SECOND_NS, TaskId, replace
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.rows.backups import BackupDestination
 from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.positions import HeldTask, StatePosition
@@ -286,7 +287,6 @@ async def survivors(world: World) -> None:
         world.always(check)
         await _until_running(cluster, *intact)
         await asyncio.sleep(5.0)
-        plan = await client.restores.plan_recovery("app")
         await client.services.update("app", _spec("app", "v2", "w3"))
-        await client.volumes.renew("app", node=plan.surviving_node)
+        await client.restores.recover("app", RecoveryAction.EXISTING)
         await _until_running(cluster, *intact, ("app", "v2", "w3"))

@@ -1,4 +1,4 @@
-"""`skep backup restore`, `skep backup verify` and `skep service recover`, with scripted nodes."""
+"""`skep backup restore`, `skep backup verify` and `skep volume recover`, with scripted nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from skep.client.convergence import MIN_TIMEOUT_S, StallDetector
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.copies import RETENTION_NS, RetainedCopy
 from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, UNAVAILABLE, Node
@@ -25,7 +24,6 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.restores.core.lost import restore_lost_volumes
 from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.restores import (
     STACK,
@@ -40,7 +38,7 @@ from tests.support.inprocess.restores import (
     wait_for,
 )
 from tests.support.inprocess.shell import Shell, fail, succeed
-from tests.support.restores import add_backup
+from tests.support.restores import add_backup, recover
 
 pytestmark = pytest.mark.slow
 
@@ -134,7 +132,7 @@ def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> Non
     for line in ("verify shop_data", "restore shop_data --to blog_data"):
         assert "limited to the stacks blog" in fail(shell, f"backup {line}")
     assert "limited to the stacks blog" in fail(shell, f"operation cancel {restore_id}")
-    assert "limited to the stacks blog" in fail(shell, "service recover shop_db")
+    assert "limited to the stacks blog" in fail(shell, "volume recover shop_db")
     assert shell.rows("operation ls --all") == []
 
     shell.cluster.act_as("anna")
@@ -144,18 +142,18 @@ def test_verification_is_isolated_and_limited_to_the_caller(shell: Shell) -> Non
 
 
 def test_recover_moves_colocated_services(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "has no data that is lost" in fail(shell, "service recover shop_db")
+    assert "has no data that is lost" in fail(shell, "volume recover shop_db")
     old_node = kill_database_node(shell)
     shell.skep("why service/shop_db")
-    assert "skep service recover shop_db" in shell.out
-    assert "no matching backup of shop_logs" in fail(shell, "service recover shop_db --latest -y")
-    assert "no eligible" in fail(shell, f"service recover shop_db --empty -y --node {old_node}")
+    assert "skep volume recover shop_db" in shell.out
+    assert "no matching backup of shop_logs" in fail(shell, "volume recover shop_db --latest -y")
+    assert "no eligible" in fail(shell, f"volume recover shop_db --empty -y --node {old_node}")
     assert not get_volume(shell).ledger.losses
 
-    terminal = io.StringIO("3\ny\n")
+    terminal = io.StringIO("2\ny\n")
     monkeypatch.setattr(terminal, "isatty", lambda: True)
     monkeypatch.setattr("sys.stdin", terminal)
-    assert "and all data in shop_logs" in succeed(shell, "service recover shop_db")
+    assert "and all data in shop_logs" in succeed(shell, "volume recover shop_db")
 
     (restore,) = list_restores(shell)
     assert [part.backup_id for part in restore.parts] == ["dump", ""]
@@ -171,8 +169,8 @@ def test_lost_volumes_wait_for_a_node_and_hold_dependents(shell: Shell) -> None:
     cluster.write(partial(add_backup, name="shop_logs", backup_id="logs"))
     succeed(shell, "backup restore shop_data --to shop_unused")
     old_node = kill_database_node(shell)
-    fail(shell, "service recover shop_db")
-    assert f"{old_node}: shop_data, shop_logs\n" in shell.out
+    fail(shell, "volume recover shop_db")
+    assert "Choices for shop_data, shop_logs, used by" in shell.out
     succeed(shell, f"node rm --force {old_node}")
     others = sorted({"w1", "w2", "w3"} - {old_node})
     for name in others:
@@ -191,7 +189,7 @@ def test_removing_a_node_does_not_advise_starting_empty_during_a_restore(
 ) -> None:
     nodes.failing[BackupAction.STAGE.value] = Code.UNAVAILABLE
     node = kill_database_node(shell)
-    succeed(shell, "service recover shop_db --latest --allow-empty -y --detach")
+    succeed(shell, "volume recover shop_db --latest --allow-empty -y --detach")
     succeed(shell, f"node rm --force {node}")
     assert "--empty" not in shell.err
     assert "its restore is pending" in shell.err
@@ -242,7 +240,7 @@ def test_recovery_reports_the_reason_and_remedy_of_the_scheduler(
         description = replace(description, attributes=tuple(sorted(attributes.items())))
         description = description if change else replace(description, memory_bytes=2**20)
         cluster.put(cluster.node(name), description=description)
-    error = fail(shell, "service recover git_db --empty -y")
+    error = fail(shell, "volume recover git_db --empty -y")
     assert error.count(f": {reason}") == 2, error
     assert error.count(remedy) == 1, error
 
@@ -250,7 +248,7 @@ def test_recovery_reports_the_reason_and_remedy_of_the_scheduler(
 def recover_database(shell: Shell) -> int:
     shell.cluster.write(partial(add_backup, name="shop_logs", backup_id="logs"))
     kill_database_node(shell)
-    return shell.skep("service recover shop_db --latest -y")
+    return shell.skep("volume recover shop_db --latest -y")
 
 
 def test_recovery_waits_for_a_dependent_that_starts_slowly(shell: Shell) -> None:
@@ -300,7 +298,7 @@ def test_node_that_fails_during_the_cleanup_does_not_block_recovery(
     wait_for(shell, OperationPhase.COMMITTING)
     assert "already succeeded" in fail(shell, f"operation cancel {restore_id}")
     kill_database_node(shell)
-    recovery_id = succeed(shell, "service recover shop_db --latest --allow-empty -yd")
+    recovery_id = succeed(shell, "volume recover shop_db --latest --allow-empty -yd")
     succeed(shell, f"operation wait {restore_id}")
     assert "temporary files may remain" in shell.err
     nodes.failing = {}
@@ -335,16 +333,15 @@ def test_recover_mentions_the_copy_that_a_move_has_left(shell: Shell) -> None:
     other = min({"w1", "w2", "w3"} - {kill_database_node(shell)})
     copy = RetainedCopy(node_id=shell.cluster.node(other).id, engine="docker", retained_at_ns=0)
     shell.cluster.put(ledger.set_retained(get_volume(shell), [copy]))
-    assert f"node {other} has an old copy of shop_data" in fail(shell, "service recover shop_db")
+    assert f"node {other} has an old copy of shop_data" in fail(shell, "volume recover shop_db")
 
 
 def test_lost_replica_does_not_adopt_the_files_of_another_replica(shell: Shell) -> None:
     succeed(shell, "service create --name kv --replicas 2 --mount source=kv,target=/data -- serve")
     alive, dead = (place.node_id for place in get_volume(shell, "kv").ledger.usable)
     succeed(shell, f"node rm --force {dead}")
-    request = RenewVolumeRequest(request_id="renew", ref="kv", node=alive)
     with pytest.raises(CallError, match="belong to another replica"):
-        shell.cluster.write(partial(renew_volume, request=request))
+        shell.cluster.write(lambda tx: recover(tx, "kv", "existing", alive))
 
 
 def test_previous_files_are_kept_if_the_service_has_given_up(shell: Shell, nodes: Nodes) -> None:
@@ -363,7 +360,7 @@ def test_unset_variable_does_not_replace_the_current_data(shell: Shell, flag: st
     assert not shell.cluster.all(Operation)
 
 
-@pytest.mark.parametrize("command", ["backup restore shop_data", "service recover shop_db"])
+@pytest.mark.parametrize("command", ["backup restore shop_data", "volume recover shop_db"])
 def test_listed_time_selects_its_backup(shell: Shell, command: str) -> None:
     earlier, listed = shell.cluster.all(Backup)
     at_ns = listed.taken_at_ns // SECOND_NS * SECOND_NS - SECOND_NS // 2

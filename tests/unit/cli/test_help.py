@@ -34,7 +34,7 @@ def test_the_number_of_commands_and_flags_is_bounded() -> None:
         for action in parser._actions
         if (names := action.option_strings)
     }
-    assert len(commands) <= 148
+    assert len(commands) <= 147
     assert len(flags) <= 345
 
 

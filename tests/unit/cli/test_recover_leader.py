@@ -1,4 +1,4 @@
-"""`skep service recover` after the loss of a machine that had both the leader and the data."""
+"""`skep volume recover` after the loss of a machine that had both the leader and the data."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def test_next_leader_recovers_the_data_of_the_dead_leader(shell: Shell) -> None:
 
     cluster.kill_node("m1")
     shell.skep("why service/shop_db")
-    assert "skep service recover shop_db" in shell.out
+    assert "skep volume recover shop_db" in shell.out
     nodes = Nodes()
     with mock.patch.object(jobs, "run_job", nodes.run_job):
-        succeed(shell, "service recover shop_db --latest -y")
+        succeed(shell, "volume recover shop_db --latest -y")
 
     assert nodes.actions == ["stage", "stage", "swap", "swap", "commit", "commit"]
     cluster.wait_until(lambda: is_running(shell, "shop_web"))

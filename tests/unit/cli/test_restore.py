@@ -81,7 +81,7 @@ def test_restore_writes_the_database_and_prints_next_steps(shell: Shell) -> None
     file = write_backup(shell)
     assert shell.skep(f"cluster restore {file} --config {write_config(shell)}") == 0, shell.err
     assert "skep join-token manager" in shell.out
-    assert "skep volume recover data --existing --node w1" in shell.out
+    assert "skep volume recover data --empty" in shell.out
     assert shell.skep(f"cluster restore {file} --config {write_config(shell)}") == 5
     assert "already contains a database" in shell.err
 

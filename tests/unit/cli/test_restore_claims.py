@@ -42,7 +42,7 @@ pytestmark = pytest.mark.slow
 
 
 OTHER = "other"
-RECOVER = "service recover shop_db --latest --allow-empty -y"
+RECOVER = "volume recover shop_db --latest --allow-empty -y"
 STALLED = OperationWait(reason=WaitReason.BUDGET, is_preemptible=True)
 
 

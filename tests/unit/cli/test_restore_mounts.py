@@ -122,7 +122,7 @@ def test_suspect_backup_names_the_pinned_one(shell: Shell) -> None:
     shell.cluster.put(latest, anomaly="it shrank", last_good_id=good.id)
     assert "the last good backup, dump, is pinned" in fail(shell, "backup restore shop_data")
     kill_database_node(shell)
-    assert "the last good backup, dump, is pinned" in fail(shell, "service recover shop_db")
+    assert "the last good backup, dump, is pinned" in fail(shell, "volume recover shop_db")
 
 
 def test_recovery_does_not_wait_for_a_service_that_is_renamed(shell: Shell) -> None:
@@ -133,6 +133,6 @@ def test_recovery_does_not_wait_for_a_service_that_is_renamed(shell: Shell) -> N
     shell.cluster.kill_node(node)
     succeed(shell, f"node rm --force {node}")
     succeed(shell, f"stack deploy lab --prune -d -c {shell.file(text % 'db')}")
-    assert "recovered lab_d" in succeed(shell, "service recover lab_db --empty -y")
+    assert "recovered lab_d" in succeed(shell, "volume recover lab_db --empty -y")
     assert "lab_pg" not in shell.out
     assert is_running(shell, "lab_db")

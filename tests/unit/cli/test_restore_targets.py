@@ -7,14 +7,12 @@ from unittest import mock
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.ledger import CopyEvidence
 from skep.domain.rows.nodes import RemovedVolume
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.restores.core import outcomes
-from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.support.inprocess.restores import (
     Nodes,
     get_volume,
@@ -24,6 +22,7 @@ from tests.support.inprocess.restores import (
 )
 from tests.support.inprocess.shell import Shell, fail, succeed
 from tests.support.ledger import build_ledger, unknown_on, with_copies
+from tests.support.restores import recover
 
 __all__ = ["nodes"]
 
@@ -71,7 +70,7 @@ def test_deployer_does_not_recover_onto_an_unknown_copy(shell: Shell, nodes: Nod
     copy = unknown_on(node_id, engine="docker", id="other")
     shell.cluster.put(with_copies(volume, copy))
     act_as_deployer(shell)
-    command = "service recover shop_db --latest --allow-empty -y"
+    command = "volume recover shop_db --latest --allow-empty -y"
     assert "only admins may replace" in fail(shell, f"{command} --node {other}")
     succeed(shell, command)
     assert list_restores(shell)[0].node_id != node_id
@@ -82,17 +81,17 @@ def test_deployer_recovers_only_with_files_that_skep_knows(shell: Shell) -> None
     name = kill_database_node(shell)
     other = shell.cluster.node(min({"w1", "w2", "w3"} - {name}))
     succeed(shell, f"node rm --force {name}")
-    request = RenewVolumeRequest(request_id="renew", ref="shop_data", node=other.id)
+    succeed(shell, f"user create anna --role deployer --stack shop --file {shell.directory}/anna")
 
-    def recover(tx: Transaction, copy_id: str) -> None:
+    def use_survivor(tx: Transaction, copy_id: str) -> None:
         volume = get_volume(shell)
         lost = tuple(replace(lost, id="own") for lost in volume.ledger.losses)
         survivor = unknown_on(other.id, engine="docker", id=copy_id, evidence=CopyEvidence())
         tx.update(replace(volume, ledger=build_ledger(*lost, survivor)))
         act_for(tx, "deployer anna")
-        renew_volume(tx, request)
+        recover(tx, "shop_data", "existing", other.id)
 
     with pytest.raises(CallError, match="only admins can use them"):
-        shell.cluster.write(lambda tx: recover(tx, "other"))
-    shell.cluster.write(lambda tx: recover(tx, "own"))
+        shell.cluster.write(lambda tx: use_survivor(tx, "other"))
+    shell.cluster.write(lambda tx: use_survivor(tx, "own"))
     assert get_volume(shell).ledger.is_usable_on(other.id)

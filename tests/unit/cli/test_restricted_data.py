@@ -206,9 +206,9 @@ def test_restriction_that_only_the_node_knows_survives_the_node(
     [volume] = (row for row in shell.cluster.all(Volume) if row.name == "files_data")
     shell.cluster.kill_node(volume.ledger.usable[0].node_id.removesuffix("-id"))
     shell.cluster.act_as("anna")
-    assert "only admins" in fail(shell, "service recover files_app --latest -y")
+    assert "only admins" in fail(shell, "volume recover files_app --latest -y")
     shell.cluster.act_as("olga")
-    succeed(shell, "service recover files_app --latest -y")
+    succeed(shell, "volume recover files_app --latest -y")
     shell.cluster.act_as("anna")
     assert "only admins" in fail(
         shell, f"stack deploy files2 -c {shell.file(READER % 'files_data')}"
@@ -265,7 +265,7 @@ def check_only_admins_use(shell: Shell, copy: RetainedCopy) -> None:
 @pytest.mark.parametrize("is_unknown", [False, True])
 @pytest.mark.parametrize(
     "command",
-    ["volume move files_data %s --overwrite", "service recover files_app --latest -y --node %s"],
+    ["volume move files_data %s --overwrite", "volume recover files_app --latest -y --node %s"],
 )
 def test_replaced_files_are_for_admins_unless_they_were_the_volumes(
     shell: Shell, nodes: Nodes, command: str, is_unknown: bool

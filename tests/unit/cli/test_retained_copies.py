@@ -160,6 +160,6 @@ def test_recovery_of_several_volumes_deletes_nothing_first(shell: Shell, nodes: 
     nodes.must_discard = True
     shell.cluster.write(lambda tx: add_backup(tx, name="shop_logs", backup_id="logs"))
     succeed(shell, f"node rm --force {kill_database_node(shell)}")
-    succeed(shell, "service recover shop_db --latest -y --no-retain")
+    succeed(shell, "volume recover shop_db --latest -y --no-retain")
     assert nodes.actions.count("stage") == 2
     assert not any(job.can_discard or job.discard_previous for job in nodes.jobs)

@@ -68,7 +68,7 @@ def test_an_update_during_a_restore_completes(shell: Shell) -> None:
 
 def test_recovery_after_the_loss_of_its_node(shell: Shell) -> None:
     kill_database_node(shell)
-    succeed(shell, "service recover shop_db --latest --allow-empty -y")
+    succeed(shell, "volume recover shop_db --latest --allow-empty -y")
     succeed(shell, "service scale shop_db=1")
 
 

@@ -338,8 +338,8 @@ def test_forced_node_removal_lists_the_lost_volumes(shell: Shell) -> None:
         shell.cluster.put(Volume(id=VolumeId(name), name=name, ledger=build_ledger(*lost)))
     shell.cluster.kill_node("w1")
     assert shell.skep("node rm --force w1") == 0
-    advice = "so tasks that mount it cannot start: restore a backup, or import"
-    assert f"data was lost with w1, {advice}" in shell.err
+    assert "volume data was lost with node w1" in shell.err
+    assert "'skep volume recover data --empty'" in shell.err
     assert "other" not in shell.err
 
 

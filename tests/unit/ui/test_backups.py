@@ -82,7 +82,7 @@ def test_a_recovery_uses_the_selected_backup(shell: Shell) -> None:
     page = call(shell, lambda sdk: read_page(sdk, "volume", ref="shop_data"))
     offer = next(row for row in list_offers(page) if row["params"].get("choice") == "dump")
     plan = use(shell, offer)
-    assert plan["command"] == "skep service recover shop_db --backup dump --allow-empty"
+    assert plan["command"] == "skep volume recover shop_db --backup dump --allow-empty"
     assert "shop_logs" in plan["effects"][0]
     assert {part.backup_id for part in list_restores(shell)[0].parts} == {"dump", ""}
 

@@ -50,7 +50,7 @@ def _assess(
     latest = next((row for row in backups if row.taken_at_ns == good_at_ns), None)
     anomaly = catalog.describe_anomaly(view, latest) if latest and is_active else ""
     problems = (
-        f"the volume was lost; see 'skep service recover {series.service}'" if is_lost else "",
+        f"the volume was lost; see 'skep volume recover {series.service}'" if is_lost else "",
         divergence,
         anomaly and f"the latest backup is suspect: {anomaly}",
         "the repository has missing or corrupt data" if is_corrupt else "",

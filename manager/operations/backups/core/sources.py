@@ -165,7 +165,7 @@ def plan_job(
     """
     volume, service = copy.volume, copy.service
     if copy.is_lost:
-        raise BackupFailed(f"the volume was lost; see 'skep service recover {service.name}'")
+        raise BackupFailed(f"the volume was lost; see 'skep volume recover {service.name}'")
     engines = (place.copy.engine for place in volume.ledger.usable if place.node_id == copy.node_id)
     job = BackupJob(
         action=BackupAction.SAVE_FILES,

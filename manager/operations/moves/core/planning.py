@@ -14,9 +14,10 @@ from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
-from skep.explain.copies import advise_unknown, describe_lost, describe_unknown
+from skep.explain.copies import describe_lost
 from skep.explain.outages import describe_outage
 from skep.explain.retained import advise_deletion
+from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import list_states
@@ -177,8 +178,8 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
             return f"{describe_lost(name, lost)}; recover that copy first"
     if any(removed.name == name for removed in target.removed_volumes):
         return f"node {target.name} is still deleting an earlier copy of {name}; try again"
-    if volume.ledger.unknown_on(target.id, engine) and not move.overwrite:
-        return f"{describe_unknown(name, target.name)}; {advise_unknown(name, target.name)}"
+    if (unknown := volume.ledger.unknown_on(target.id, engine)) and not move.overwrite:
+        return explain(Case(volume, unknown, target.name))
     copy = volume.ledger.old_copy_on(target.id)
     if copy is not None and not (copy.is_partial or move.overwrite):
         return (

@@ -18,9 +18,9 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import storage_of
 from skep.domain.tasktext import Text
-from skep.explain.copies import advise_recovery
 from skep.explain.operations import describe_progress, display_id
 from skep.explain.text import join_names
+from skep.explain.volume_recovery import Case, advise, list_cases
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_states
@@ -192,11 +192,9 @@ def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> Text:
         if not lost.policy.prefers_backup and (
             finding := ledger.find_survivor(view, volume, lost.node_name)
         ):
-            other = f"for the other choices, run 'skep service recover {lost.owner.service_name}'"
-            return f"{ledger.describe_choice(volume, finding)}; {other}"
-    advice = advise_recovery(
-        volume.display_name, min(lost.node_name for lost in volume.ledger.losses)
-    )
+            advice = advise(Case(volume, lost, lost.node_name, has_files=True))
+            return f"{ledger.describe_survivor(volume, finding)}; {advice}"
+    advice = advise(list_cases(volume, {})[0])
     if volume.is_bind:
         return f"bind mount {volume.display_name} of {nodes} is not part of the backup; {advice}"
     if volume.ledger.is_lost_entirely and volume.driver != SHARED:
@@ -206,5 +204,5 @@ def _describe_loss(view: View, recovery: Recovery, volume: Volume) -> Text:
     return (
         f"volume {volume.display_name}{f' of {nodes}' if nodes else ''} was not restored: "
         + (reason or "it has no usable backup outside the old cluster")
-        + f"; its tasks wait until you restore it, or {advice}"
+        + f"; its tasks wait for a decision: {advice}"
     )

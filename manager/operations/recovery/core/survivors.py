@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.ledger import Copy
+from skep.domain.rows.ledger import Copy, CopyCondition, CopyRole
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.recovery import Recovery
-from skep.explain.copies import advise_unknown, name_storage
+from skep.explain.copies import name_storage
 from skep.explain.text import join_names
+from skep.explain.volume_recovery import Case, advise
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step, list_children
 from skep.manager.operations.restores.core import outcomes
@@ -96,4 +97,5 @@ def describe_bypassed(volume: Volume, node: Node, *, is_original: bool = False) 
         f"node {node.name} has {'the original' if is_original else 'another'} copy of "
         f"{name_storage(volume.display_name)}, which may be newer than the data in use"
     )
-    return text if volume.is_bind else f"{text}; {advise_unknown(volume.display_name, node.name)}"
+    copy = Copy(role=CopyRole.UNKNOWN, condition=CopyCondition.PRESENT, node_id=node.id)
+    return text if volume.is_bind else f"{text}; {advise(Case(volume, copy, node.name))}"

@@ -12,6 +12,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
+from skep.explain.volume_recovery import Case
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, Step
@@ -47,6 +48,12 @@ class StrandedCopy(NamedTuple):
         """The copy, if its node has reported the loss."""
         losses = self.volume.ledger.lost_on(self.node_name)
         return next((lost for lost in losses if lost.is_reported_lost), None)
+
+    def as_case(self) -> Case:
+        """Return the copy as the subject of choices."""
+        down = self.volume.ledger.held_on(self.down_node_id)
+        copy = (down or self.volume.ledger.lost_on(self.node_name))[0]
+        return Case(self.volume, copy, self.node_name, is_node_down=bool(down))
 
 
 def list_current_slots(view: View, copy: StrandedCopy) -> list[Slot]:
@@ -129,8 +136,9 @@ def start_restore(
         part = RestorePart(
             volume=copy.volume.name, volume_id=copy.volume.id, project_path=copy.volume.project_path
         )
-        if (lost := copy.reported_loss) is not None:
-            part = replace(part, engine=lost.engine, is_emptied=part.volume in occupied)
+        if copy.reported_loss or part.volume in occupied:
+            engine = copy.as_case().copy.engine
+            part = replace(part, engine=engine, is_emptied=part.volume in occupied)
         if backup is not None:
             part = build_part(tx, backup, find(tx, Volume, copy.volume.id), copy.slots)
         parts.append(replace(part, lost_node=copy.node_name))

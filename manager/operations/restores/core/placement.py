@@ -195,7 +195,7 @@ def _why_unfit(step: Step[Restore], part: RestorePart, node: Node) -> Rejection 
     if not is_admin and _has_unknown_files(volume, node):
         return f"it has an unknown copy of volume {volume.name}, which only admins may replace"
     if restore.target is RestoreTarget.LOST:
-        return _why_occupied(volume, part, node)
+        return _why_occupied(volume, part, node, is_requested=restore.requested_node_id == node.id)
     return _why_incompatible(step, part, node, is_admin=is_admin) or ""
 
 
@@ -230,7 +230,7 @@ def _has_unknown_files(volume: Volume, node: Node) -> bool:
     return not all(map(volume.ledger.was_current, copies))
 
 
-def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:
+def _why_occupied(volume: Volume, part: RestorePart, node: Node, *, is_requested: bool) -> str:
     """Return which files on a node prevent it from replacing a lost copy, or ""."""
     others = (at for at in volume.ledger.bound if at.copy.node_name != part.lost_node)
     if any(at.node_id == node.id and not at.is_read_only for at in others):
@@ -238,8 +238,8 @@ def _why_occupied(volume: Volume, part: RestorePart, node: Node) -> str:
     # A backup moves such files aside, but nothing runs on the node for an empty volume.
     is_former = node.name == part.lost_node or node.id in volume.ledger.nodes
     is_former |= any(copy.node_id == node.id for copy in volume.ledger.old_copies)
-    # If the node itself has reported the loss, the request has checked its disk.
-    is_checked = any(lost.is_on(node.id) for lost in volume.ledger.losses)
+    # The request has probed the node that it names, or else the one that had the data.
+    is_checked = is_requested or any(lost.is_on(node.id) for lost in volume.ledger.losses)
     if is_former and not (part.has_data or is_checked):
         return f"it may have old files in volume {volume.name}"
     return ""

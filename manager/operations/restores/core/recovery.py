@@ -1,29 +1,46 @@
-"""Computes the ways to recover data that is lost or on a dead node, and starts one."""
+"""Plans and carries out the choices of `skep.explain.volume_recovery`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from skep.domain.messages.restores import RecoverServiceRequest, RecoveryChoice, RecoveryPlan
+from skep.domain.base import NodeId
+from skep.domain.messages.paths import HostPathState
+from skep.domain.messages.restores import (
+    PlanRecoveryRequest,
+    RecoverVolumeRequest,
+    RecoveryAction,
+    RecoveryChoice,
+    RecoveryPlan,
+    RecoveryResult,
+)
+from skep.domain.project import parse_volume
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.ledger import CopyRole
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import User
-from skep.explain.copies import describe_lost
+from skep.errors import CallError, invalid_field
+from skep.explain import volume_recovery
 from skep.explain.retained import advise_use
 from skep.explain.text import format_time
+from skep.explain.volume_recovery import Case
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import describe_anomaly
 from skep.manager.operations.core.step import NewId
-from skep.manager.operations.restores.core.lost import (
-    StrandedCopy,
-    find_groups,
-    list_current_slots,
-    start_restore,
+from skep.manager.operations.restores.core.cases import (
+    Group,
+    list_groups,
+    locate_files,
+    offers,
+    select,
 )
+from skep.manager.operations.restores.core.lost import StrandedCopy, mark_lost, start_restore
 from skep.manager.operations.restores.core.requests import launch
 from skep.manager.operations.restores.core.selection import (
     check_usable,
@@ -31,107 +48,261 @@ from skep.manager.operations.restores.core.selection import (
     why_unusable,
 )
 from skep.manager.orchestration import ledger
-from skep.manager.orchestration.volumes.divergence import diverged_reason
+from skep.manager.orchestration.volumes.restores import locked_reason
 from skep.manager.workloads.authorization.core import permissions
-from skep.manager.workloads.resources.core import lost_files
-from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.mounts.core.adoption import switch_copy
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.resources.core import divergence, lost_files
+from skep.manager.workloads.resources.core.find import find, find_volume_or_service
+from skep.manager.workloads.resources.core.losses import resolve_loss
 from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
 
 # These bound the size of a plan.
 BACKUPS_LIMIT = 2000
-NOTES_LIMIT = 5
+NOTES_LIMIT = 8
 
 
-def build_plan(view: View, ref: str, user: User | None) -> RecoveryPlan:
-    """Return the choices for a service. Raises CallError if it has nothing to recover."""
-    service, groups = _find_service_groups(view, ref, user)
-    group = groups[0]
-    backups = {copy.volume.name: _list_backups(view, copy, user) for copy in group}
+def build_plan(view: View, request: PlanRecoveryRequest, user: User | None) -> RecoveryPlan:
+    """Return the choices for a volume or service. Raises CallError if it has nothing to recover."""
+    if user is not None:
+        permissions.check_rows(view, user, (find_volume_or_service(view, request.ref),))
+    target, (group, *others) = select(view, request)
+    if user is not None:
+        permissions.check_rows(view, user, (target, *(case.volume for case in group.cases)))
+    first = group.cases[0]
+    backups = {copy.volume.display_name: _list_backups(view, copy, user) for copy in group.selected}
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
-    notes = [describe_lost(c.volume.display_name, lost) for c in group if (lost := c.reported_loss)]
-    findings = [(c.volume, ledger.find_survivor(view, c.volume, c.node_name)) for c in group]
-    notes += [ledger.describe_choice(volume, finding) for volume, finding in findings if finding]
+    notes = [note for copy in group.selected for note in _describe_other_copies(view, copy)]
     notes += [
         f"the latest backup of {name} is suspect: {anomaly}; select that with --backup"
         for name, rows in usable.items()
         if rows and rows[0].last_good_id and (anomaly := describe_anomaly(view, rows[0]))
     ]
-    notes += [note for copy in group for note in _describe_old_copies(view, copy)]
+    if first.is_node_down and len(group.stranded) > len(group.cases):
+        notes.append(f"its services' other volumes on {first.node_name} must be recovered too")
     notes += [f"backup {id_} cannot be used: {why}" for id_, why in reasons.items() if why]
-    old_files, can_use_old_files = _describe_old_files(view, group[0])
-    names = {name for copy in group for name, _ in list_current_slots(view, copy)}
+    shown = (case for other in (group, *others) for case in other.cases)
     return RecoveryPlan(
-        service=service.name,
-        volumes=tuple(backups),
-        services=tuple(sorted(names)),
-        old_node=group[0].node_name,
-        surviving_node=survivor.node.name if (survivor := findings[0][1]) else "",
-        old_files=old_files,
-        can_use_old_files=can_use_old_files,
-        choices=(*_list_choices(usable), RecoveryChoice(empty=tuple(backups), loss="all data")),
+        volumes=group.volumes,
+        services=tuple(sorted(group.services)),
+        old_node=first.node_name,
+        choices=tuple(_list_choices(group, usable)),
         notes=tuple(notes[:NOTES_LIMIT]),
-        remaining=len(groups) - 1,
+        remaining=sum(bool(other.stranded) for other in others) if group.stranded else 0,
+        problems=_explain(view, shown, user),
+        steps=tuple(volume_recovery.list_steps(first)),
     )
 
 
-def recover_service(
-    tx: Transaction, request: RecoverServiceRequest, new_id: NewId, findings: Findings = NO_FINDINGS
-) -> Operation:
-    """Give up a service's data that is lost or on a dead node, and start replacing it.
+def _list_choices(
+    group: Group, backups: Mapping[str, Sequence[Backup]]
+) -> Iterator[RecoveryChoice]:
+    """Yield the choices that all cases of a group have, with one for each set of backups."""
+    may_be_empty = {c.volume.display_name for c in group.cases if offers(c, RecoveryAction.EMPTY)}
+    # A host path has no backups.
+    first = min(group.cases, key=lambda case: case.volume.is_bind)
+    for effect, _, action, node in volume_recovery.list_choices(first):
+        if action is RecoveryAction.BACKUP:
+            yield from (c for c in _list_backup_sets(backups) if may_be_empty.issuperset(c.empty))
+        elif action is None or not all(offers(case, action) for case in group.cases):
+            continue
+        elif action is RecoveryAction.EMPTY:
+            yield RecoveryChoice(action=action, effect=effect, empty=group.volumes, loss="all data")
+        elif node != volume_recovery.ANY_NODE:
+            yield RecoveryChoice(action=action, effect=effect, node=node)
+
+
+def _explain(view: View, cases: Iterable[Case], user: User | None) -> tuple[str, ...]:
+    visible = [case for case in cases if user is None or user.covers(case.volume.stack)]
+    return tuple(
+        volume_recovery.explain(case, view.all(Operation)) for case in visible[:NOTES_LIMIT]
+    )
+
+
+def list_probes(view: View, request: RecoverVolumeRequest) -> dict[NodeId, list[str]]:
+    """Return the volumes and host paths to look for on each node before a recovery."""
+    probes: dict[NodeId, list[str]] = {}
+    # The transaction reports the error, unless the request is a retry of one that has succeeded.
+    with contextlib.suppress(CallError):
+        _, (group, *_) = select(view, request)
+        for case in group.cases:
+            if case.is_stranded and (node := _find_node(view, case, request)):
+                probes.setdefault(node.id, []).append(case.volume.name)
+    return probes
+
+
+def _find_node(view: View, case: Case, request: RecoverVolumeRequest) -> Node | None:
+    """Return the node whose files the slots of a case would find, if it is known."""
+    if request.node:
+        return find(view, Node, request.node)
+    return None if case.is_node_down else view.named(Node, locate_files(view, case))
+
+
+def recover_volume(
+    tx: Transaction,
+    request: RecoverVolumeRequest,
+    new_id: NewId,
+    survey: PathSurvey = NO_SURVEY,
+    findings: Findings = NO_FINDINGS,
+) -> RecoveryResult:
+    """Carry out a choice for the first group of a volume or service.
 
     Raises:
-        CallError: The request does not account for each volume, or no node is eligible.
+        Rejected: The request is invalid.
+        CallError: The state does not have this choice, the caller may not make it, a node's disk
+            contradicts it, or no node is eligible.
     """
+    if bool(request.backups) != (request.action is RecoveryAction.BACKUP):
+        raise invalid_field("backups", "specify either backups or another action")
     user = permissions.limited_user(tx, tx.caller)
-    service, (group, *_) = _find_service_groups(tx, request.ref, user)
-    sources = [(copy, _select_source(tx, copy, request, user)) for copy in group]
-    if len(request.backups) + len(request.empty) != len(group):
+    target, (group, *_) = select(tx, request)
+    if user is not None:
+        _authorize(tx, user, target, group, request.action)
+    for case in group.cases:
+        _admit(tx, case, request, findings)
+    operation, notes = None, tuple[str, ...]()
+    if not group.stranded:
+        notes = _decide(tx, group.cases[0], request, survey)
+    elif request.action is RecoveryAction.EXISTING:
+        for case in group.cases:
+            _use_files(tx, case, _find_node(tx, case, request))
+    else:
+        operation = _replace_data(tx, group, request, new_id, findings)
+    done = {(case.volume.id, case.node_name) for case in group.cases}
+    services = [row for name in sorted(group.services) if (row := tx.named(Service, name))]
+    cases = (case for row in services for other in list_groups(tx, row) for case in other.cases)
+    waiting = {key: c for c in cases if (key := (c.volume.id, c.node_name)) not in done}
+    starting = [row.name for row in services if not row.holds]
+    if operation and operation.restore:
+        starting = list(operation.restore.services)
+    return RecoveryResult(
+        volumes=tuple(case.volume.name for case in group.cases),
+        operation=operation,
+        starting=() if waiting or request.action is RecoveryAction.STOP else tuple(starting),
+        notes=notes,
+        problems=_explain(tx, waiting.values(), user),
+    )
+
+
+def _authorize(
+    view: View, user: User, target: Volume | Service, group: Group, action: RecoveryAction
+) -> None:
+    is_down = group.cases[0].is_node_down
+    for copy in group.stranded if is_down else group.cases:
+        permissions.check_volume(view, user, copy.volume)
+    affected = set() if action is RecoveryAction.EXISTING else group.services
+    names = {target.name} if isinstance(target, Service) else affected
+    for name in sorted(names):
+        permissions.check_access(view, user, find(view, Service, name), f"access service {name}")
+
+
+def _admit(tx: Transaction, case: Case, request: RecoverVolumeRequest, findings: Findings) -> None:
+    """Raise CallError unless a request is one of the choices of a case, given the node's disk."""
+    volume, node = case.volume, _find_node(tx, case, request)
+    is_empty = request.backups and volume.name in map(parse_volume, request.empty)
+    action = RecoveryAction.EMPTY if is_empty else request.action
+    problem = ""
+    # The probe decides whether there are files, because the ledger lags behind the disk.
+    if not offers(case._replace(has_files=True), action):
+        problem = "that choice is not available"
+    elif not case.is_stranded:
+        # Otherwise, repeating an earlier recovery could switch to an unknown copy.
+        is_implied = case.copy.role is CopyRole.UNKNOWN and not request.node
+        if is_implied or (volume.is_per_node and node and node.id != case.copy.node_id):
+            problem = f"that choice requires --node {case.node_name}"
+    elif request.action is RecoveryAction.EXISTING and case.node_name:
+        if node is not None and is_limited(tx.caller):
+            lost_files.check_known_files(volume, node)
+        problem = lost_files.why_unusable(findings, volume, case.copy, node)
+    if problem:
+        raise failed_precondition(f"{problem}; {volume_recovery.explain(case, tx.all(Operation))}")
+
+
+def _decide(
+    tx: Transaction, case: Case, request: RecoverVolumeRequest, survey: PathSurvey
+) -> tuple[str, ...]:
+    """Resolve a diverged, unknown or partial copy, and return notes for the user."""
+    volume, copy = case.volume, case.copy
+    if copy.role is CopyRole.UNKNOWN:
+        return switch_copy(tx, volume, copy, survey)
+    if copy.role is not CopyRole.PARTIAL:
+        # A lock does not prevent this decision, because its operation may be waiting for it.
+        return divergence.decide(tx, volume, copy, stop=request.action is RecoveryAction.STOP)
+    _check_unlocked(volume)
+    volume = ledger.mark_complete(volume, copy.node_id)
+    tx.update(volume)
+    # A restore on a node that has its own copy does not apply to the lost slots.
+    if volume.ledger.losses and not volume.ledger.is_usable_on(copy.node_id):
+        lost = min(volume.ledger.losses, key=lambda lost: lost.node_name != case.node_name)
+        resolve_loss(tx, volume, lost.node_name, tx.get(Node, copy.node_id))
+    return ()
+
+
+def _use_files(tx: Transaction, case: Case, node: Node | None) -> None:
+    _check_unlocked(case.volume)
+    resolve_loss(tx, case.volume, case.node_name, node)
+
+
+def _check_unlocked(volume: Volume) -> None:
+    if reason := locked_reason(volume):
+        raise failed_precondition(reason)
+
+
+def _replace_data(
+    tx: Transaction, group: Group, request: RecoverVolumeRequest, new_id: NewId, findings: Findings
+) -> Operation | None:
+    """Start restoring backups or setting files aside, or else just let the slots start empty."""
+    user, first = permissions.limited_user(tx, tx.caller), group.cases[0]
+    sources = [(copy, _select_backup(tx, copy, request, user)) for copy in group.selected]
+    empty = {copy.volume.name for copy, backup in sources if backup is None}
+    is_complete = len(request.backups) + len(empty) == len(sources)
+    if (request.backups or request.empty) and not (
+        is_complete and empty == set(map(parse_volume, request.empty))
+    ):
         raise failed_precondition(
-            f"the request does not match the lost volumes; run 'skep service recover "
-            f"{service.name}' to see the current choices"
+            f"specify, for each of {', '.join(group.volumes)}, one backup or that it starts empty"
         )
     occupied = [
-        copy.volume.name
-        for copy, backup in sources
-        if backup is None and _must_empty(tx, copy, request.node, findings)
+        case.volume.name
+        for case in group.cases
+        if case.volume.name in empty and _must_empty(case, _find_node(tx, case, request), findings)
     ]
+    if not (request.backups or request.node or occupied or first.is_node_down):
+        for case in group.cases:
+            _use_files(tx, case, None)
+        return None
+    for copy in group.stranded if first.is_node_down else ():
+        # Otherwise, the other volumes would tie the slots to that node.
+        if copy not in group.selected:
+            mark_lost(tx, copy)
     step = start_restore(tx, sources, new_id, occupied=occupied)
     step.update(no_retain=request.no_retain)
     return launch(step, request.node)
 
 
-def _must_empty(view: View, copy: StrandedCopy, node_ref: str, findings: Findings) -> bool:
-    """Return whether a node has to set files aside, so that a volume starts empty.
-
-    Raises:
-        CallError: It is a bind mount, which Skep neither empties nor creates again.
-    """
-    lost = copy.reported_loss
-    if lost is None:
-        return False
-    node = find(view, Node, node_ref or lost.node_id)
-    if not copy.volume.is_bind:
-        return lost_files.may_have_files(findings, copy.volume, node.id)
-    lost_files.check_can_start_empty(findings, copy.volume, node)
+def _must_empty(case: Case, node: Node | None, findings: Findings) -> bool:
+    """Return whether a node may have files to set aside. Raises CallError for a host path."""
+    volume = case.volume
+    state = findings.get((node.id, volume.name)) if node else HostPathState.MISSING
+    if not volume.is_bind:
+        is_empty = state in (HostPathState.MISSING, HostPathState.EMPTY)
+        return bool(volume.ledger.partial) or not is_empty
+    if node is not None and state is HostPathState.CONTENT:
+        raise failed_precondition(
+            f"node {node.name} has files in {volume.name}; move them away, or use them with "
+            f"--existing --node {node.name}"
+        )
     return False
 
 
-def _select_source(
-    view: View, copy: StrandedCopy, request: RecoverServiceRequest, user: User | None
+def _select_backup(
+    view: View, copy: StrandedCopy, request: RecoverVolumeRequest, user: User | None
 ) -> Backup | None:
-    name = copy.volume.name
-    backups = [row for row in _list_backups(view, copy, user) if row.id in request.backups]
-    if len(backups) + (name in request.empty) != 1:
-        raise failed_precondition(f"specify either one backup of {name}, or that it starts empty")
-    if backups:
-        check_usable(view, backups[0])
-        return backups[0]
-    if not copy.node_name:
-        raise failed_precondition(
-            f"shared volume {name} may still have files, which Skep does not delete; to start with "
-            f"whatever it contains, run 'skep volume recover {name} --empty'"
-        )
+    for backup in _list_backups(view, copy, user):
+        if backup.id in request.backups:
+            check_usable(view, backup)
+            return backup
     return None
 
 
@@ -143,52 +314,10 @@ def _list_backups(view: View, copy: StrandedCopy, user: User | None) -> list[Bac
     ]
 
 
-def _find_service_groups(
-    view: View, ref: str, user: User | None
-) -> tuple[Service, list[list[StrandedCopy]]]:
-    service = find(view, Service, ref)
-    groups = [
-        group
-        for group in find_groups(view)
-        if any(name == service.name for copy in group for name, _ in list_current_slots(view, copy))
-    ]
-    if user is not None:
-        volumes = (copy.volume for group in groups[:1] for copy in group)
-        permissions.check_rows(view, user, (service, *volumes))
-    if not groups:
-        places = ((row, at) for row in view.all(Volume) for at in row.ledger.usable)
-        own = ((row, at.node_id) for row, at in places if at.service_name == service.name)
-        raise failed_precondition(
-            next(filter(None, (diverged_reason(view, *place) for place in own)), "")
-            or f"service {service.name} has no data that is lost or on a node that is down; to "
-            "replace its current data, use 'skep backup restore'"
-        )
-    return service, groups
-
-
-def _describe_old_files(view: View, copy: StrandedCopy) -> tuple[str, bool]:
-    name, node = copy.node_name, view.named(Node, copy.node_name)
-    if not name:
-        return "use the files in the shared storage, once no old machine writes to them", True
-    if (lost := copy.reported_loss) is not None:
-        if lost.is_stale:
-            return f"use the files on node {name}, without the latest writes", True
-        if copy.volume.ledger.unknown_on(lost.node_id, lost.engine):
-            return f"use the files that node {name} has now, although they are another copy", True
-        return f"mount the disk on node {name}, or put the files back and use --existing", True
-    if finding := ledger.find_survivor(view, copy.volume, name):
-        caution = f" (caution: {finding.doubt})" if finding.doubt else ""
-        return f"use the copy that has survived on node {finding.node.name}{caution}", True
-    if copy.down_node_id is not None:
-        return f"repair node {name}; the service resumes there automatically", False
-    if node is not None and node.state is NodeState.READY:
-        return f"use the files on node {name}, if it still has them", True
-    action = f"join the machine {name} again" if node is None else f"repair node {name}"
-    return f"{action}, then run this command with --existing", False
-
-
-def _describe_old_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
-    """Yield a note for the latest copy that was set aside, and for each complete old copy."""
+def _describe_other_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
+    """Yield a note for a survivor, the latest copy that was set aside, and each old copy."""
+    if finding := ledger.find_survivor(view, copy.volume, copy.node_name):
+        yield ledger.describe_survivor(copy.volume, finding)
     first = f"remove node {copy.node_name}, then " if copy.down_node_id else ""
     for kept in () if copy.down_node_id else reversed(copy.volume.ledger.retained):
         if kept.id and kept.is_available and not kept.is_partial:
@@ -208,7 +337,7 @@ def _describe_old_copies(view: View, copy: StrandedCopy) -> Iterator[str]:
             )
 
 
-def _list_choices(backups: Mapping[str, Sequence[Backup]]) -> Iterator[RecoveryChoice]:
+def _list_backup_sets(backups: Mapping[str, Sequence[Backup]]) -> Iterator[RecoveryChoice]:
     """Yield, for the time of each backup, the latest backup of every volume at that time."""
     remaining = {name: list(reversed(rows)) for name, rows in backups.items()}
     for _ in range(BACKUPS_LIMIT // len(backups)):

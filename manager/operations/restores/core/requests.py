@@ -16,6 +16,7 @@ from skep.domain.spec.preview import READ_ONLY, is_allowed
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import volume_name_problem
 from skep.errors import invalid_field
+from skep.explain.volume_recovery import explain
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -283,10 +284,7 @@ def _find_lost_copy(view: View, volume: Volume, series: BackupSeries) -> lost.St
             if copy.volume.id != volume.id or not is_match:
                 continue
             if copy.down_node_id is not None:
-                raise failed_precondition(
-                    f"volume {volume.name} is on node {copy.node_name}, which is down; to continue "
-                    f"on another node, run 'skep service recover {copy.slots[0][0]}'"
-                )
+                raise failed_precondition(explain(copy.as_case()))
             return copy
     return None
 

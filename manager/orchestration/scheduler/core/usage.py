@@ -17,7 +17,7 @@ from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
-from skep.explain.copies import may_restore_lost_data
+from skep.explain.volume_recovery import may_restore_lost_data
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node

@@ -21,21 +21,14 @@ from skep.domain.devices import read_needs
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.members import SLOT
 from skep.domain.options.templates import may_expand_to
-from skep.domain.rows.ledger import Binding, Copy, CopyCondition, Location
+from skep.domain.rows.ledger import Binding, Copy, Location
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task, TaskRole, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
-from skep.explain.copies import (
-    advise_lost,
-    advise_pending,
-    advise_recovery,
-    advise_unknown,
-    describe_lost,
-    describe_unknown,
-)
 from skep.explain.retained import advise_deletion
+from skep.explain.volume_recovery import Case, explain
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
 from skep.manager.orchestration.scheduler.core.load import NodeLoad
@@ -325,8 +318,8 @@ class VolumeLocations:
             return None
         if (lost := self._lost_place(use, requirements)) is not None:
             self.effort += len(self._operations)
-            pending = advise_pending(self._operations, use.name, lost)
-            return DataPin(frozenset(), describe_loss(use.name, use.kind, lost, pending))
+            case = Case(self._rows[use.name], lost, lost.node_name)
+            return DataPin(frozenset(), explain(case, self._operations))
         places = self._own_places(use, requirements)
         users = "this slot"
         if not places:
@@ -536,7 +529,7 @@ def _why_unknown(requirements: TaskRequirements, use: VolumeUse, volume: Volume,
     if copy.id and (use.is_movable or requirements.task.pinned_node_id is not None):
         # A node that has rejoined still has the per-node volumes that Skep created.
         return ""
-    return f"{describe_unknown(volume.name, node.name)}; {advise_unknown(volume.name, node.name)}"
+    return explain(Case(volume, copy, node.name))
 
 
 def _why_lost(requirements: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:
@@ -544,7 +537,7 @@ def _why_lost(requirements: TaskRequirements, use: VolumeUse, volume: Volume, no
     is_exempt = use.is_movable or requirements.task.pinned_node_id is not None
     for lost in () if is_exempt else volume.ledger.losses:
         if lost.is_on(node.id, requirements.spec.engine):
-            return describe_loss(volume.name, use.kind, lost)
+            return explain(Case(volume, lost, lost.node_name))
     return ""
 
 
@@ -558,20 +551,6 @@ def _as_origin(requirements: TaskRequirements) -> TaskRequirements:
 def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
     """Return whether a task takes over data recorded for another slot in the same service."""
     return requirements.inherits_data or use.kind is StorageKind.ANONYMOUS
-
-
-def describe_loss(name: str, kind: StorageKind, lost: Copy, pending: str = "") -> str:
-    """Explain why a task is waiting for lost data, and which commands unblock it.
-
-    `pending` describes a restore that is under way. It replaces the commands, which discard data.
-    """
-    if pending:
-        return f"{describe_lost(name, lost)}: {pending}"
-    if lost.condition is not CopyCondition.NODE_GONE:
-        return f"{describe_lost(name, lost)}: {advise_lost(name, lost)}"
-    if kind is StorageKind.SHARED:
-        return f"volume {name} predates the cluster restore: {advise_recovery(name, '')}"
-    return f"{describe_lost(name, lost)}: {advise_recovery(name, lost.node_name)}"
 
 
 def belongs_to_slot(place: Location, task: Task) -> bool:

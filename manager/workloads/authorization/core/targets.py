@@ -52,7 +52,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.previews import find_offers
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.images.core.copies import stack_of
-from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.find import find, find_volume_or_service
 
 FindTargets = Callable[[View, Any], Iterable[Object]]
 
@@ -292,11 +292,10 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RemoveRegistry": _removed_credentials,
         "RestoreBackup": _restored,
         "CancelOperation": _canceled,
-        "RecoverService": _by_ref(Service),
+        "RecoverVolume": lambda view, request: (find_volume_or_service(view, request.ref),),
         "CreateVolume": _new_volume,
         "RemoveVolume": _by_ref(Volume),
         "RemoveRetainedCopy": _by_ref(Volume),
-        "RenewVolume": _by_ref(Volume),
         "RunBackup": _backed_up,
         "RemoveBackup": _by_ref(Backup),
         "RemoveImage": _removed_image,

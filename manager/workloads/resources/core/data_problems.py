@@ -9,7 +9,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.storage import storage_of
-from skep.explain.copies import advise_lost, describe_lost
+from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.volumes.divergence import diverged_reason, list_diverged
 
@@ -42,8 +42,7 @@ def _describe(view: View, service: Service, volume: Volume, is_waiting: bool) ->
     if not (volume.anonymous or any(item.may_be(volume.name) for item in storage_of(service.spec))):
         return
     for lost in () if is_waiting else losses:
-        name = volume.display_name
-        yield f"{describe_lost(name, lost)}: {advise_lost(name, lost)}"
+        yield explain(Case(volume, lost, lost.node_name))
     for copy in list_diverged(volume):
         if copy.node_id in nodes:
             yield diverged_reason(view, volume, copy.node_id)

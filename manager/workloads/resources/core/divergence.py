@@ -7,52 +7,44 @@ accept the directory that the engine now uses. The node starts no task until the
 from __future__ import annotations
 
 from skep.domain.base import replace
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.ledger import Copy, CopyDecision
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.errors import CallError, Code
+from skep.explain.volume_recovery import Case, list_steps
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes.copies import list_task_copies
-from skep.manager.orchestration.volumes.divergence import diverged_reason, list_diverged
 from skep.manager.workloads.resources.core.find import find
 
 
-def decide(
-    tx: Transaction, volume: Volume, node: Node | None, request: RenewVolumeRequest
-) -> Volume:
-    """Stop the tasks on a node's diverged copy, or accept its new directory. Return the new row.
+def decide(tx: Transaction, volume: Volume, copy: Copy, *, stop: bool) -> tuple[str, ...]:
+    """Stop the tasks on a diverged copy, or accept its new directory. Return notes for the user.
 
     Raises:
-        CallError: There is no such copy, the caller is not an admin, or a task still uses the live
-            directory.
+        CallError: The caller is not an admin, or a task still uses the live directory.
     """
-    copy = next(list_diverged(volume, node.id), None) if node else None
-    if node is None or copy is None or request.empty:
-        reason = diverged_reason(tx, volume)
-        raise failed_precondition(
-            reason or f"{volume.name} has no copy whose directory has changed"
-        )
+    node = find(tx, Node, copy.node_id)
     if is_limited(tx.caller):
         raise CallError(
             Code.PERMISSION_DENIED, f"only admins may decide which files of {volume.name} to use"
         )
     tasks = _list_started(tx, volume, node)
-    if request.stop:
+    if stop:
         for task in tasks:
             if task.is_wanted:
                 tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
-        return _record(tx, volume, copy, CopyDecision.STOP)
+        tx.update(ledger.decide(volume, copy, CopyDecision.STOP))
+        return tuple(list_steps(Case(volume, replace(copy, decision=CopyDecision.STOP), node.name)))
     if tasks:
         raise failed_precondition(
-            f"{tasks[0].name} is still using {copy.live_directory}; stop it first: skep volume "
-            f"recover {volume.name} --stop --node {node.name}"
+            f"{tasks[0].name} is still using {copy.live_directory}; wait until it has stopped"
         )
-    return _record(tx, volume, copy, CopyDecision.ACCEPT)
+    tx.update(ledger.decide(volume, copy, CopyDecision.ACCEPT))
+    return (f"note: tasks now use the files in {copy.directory}, and Skep has deleted nothing",)
 
 
 def _list_started(tx: Transaction, volume: Volume, node: Node) -> list[Task]:
@@ -64,8 +56,3 @@ def _list_started(tx: Transaction, volume: Volume, node: Node) -> list[Task]:
         and not task.is_terminal
         and volume.name in list_task_copies(tx, task, node)
     ]
-
-
-def _record(tx: Transaction, volume: Volume, copy: Copy, decision: CopyDecision) -> Volume:
-    tx.update(ledger.decide(volume, copy, decision))
-    return find(tx, Volume, volume.id)

@@ -69,6 +69,17 @@ def find(view: View, kind: type[R], ref: str, *, any_prefix: bool = False) -> R:
     raise CallError(Code.NOT_FOUND, message)
 
 
+def find_volume_or_service(view: View, ref: str) -> Volume | Service:
+    """Return the volume that `ref` refers to, or else the service. Raises CallError like `find`."""
+    for kind in (Volume, Service):
+        try:
+            return cast("Volume | Service", find(view, kind, ref))
+        except CallError as error:
+            if error.code is not Code.NOT_FOUND:
+                raise
+    raise CallError(Code.NOT_FOUND, f"volume or service {ref[:SHOWN_CHARACTERS]!r} not found")
+
+
 def _matches_short_name(row: Object, ref: str) -> bool:
     if not isinstance(row, Service) or not row.name.endswith(f"_{ref}"):
         return False

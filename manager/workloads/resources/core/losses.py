@@ -117,28 +117,16 @@ def _lose_with_cluster(
     return ledger.await_data(lost) if volume.driver == SHARED else lost
 
 
-def resolve_loss(
-    tx: Transaction, volume: Volume, node: Node | None, *, is_empty: bool = False
-) -> Volume:
-    """Unblock slots that have lost a volume, and return the updated row.
+def resolve_loss(tx: Transaction, volume: Volume, lost_node: str, node: Node | None) -> Volume:
+    """Continue the slots that lost their data on `lost_node`, and return the updated row.
 
-    If `node` is given, the slots from one lost node are assigned to the files on `node`. The lost
-    node that had those files or the same name is preferred; otherwise the first one is used.
-    Slots that had separate
-    copies are never assigned the same files. Without a node, all slots can be scheduled anywhere.
-    `is_empty` means that `node` has no files yet.
+    They use the files on `node` or, without one, start empty on any node.
     """
-    losses = volume.ledger.losses
-    if node is None or volume.ledger.is_lost_entirely:
-        stop_lost_tasks(tx, volume, losses)
-        volume = ledger.choose_empty(volume)
+    stop_lost_tasks(tx, volume, volume.ledger.lost_on(lost_node))
+    if node is None:
+        volume = ledger.choose_empty(volume, lost_node)
     else:
-        found = {copy.id for copy in volume.ledger.survivors if copy.node_id == node.id} - {""}
-        lost = min(losses, key=lambda copy: (copy.id not in found, copy.node_name != node.name))
-        stop_lost_tasks(tx, volume, volume.ledger.lost_on(lost.node_name))
-        if is_empty:
-            volume = ledger.abandon(volume, lost.node_name)
-        volume = ledger.choose(volume, lost.node_name, node.id, has_files=not is_empty)
+        volume = ledger.choose(volume, lost_node, node.id, has_files=True)
         volume = ledger.drop_old_copy(volume, node.id)
     tx.update(volume)
     return volume

@@ -8,55 +8,25 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from skep.domain.base import NodeId, Struct
-from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.base import NodeId
 from skep.domain.messages.paths import HostPathState, PathResponse
-from skep.domain.messages.restores import RecoverServiceRequest
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.errors import CallError, Code
 from skep.explain.copies import name_storage
-from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.resources.core.find import find
+from skep.explain.retained import advise_use
 
 Findings = Mapping[tuple[NodeId, str], HostPathState]
 """What nodes have under the name of a volume or host path. A node that did not respond has none."""
 
 NO_FINDINGS: Findings = MappingProxyType({})
-_ABSENT = (HostPathState.MISSING, HostPathState.VANISHED)
-
-
-def list_probes(view: View, request: Struct) -> dict[NodeId, list[str]]:
-    """Return the names to look for on each node. Raises CallError for an unknown reference."""
-    if isinstance(request, RenewVolumeRequest):
-        volumes = [find(view, Volume, request.ref)]
-    elif isinstance(request, RecoverServiceRequest):
-        volumes = [row for name in set(request.empty) if (row := view.named(Volume, name))]
-    else:
-        return {}
-    probes: dict[NodeId, list[str]] = {}
-    for volume in sorted(volumes, key=lambda row: row.name):
-        selected = (
-            [find(view, Node, request.node).id] if request.node and volume.ledger.losses else []
-        )
-        for node_id in selected or list_loss_nodes(volume):
-            probes.setdefault(node_id, []).append(volume.name)
-    return probes
-
-
-def list_loss_nodes(volume: Volume) -> list[NodeId]:
-    """Return the nodes that have reported their copy as missing or replaced."""
-    return sorted({lost.node_id for lost in volume.ledger.losses if lost.is_reported_lost})
 
 
 def read_findings(node_id: NodeId, names: list[str], response: PathResponse) -> Findings:
     """Return what a node has found. The request lists the host paths in the order of `names`."""
     paths = (name for name in names if name.startswith("/"))
-    states = {}
-    for path, status in zip(paths, response.statuses, strict=False):
-        has_vanished = status.problem is not None and status.state is HostPathState.MISSING
-        states[path] = HostPathState.VANISHED if has_vanished else status.state
+    states = {path: status.state for path, status in zip(paths, response.statuses, strict=False)}
     for name in (name for name in names if not name.startswith("/")):
         copies = [copy for copy in response.volumes if copy.name == name]
         if not all(copy.is_empty for copy in copies):
@@ -64,25 +34,6 @@ def read_findings(node_id: NodeId, names: list[str], response: PathResponse) -> 
         elif not response.unavailable_engines:
             states[name] = HostPathState.EMPTY if copies else HostPathState.MISSING
     return {(node_id, name): state for name, state in states.items()}
-
-
-def may_have_files(findings: Findings, volume: Volume, node_id: NodeId) -> bool:
-    """Return False only if a node has confirmed that it has no files under a volume's name."""
-    return findings.get((node_id, volume.name)) not in (*_ABSENT, HostPathState.EMPTY)
-
-
-def check_choice(
-    view: View, volume: Volume, node: Node | None, findings: Findings, *, is_empty: bool
-) -> None:
-    """Raise CallError unless the slots would start with files, or without any, as requested."""
-    if node is None:
-        # The slots may be placed on these nodes again.
-        for node_id in list_loss_nodes(volume):
-            check_can_start_empty(findings, volume, find(view, Node, node_id))
-    elif not is_empty:
-        _check_has_files(findings, volume, node)
-    elif (node.id, volume.name) in findings or list_loss_nodes(volume):
-        check_can_start_empty(findings, volume, node)
 
 
 def check_known_files(volume: Volume, node: Node) -> None:
@@ -102,38 +53,25 @@ def check_known_files(volume: Volume, node: Node) -> None:
         )
 
 
-def _check_has_files(findings: Findings, volume: Volume, node: Node) -> None:
-    """Raise CallError if a node has no files with which a lost volume could continue."""
-    subject = name_storage(volume.name)
-    if not may_have_files(findings, volume, node.id):
-        raise failed_precondition(
-            f"node {node.name} has no files in {subject}; put them back, restore a backup, or "
-            "start without data by using --empty"
-        )
-    is_known = findings.get((node.id, volume.name)) is HostPathState.CONTENT
-    if not is_known and list_loss_nodes(volume):
-        raise failed_precondition(f"node {node.name} could not inspect {subject}; try again")
-
-
-def check_can_start_empty(findings: Findings, volume: Volume, node: Node) -> None:
-    """Raise CallError unless a task that starts on a node now would find a lost volume empty."""
-    name, state = volume.name, findings.get((node.id, volume.name), HostPathState.UNKNOWN)
+def why_unusable(findings: Findings, volume: Volume, lost: Copy, node: Node | None) -> str:
+    """Return why the slots of a lost copy cannot continue with a node's files, or ""."""
+    if node is None:
+        return "specify the node that has the files with --node"
+    ledger, subject = volume.ledger, name_storage(volume.name)
+    if (old := ledger.old_copy_on(node.id)) and old.is_partial:
+        advice = advise_use(volume.name, old, node.name)
+        return f"node {node.name} has only an incomplete copy from a failed move; {advice}"
+    waiting = {binding.service_name for binding in lost.bindings}
+    for at in () if volume.is_bind else ledger.bound:
+        is_other = at.node_id == node.id and at.copy.node_name != lost.node_name
+        if is_other and at.service_name in waiting and not at.is_read_only:
+            owner = f"{at.service_name}.{at.slot}"
+            return f"the files on node {node.name} belong to another replica, {owner}"
+    state = findings.get((node.id, volume.name), HostPathState.UNKNOWN)
     if state is HostPathState.UNKNOWN:
-        problem = f"node {node.name} could not inspect {name_storage(name)}; try again"
-    elif state is HostPathState.CONTENT:
-        advice = "move them away"
-        if not volume.is_bind:
-            service = volume.ledger.losses[0].owner.service_name
-            advice = f"set them aside with 'skep service recover {service} --empty'"
-        problem = (
-            f"node {node.name} has files in {name_storage(name)}; use them with --existing, or "
-            + advice
-        )
-    elif state is HostPathState.VANISHED:
-        problem = (
-            f"{name} has disappeared from node {node.name}, and Skep does not create it again; "
-            "mount its disk or create the directory and, if the tasks still wait, try again"
-        )
-    else:
-        return
-    raise failed_precondition(problem)
+        return f"node {node.name} could not inspect {subject}, so try again"
+    # The application may not have written anything to its copy.
+    known = (*ledger.survivors, *([lost] if lost.is_stale or volume.is_bind else []))
+    is_own = state is HostPathState.EMPTY and any(copy.node_id == node.id for copy in known)
+    has_files = is_own or state is HostPathState.CONTENT
+    return "" if has_files else f"node {node.name} has no files in {subject}"

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.checks.service import check_labels
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
-from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
+from skep.domain.messages.files import CreateVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.ledger import Copy, CopyRole
@@ -24,27 +24,20 @@ from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.domain.storage import retained_targets
 from skep.domain.volumes import is_node_local, volume_name_problem
 from skep.errors import invalid_field
-from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import caller_principal, is_limited
+from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
-from skep.manager.orchestration.volumes.divergence import list_diverged
 from skep.manager.orchestration.volumes.restores import (
-    incomplete_reason,
     locked_reason,
-    unusable_reason,
 )
-from skep.manager.workloads.resources.core import divergence, lost_files
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT, find_removal_blocker
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.losses import resolve_loss
-from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 
 NewId = Callable[[], str]
@@ -338,67 +331,3 @@ def _describe_users(volume: Volume, tasks: Iterable[Task]) -> str:
         return ""
     shown = ", ".join(names[:NAMES_LIMIT]) + (", ..." if len(names) > NAMES_LIMIT else "")
     return f"volume {volume.name!r} is in use by {shown}; scale their services to 0 first"
-
-
-def renew_volume(
-    tx: Transaction, request: RenewVolumeRequest, findings: Findings = NO_FINDINGS
-) -> VolumeView:
-    """Unblock slots that have lost a volume, or accept the result of an interrupted restore.
-
-    Raises:
-        CallError: The volume is neither lost nor partially restored, or is not usable yet. Also
-            raised if the node's disk contradicts the request.
-    """
-    row = find(tx, Volume, request.ref)
-    node = find(tx, Node, request.node) if request.node else None
-    # A lock does not prevent the decision, because its operation may be waiting for it.
-    is_diverged = any(list_diverged(row, node.id if node else None))
-    if request.stop or (is_diverged and (node or not row.ledger.losses)):
-        return next(iter(volume_views(tx, [divergence.decide(tx, row, node, request)])))
-    if reason := locked_reason(row):
-        raise failed_precondition(reason)
-    if request.accept_partial and row.ledger.partial_nodes:
-        return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
-    if reason := unusable_reason(row):
-        raise failed_precondition(reason)
-    if not row.ledger.losses:
-        raise failed_precondition(
-            f"volume {row.name!r} was not lost; to start over with an empty volume, "
-            "delete its files from within a task"
-        )
-    if node is not None and (copy := row.ledger.old_copy_on(node.id)) and copy.is_partial:
-        raise failed_precondition(
-            f"node {node.name} has only an incomplete copy from a failed move; "
-            f"{advise_use(row.name, copy, node.name)}"
-        )
-    waiting = {at.service_name for at in row.ledger.waiting}
-    for at in () if row.is_bind else row.ledger.usable:
-        if node and at.node_id == node.id and at.service_name in waiting and not at.is_read_only:
-            raise failed_precondition(
-                f"the files of {row.name} on node {node.name} belong to another replica, "
-                f"{at.service_name}.{at.slot}; select another node"
-            )
-    if not row.ledger.is_lost_entirely:
-        if node is not None and not request.empty and is_limited(tx.caller):
-            lost_files.check_known_files(row, node)
-        lost_files.check_choice(tx, row, node, findings, is_empty=request.empty)
-    return next(iter(volume_views(tx, [resolve_loss(tx, row, node, is_empty=request.empty)])))
-
-
-def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
-    """Treat an interrupted restore as successful, and return the updated row."""
-    node_id = volume.ledger.partial_nodes[0] if node is None else node.id
-    if not incomplete_reason(volume, node_id):
-        raise failed_precondition(unusable_reason(volume))
-    volume = ledger.mark_complete(volume, node_id)
-    tx.update(volume)
-    if node is None and volume.ledger.partial_nodes:
-        raise failed_precondition(
-            f"volume {volume.name!r} is partially restored on several nodes; choose one with "
-            "--node",
-            "node",
-        )
-    # A restore on a node that has its own copy does not apply to the lost slots.
-    if volume.ledger.losses and not volume.ledger.is_usable_on(node_id):
-        return resolve_loss(tx, volume, tx.get(Node, node_id))
-    return volume

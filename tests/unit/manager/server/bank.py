@@ -39,14 +39,18 @@ from skep.domain.messages.files import (
     CreateSecretRequest,
     CreateVolumeRequest,
     RemoveRetainedCopyRequest,
-    RenewVolumeRequest,
     SetRegistryRequest,
 )
 from skep.domain.messages.git import FollowStackRequest, GetRecipientRequest
 from skep.domain.messages.images import PushRequest
 from skep.domain.messages.logs import ReadLogsRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
-from skep.domain.messages.restores import RecoverServiceRequest, RestoreBackupRequest
+from skep.domain.messages.restores import (
+    PlanRecoveryRequest,
+    RecoverVolumeRequest,
+    RecoveryAction,
+    RestoreBackupRequest,
+)
 from skep.domain.rows.backups import Backup, BackupKind, BackupSeries, RepositoryLocation
 from skep.domain.rows.git import GitSpec
 from skep.domain.rows.images import Image
@@ -181,8 +185,10 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "RestoreBackup": RestoreBackupRequest(request_id="", volume="bank_data"),
                 "CancelOperation": CancelOperationRequest(request_id="", ref=OPERATION.id),
                 "GetOperation": GetRequest(ref=OPERATION.id),
-                "RecoverService": RecoverServiceRequest(request_id="", ref="bank_web"),
-                "PlanRecovery": GetRequest(ref="bank_web"),
+                "RecoverVolume": RecoverVolumeRequest(
+                    request_id="", ref="bank_web", action=RecoveryAction.EMPTY
+                ),
+                "PlanRecovery": PlanRecoveryRequest(ref="bank_web"),
                 "PauseJob": PauseJobRequest(request_id="", ref="bank_job", pause=True),
                 # Without a URL, no repository is read even if the call is allowed.
                 "FollowStack": FollowStackRequest(request_id="", name="bank", spec=GitSpec(url="")),
@@ -195,7 +201,6 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "RemoveRetainedCopy": RemoveRetainedCopyRequest(
                     request_id="", ref="bank_data", copy="w1"
                 ),
-                "RenewVolume": RenewVolumeRequest(request_id="", ref="bank_data"),
                 "ReadLogs": ReadLogsRequest(services=("bank_web",)),
             }.items()
         },

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from skep.domain.rows.copies import LocalCopy
-from skep.explain import copies as explain
+from skep.explain import volume_recovery as explain
 from skep.worker.engine.process.adapters import proc
 from skep.worker.volumes.adapters import disks as stores
 from skep.worker.volumes.adapters import markers

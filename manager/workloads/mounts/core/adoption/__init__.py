@@ -8,13 +8,13 @@ selects the names to probe the nodes for, `inventory` compares their responses w
 
 from skep.manager.workloads.mounts.core.adoption.claims import volumes_to_probe
 from skep.manager.workloads.mounts.core.adoption.rule import Change, adopt_volumes, authorize
-from skep.manager.workloads.mounts.core.adoption.volumes import create_volume, renew_volume
+from skep.manager.workloads.mounts.core.adoption.volumes import create_volume, switch_copy
 
 __all__ = [
     "Change",
     "adopt_volumes",
     "authorize",
     "create_volume",
-    "renew_volume",
+    "switch_copy",
     "volumes_to_probe",
 ]

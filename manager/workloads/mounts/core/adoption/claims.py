@@ -13,8 +13,9 @@ from skep.domain.messages.control import (
     DeployStackRequest,
     UpdateServiceRequest,
 )
-from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest
+from skep.domain.messages.files import CreateVolumeRequest
 from skep.domain.messages.paths import PATHS_LIMIT
+from skep.domain.messages.restores import RecoverVolumeRequest
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.project import volume_name
 from skep.domain.rows.nodes import Node
@@ -33,7 +34,7 @@ from skep.domain.storage import (
 from skep.domain.volumes import slot_name_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
-from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.resources.core.find import find_volume_or_service
 
 
 @dataclass(frozen=True)
@@ -128,9 +129,9 @@ def volumes_to_probe(view: View, request: Struct) -> tuple[str, ...]:
     match request:
         case CreateVolumeRequest() if request.driver in ("", LOCAL) and not request.driver_options:
             names = filter(VOLUME_NAME.fullmatch, (request.name,))
-        case RenewVolumeRequest() if request.node:
-            row = find(view, Volume, request.ref)
-            names = (row.name,) if row.ledger.unknown and not row.ledger.losses else ()
+        case RecoverVolumeRequest() if request.node:
+            row = find_volume_or_service(view, request.ref)
+            names = (row.name,) if isinstance(row, Volume) and row.ledger.unknown else ()
         case DeployStackRequest(spec=spec):
             relative = (volume_name(spec.name, local.path) for local in spec.local_paths)
             names = itertools.chain(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from skep.domain.base import NodeId, replace
-from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
+from skep.domain.messages.files import CreateVolumeRequest, VolumeView
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ENGINES
@@ -26,7 +27,6 @@ from skep.manager.workloads.mounts.core.adoption.slots import Conflict
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core import volumes
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
 
 
 def create_volume(
@@ -76,25 +76,15 @@ def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, 
     return (f"note: adopted the existing volume {name} on {where}", *notes)
 
 
-def renew_volume(
-    tx: Transaction,
-    request: RenewVolumeRequest,
-    survey: PathSurvey = NO_SURVEY,
-    findings: Findings = NO_FINDINGS,
-) -> VolumeView:
-    """Switch a volume to a node's unknown copy, or else act as `volumes.renew_volume`.
+def switch_copy(tx: Transaction, row: Volume, unknown: Copy, survey: PathSurvey) -> tuple[str, ...]:
+    """Switch a volume to a node's unknown copy, and return notes for the user.
 
     The previous data stays on its node, as an old copy.
 
     Raises:
         CallError: The caller is not an admin, the volume is in use, or the copy is gone.
     """
-    row = find(tx, Volume, request.ref)
-    node = find(tx, Node, request.node) if request.node else None
-    unknown = None if node is None else row.ledger.unknown_on(node.id)
-    is_switch = not (row.ledger.losses or request.empty or request.stop or request.accept_partial)
-    if node is None or unknown is None or not is_switch:
-        return volumes.renew_volume(tx, request, findings)
+    node = find(tx, Node, unknown.node_id)
     if is_limited(tx.caller):
         raise denied(f"only admins can adopt an unknown copy of volume {row.name}")
     inventory, engine = Inventory(tx, survey), unknown.engine
@@ -124,7 +114,7 @@ def renew_volume(
         notes.append(
             f"note: its previous data is kept as an old copy on {inventory.name_nodes(sources)}"
         )
-    return replace(volumes.volume_views(tx, [row])[0], notes=tuple(notes))
+    return tuple(notes)
 
 
 def _check_switch(tx: Transaction, inventory: Inventory, row: Volume, sources: set[NodeId]) -> None:

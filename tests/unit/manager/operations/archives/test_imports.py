@@ -10,10 +10,9 @@ import pytest
 from skep.client import connect
 from skep.client.errors import ClientError, OperationFailed
 from skep.domain import dumpfile
-from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.base import NodeId, VolumeId
 from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.execution import ExecOutput
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.objects import Volume
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import Tables
@@ -24,8 +23,8 @@ from skep.manager.operations.restores.core import outcomes
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes import restores
 from skep.manager.workloads.resources.core.losses import lose_volumes
-from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.support.ledger import build_ledger, copy_on, partial_on
+from tests.support.restores import recover
 from tests.unit.manager.build import node
 from tests.unit.manager.cluster.nodeproxy.proxying import M1, Echo, Harness, run_scenario
 
@@ -80,10 +79,9 @@ def test_import_that_cannot_be_reverted_blocks_the_volume(name: str) -> None:
             await cluster.volumes.import_(name, [b"a"], node="w1")
             assert not unusable_reason(harness, name)
             await fail_halfway()
-        accept = RenewVolumeRequest(request_id="r1", ref=name)
         with pytest.raises(CallError, match="was interrupted"):
-            await store.update(lambda tx: renew_volume(tx, accept))
-        await store.update(lambda tx: renew_volume(tx, replace(accept, accept_partial=True)))
+            await store.update(lambda tx: recover(tx, name, "empty"))
+        await store.update(lambda tx: recover(tx, name, "existing"))
         assert not unusable_reason(harness, name)
 
     run_scenario(body)

@@ -134,7 +134,7 @@ async def test_backup_of_a_lost_or_removed_volume_is_pinned(leader: Leader) -> N
     await leader.back_up()
     await leader.put(volume(ledger=build_ledger(lost_with("n1", "db", 1))))
     await leader.back_up()
-    assert "skep service recover db" in leader.health.reason
+    assert "skep volume recover db" in leader.health.reason
     await leader.put(volume(("db", 1, "n2")))
     await leader.back_up()
     precious = [row.id for row in leader.backups]

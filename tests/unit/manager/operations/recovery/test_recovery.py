@@ -25,7 +25,7 @@ from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import ServiceMode
 from skep.errors import CallError
-from skep.explain.copies import advise_pending
+from skep.explain.volume_recovery import Case, advise_pending
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations import transitions
 from skep.manager.operations.core.claims import list_active
@@ -89,13 +89,16 @@ def test_volumes_wait_for_nodes_and_are_restored_once() -> None:
 
 def test_lost_volumes_count_as_pending_from_the_start_of_a_recovery() -> None:
     tx = restore(SETTINGS, node(), WEB, VOLUME, SERIES, BACKUP)
-    [lost] = find(tx, Volume, "data").ledger.losses
-    assert "follow it with 'skep cluster restore'" in advise_pending(list_active(tx), "data", lost)
+    volume = find(tx, Volume, "data")
+    case = Case(volume, volume.ledger.losses[0], "n1")
+    assert "follow it with 'skep cluster restore'" in advise_pending(list_active(tx), case)
     advance(tx, "n1", "n2")
     ((child, _),) = list_states(tx, Restore)
-    assert f"'skep operation wait {child.id}'" in advise_pending(list_active(tx), "data", lost)
-    assert not advise_pending(list_active(tx), "other", lost)
-    assert not advise_pending(list_active(tx), "data", replace(lost, node_name="n2"))
+    assert f"'skep operation wait {child.id}'" in advise_pending(list_active(tx), case)
+    assert not advise_pending(list_active(tx), case._replace(volume=replace(volume, name="other")))
+    assert not advise_pending(
+        list_active(tx), case._replace(copy=replace(case.copy, node_name="n2"))
+    )
 
 
 def test_a_backup_keeps_its_restriction_and_passes_it_to_the_recovered_volume() -> None:

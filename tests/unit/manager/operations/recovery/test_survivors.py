@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, VolumeId, replace
+from skep.domain.messages.restores import PlanRecoveryRequest
 from skep.domain.rows.copies import CopyReport, CopyWriter, Handover, LocalCopy, RetainedCopy
 from skep.domain.rows.objects import Object, Volume
 from skep.domain.rows.operations import OperationPhase
@@ -91,9 +92,10 @@ def test_a_doubtful_copy_is_neither_used_nor_replaced(changes: dict[str, Any], d
     assert not list(list_states(tx, Restore))
     (problem,) = get_step(tx).state.problems
     assert doubt in problem
-    assert "'skep volume recover data --existing --node renamed'" in problem
-    plan = build_plan(tx, "web", None)
-    assert (plan.surviving_node, doubt in plan.old_files) == ("renamed", True)
+    assert "'skep volume recover data --existing'" in problem
+    plan = build_plan(tx, PlanRecoveryRequest(ref="web"), None)
+    assert plan.notes[0].startswith("node renamed has a copy")
+    assert doubt in plan.notes[0]
 
 
 @pytest.mark.parametrize("was_known", [False, True])
@@ -145,7 +147,7 @@ def test_the_copy_that_a_restore_creates_is_not_a_survivor() -> None:
 def test_a_copy_that_is_too_late_is_reported() -> None:
     tx = restore(destination=None)
     tx.create(node("new"))
-    resolve_loss(tx, find(tx, Volume, "data"), node("new"))
+    resolve_loss(tx, find(tx, Volume, "data"), "n1", node("new"))
     report(tx, "n1")
     (warning,) = list_bypassed_copies(tx)
     assert "node n1 has the original copy of volume data" in warning
@@ -154,7 +156,7 @@ def test_a_copy_that_is_too_late_is_reported() -> None:
 def test_the_late_target_of_a_move_is_reported() -> None:
     tx = restore(destination=None)
     report(tx, "n1", replace(COPY, handover=Handover(at_ns=1, node_name="n2")))
-    resolve_loss(tx, find(tx, Volume, "data"), node())
+    resolve_loss(tx, find(tx, Volume, "data"), "n1", node())
     report(tx, "n2", replace(COPY, id="c2"))
     (warning,) = list_bypassed_copies(tx)
     assert "node n2 has another copy of volume data" in warning

@@ -8,7 +8,6 @@ import pytest
 
 from skep.domain.base import NodeId, VolumeId, pairs, replace
 from skep.domain.messages.control import RemoveNodeRequest
-from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -22,8 +21,8 @@ from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.requirements import nodes_for
 from skep.manager.workloads.nodes.core.nodes import remove_node
-from skep.manager.workloads.resources.core.volumes import renew_volume
 from tests.support.ledger import build_ledger, copy_on, lost_with, partial_on, with_copies
+from tests.support.restores import recover
 from tests.unit.manager.build import service
 from tests.unit.manager.orchestration.scheduler import support
 from tests.unit.manager.orchestration.scheduler.volumes import (
@@ -320,10 +319,9 @@ def test_task_waits_for_lost_volume_until_user_intervenes() -> None:
     lost = lost_with("n9", "web", 1)
     volume = replace(placed_at("data"), ledger=build_ledger(lost))
     explanation = (
-        "no suitable node (volume data was lost with node n9: import an export with 'skep volume "
-        "import data FILE', or use the files of a node that has rejoined with 'skep volume "
-        "recover data --existing --node n9', or start without the data with 'skep volume "
-        "recover data --empty')"
+        "no suitable node (volume data was lost with node n9: join the machine n9 again; or look "
+        "for a backup with 'skep volume recover data'; or import an export with 'skep volume "
+        "import data FILE'; or start without the data with 'skep volume recover data --empty')"
     )
     result = SchedulerPass(*NODES, web(volume_mount()), volume, waiting("a"))
     assert result.placements == {"a": explanation}
@@ -353,19 +351,19 @@ def test_lost_volume_is_restored_on_the_node_of_its_slots_other_volumes() -> Non
 
 
 @pytest.mark.parametrize(("node", "where"), [("", "n1"), ("n3", "n3")])
-def test_lost_volume_can_be_renewed(node: str, where: str) -> None:
+def test_lost_volume_can_be_recovered(node: str, where: str) -> None:
     lost = lost_with("n9", "web", 1)
     tables = Tables()
     for row in (*NODES, web(volume_mount()), replace(placed_at("data"), ledger=build_ledger(lost))):
         tables.put(row)
     tx = Transaction(tables, 1)
-    renew_volume(tx, RenewVolumeRequest(request_id="r", ref="data", node=node))
+    recover(tx, "data", "existing" if node else "empty", node)
     volume = data_volume(tx)
     assert SchedulerPass(*NODES, web(volume_mount()), volume, waiting("a")).placements == {
         "a": where
     }
-    with pytest.raises(CallError, match="was not lost"):
-        renew_volume(tx, RenewVolumeRequest(request_id="r", ref="data", node=node))
+    with pytest.raises(CallError, match="has no data that is lost"):
+        recover(tx, "data", "existing" if node else "empty", node)
 
 
 def test_a_pinned_task_uses_the_volume_of_its_node() -> None:

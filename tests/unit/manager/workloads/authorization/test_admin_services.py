@@ -51,7 +51,7 @@ ALLOWED = {
     "UpdateNetwork CreateVolume",
 }
 # These depend on what backs the volume. Its deployers could also mount it in another service.
-VOLUME_CALLS = {"RemoveRetainedCopy", "RenewVolume", "measure"}
+VOLUME_CALLS = {"RemoveRetainedCopy", "measure"}
 
 
 def list_denied(**run: Any) -> tuple[set[str], set[str]]:

@@ -50,7 +50,9 @@ def test_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reason:
     blocked = SchedulerPass(node, rows[0], volume, waiting("a"))
     assert reason in blocked.placements["a"]
     assert describe_usage(blocked.tables, volume) == ""
-    resolved = resolve_loss(Transaction(blocked.tables, 1), volume, node)
+    resolved = resolve_loss(
+        Transaction(blocked.tables, 1), volume, volume.ledger.losses[0].node_name, node
+    )
     assert SchedulerPass(node, rows[0], resolved, waiting("a")).placements == {"a": "n1"}
 
 
@@ -66,6 +68,6 @@ def test_slots_with_separate_copies_are_restored_separately() -> None:
     [volume] = restored(web(volume_mount()), placed_at("data", ("web", 1, "n1"), ("web", 2, "n2")))
     tables = Tables()
     tables.put(volume)
-    volume = resolve_loss(Transaction(tables, 1), volume, NODES[1])
+    volume = resolve_loss(Transaction(tables, 1), volume, "n2", NODES[1])
     assert [(place.slot, place.node_id) for place in volume.ledger.usable] == [(2, "n2")]
     assert [place.slot for place in volume.ledger.waiting] == [1]

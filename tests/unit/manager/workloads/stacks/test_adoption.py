@@ -12,8 +12,9 @@ from skep.domain.messages.control import (
     RemoveRequest,
     UpdateServiceRequest,
 )
-from skep.domain.messages.files import RemoveRetainedCopyRequest, RenewVolumeRequest
+from skep.domain.messages.files import RemoveRetainedCopyRequest
 from skep.domain.messages.planning import PlanStackRequest
+from skep.domain.messages.restores import RecoverVolumeRequest, RecoveryAction
 from skep.domain.options.option import with_value
 from skep.domain.principal import ADMIN_ONLY, CLUSTER_PRINCIPAL
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, RemovedVolume
@@ -22,7 +23,7 @@ from skep.errors import CallError, Code
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.services import create_service, update_service
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.mounts.core.adoption import renew_volume
+from skep.manager.operations.restores.core.recovery import recover_volume
 from skep.manager.workloads.resources.core.retained import remove_retained_copy
 from skep.manager.workloads.resources.core.volumes import remove_volume
 from skep.manager.workloads.stacks.core import previews
@@ -268,15 +269,17 @@ def test_only_admins_use_or_delete_an_unknown_copy() -> None:
     cluster.apply(stack())
     cluster.schedule()
     cluster.report_unknown("n3")
-    switch = RenewVolumeRequest(request_id="r", ref="shop_data", node="n3")
+    switch = RecoverVolumeRequest(
+        action=RecoveryAction.EXISTING, request_id="r", ref="shop_data", node="n3"
+    )
     removal = RemoveRetainedCopyRequest(request_id="r", ref="shop_data", copy="n3")
     tx = Transaction(cluster.tables, 0)
     tx.caller = ANNA
     with pytest.raises(CallError, match="only admins"):
-        renew_volume(tx, switch, cluster.survey(switch))
+        recover_volume(tx, switch, str, cluster.survey(switch))
     with pytest.raises(CallError, match="only admins"):
         remove_retained_copy(tx, removal)
-    cluster.transact(lambda tx: renew_volume(tx, switch, cluster.survey(switch)))
+    cluster.transact(lambda tx: recover_volume(tx, switch, str, cluster.survey(switch)))
     assert cluster.nodes_of() == ["n3"]
     assert [copy.node_id for copy in cluster.volume().ledger.old_copies] == ["n1"]
 
