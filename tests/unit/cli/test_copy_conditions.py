@@ -1,0 +1,472 @@
+"""Every command that consults volumes, and every printed choice, in every condition of a copy.
+
+The CLI and the managers are real. The tests in tests/backups follow the choices that need real
+disks, such as imports.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, NamedTuple, cast
+from unittest import mock
+
+import pytest
+
+from skep.cli.errors import Failure
+from skep.cli.parser import command_line
+from skep.domain.messages.backups import BackupJob, BackupResult
+from skep.domain.rows.backups import BackupKind
+from skep.domain.rows.copies import Handover
+from skep.domain.rows.ledger import CopyCondition, CopyRole
+from skep.domain.rows.objects import Volume
+from skep.manager.controllers.notifications.core.copies import observe_copies
+from skep.manager.operations.restores import jobs
+from skep.manager.orchestration import ledger
+from tests.support.inprocess import Run
+from tests.support.inprocess.disks import SAVED, DiskAgent
+from tests.support.inprocess.shell import Shell, fail, succeed
+from tests.support.inprocess.transport import ClientStream
+from tests.support.restores import add_backup
+
+pytestmark = pytest.mark.slow
+
+DATA, LOGS, PATH = "shop_data", "shop_logs", "/srv/data"
+LATEST, OTHER, EMPTY = "latest", "other", ""
+LIMIT_S = 20.0
+DUMP = "    x-backup: {dump: save, restore: load, volumes: [/data]}\n"
+STACK = """\
+services:
+  db:
+    image: db
+    x-engine: docker
+    command: serve
+    volumes: [%s]
+    deploy: {update_config: {monitor: 1s}}
+volumes: {data: , logs: , new: , pool: {driver: shared}}
+"""
+
+
+class Shop:
+    """A database that has written LATEST, with a backup of SAVED. It runs on `home`."""
+
+    def __init__(
+        self,
+        shell: Shell,
+        source: str = "data",
+        *,
+        logs: bool = False,
+        kind: BackupKind = BackupKind.FILES,
+    ) -> None:
+        self.shell, self.cluster = shell, shell.cluster
+        self.name = source if source == PATH else f"shop_{source}"
+        text = STACK % f"{source}:/data{', logs:/logs' * logs}"
+        self.file = shell.file(
+            text.replace("    deploy:", DUMP * (kind is BackupKind.DUMP) + "    deploy:")
+        )
+        self.cluster.agents.script(None, Run())
+        succeed(shell, f"stack deploy shop -d -c {self.file}")
+        self.cluster.advance(2)
+        self.agents = cast("dict[str, DiskAgent]", self.cluster.agents.by_name)
+        self.home, self.other, _ = sorted(self.agents, key=lambda n: not self.agents[n].starts)
+        for name in list(self.agents[self.home].disk):
+            self.write(self.home, LATEST, name)
+        self.agents[self.home].starts.clear()
+        if self.name == DATA:
+            self.cluster.write(partial(add_backup, name=self.name, backup_id="good", kind=kind))
+
+    @property
+    def volume(self) -> Volume:
+        return next(row for row in self.cluster.all(Volume) if row.name == self.name)
+
+    def write(self, node: str, content: str | None, name: str = "", **changes: Any) -> None:
+        """Change a node's disk. Without content, the volume is deleted."""
+        agent = self.agents[node]
+        if content is None:
+            del agent.disk[name or self.name]
+        else:
+            agent.write(name or self.name, content, **changes)
+        self.cluster.run(agent.report_copies())
+        self.cluster.settle()
+
+    def enter(self, change: Callable[[Shop], object]) -> None:
+        """Stop the database, apply a change, and ask for a start."""
+        succeed(self.shell, "stop -p shop")
+        change(self)
+        succeed(self.shell, "start -p shop --detach")
+        self.cluster.advance(2)
+
+    def run(self, line: str) -> int:
+        changed = self.shell.file(STACK % "new:/data", "changed.yml")
+        advance, deadline = self.cluster.advance, self.cluster.now() + LIMIT_S
+
+        def advance_within_limit(seconds: float) -> None:
+            if self.cluster.now() > deadline:
+                # A run waits for its task, which may wait for its data.
+                assert line.startswith("run "), f"skep {line} does not return"
+                raise Failure("interrupted")
+            advance(seconds)
+
+        with mock.patch.object(self.cluster, "advance", advance_within_limit):
+            return self.shell.skep(line.format(changed=changed, **vars(self)))
+
+    def list_printed(self, line: str) -> list[str]:
+        self.run(line)
+        return find_choices(self.shell.out + self.shell.err)
+
+    def list_starts(self) -> list[str]:
+        """Return the content that the database's tasks have started with."""
+        starts = {id_: at for agent in self.agents.values() for id_, at in agent.starts.items()}
+        return [
+            starts[task.id]["/data"] for task in self.cluster.tasks("shop_db") if task.id in starts
+        ]
+
+    def read(self) -> dict[str, str]:
+        """Wait until the database runs, and return what it has started with."""
+        cluster = self.cluster
+        cluster.wait_until(lambda: cluster.task("shop_db.1").status.is_available, 30)
+        task = cluster.task("shop_db.1")
+        return self.agents[str(task.node_id).removesuffix("-id")].starts[task.id]
+
+    def list_contents(self) -> set[str]:
+        return {
+            content
+            for agent in self.agents.values()
+            for content in (*agent.set_aside, *(files.content for files in agent.disk.values()))
+        } - {EMPTY}
+
+
+def find_choices(text: str) -> list[str]:
+    return re.findall(r"skep (volume recover \S+ --(?:existing|empty|stop|backup)[^'\n]*)", text)
+
+
+@pytest.fixture(autouse=True)
+def _disks(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_job(_: object, node_id: str, job: BackupJob, principal: object) -> BackupResult:
+        cast("DiskAgent", shell.cluster.agents.by_name[node_id.removesuffix("-id")]).run_job(job)
+        return BackupResult()
+
+    send = ClientStream.send
+
+    async def send_and_disconnect(stream: ClientStream, frame: bytes) -> None:
+        await send(stream, frame)
+        # These nodes transfer no archives, so an export or import ends once it is admitted.
+        if b"shop_" in frame or PATH.encode() in frame:
+            stream.cut()
+
+    monkeypatch.setattr("tests.support.inprocess.cluster.Agent", DiskAgent)
+    monkeypatch.setattr(ClientStream, "send", send_and_disconnect)
+    monkeypatch.setattr(jobs, "run_job", run_job)
+
+
+def prune(shop: Shop) -> None:
+    shop.write(shop.home, None)
+
+
+def overwrite(**changes: Any) -> Callable[[Shop], None]:
+    return lambda shop: shop.write(shop.home, OTHER, **changes)
+
+
+def move(shop: Shop) -> None:
+    shop.write(shop.home, OTHER, handover=Handover(at_ns=1, node_name=shop.other))
+    shop.write(shop.other, LATEST)
+
+
+def interrupt(shop: Shop) -> None:
+    shop.write(shop.home, OTHER)
+    shop.cluster.put(ledger.mark_partial(shop.volume, shop.cluster.node(shop.home).id))
+
+
+def interrupt_recovery(shop: Shop) -> None:
+    prune(shop)
+    interrupt(shop)
+
+
+def kill(shop: Shop) -> None:
+    shop.cluster.kill_node(shop.home)
+
+
+def remove(shop: Shop) -> None:
+    shop.cluster.kill_node(shop.home, wait=False)
+    succeed(shop.shell, f"node rm --force {shop.home}")
+
+
+def survive(shop: Shop) -> None:
+    remove(shop)
+    shop.write(shop.other, LATEST, id=shop.agents[shop.home].disk[shop.name].copy.id)
+
+
+def return_after_empty_start(shop: Shop) -> None:
+    original = shop.agents[shop.home].disk[shop.name].copy.id
+    prune(shop)
+    assert shop.run("volume recover {name} --empty -y --node {home}") == 0, shop.shell.err
+    shop.write(shop.home, LATEST, id=original)
+
+
+class State(NamedTuple):
+    """How a copy gets into a state, and the content to which each choice of that state leads."""
+
+    covers: CopyCondition | CopyRole
+    change: Callable[[Shop], object]
+    choices: Mapping[str, str]
+    source: str = "data"
+
+
+LOST = {"--backup good": SAVED, "--empty": EMPTY}
+AS_IT_IS = {"--existing --node {home}": OTHER}
+ELSEWHERE = "--existing --node {other}"
+STATES = {
+    "healthy": State(CopyCondition.PRESENT, lambda shop: None, {}),
+    "missing": State(CopyCondition.MISSING, prune, LOST),
+    "recreated": State(
+        CopyCondition.REPLACED, lambda shop: shop.write(shop.home, EMPTY, id=""), LOST
+    ),
+    "replaced": State(CopyCondition.REPLACED, overwrite(id="new"), {**LOST, "--existing": OTHER}),
+    "outdated": State(CopyCondition.OUTDATED, overwrite(starts=1), LOST | AS_IT_IS),
+    "moved": State(CopyCondition.MOVED, move, LOST | AS_IT_IS | {ELSEWHERE: LATEST}),
+    "diverged": State(
+        CopyCondition.DIVERGED,
+        overwrite(directory="/new", live_directory="/old"),
+        {"--stop --node {home}": OTHER},
+    ),
+    "partial": State(CopyRole.PARTIAL, interrupt, AS_IT_IS),
+    "partial and lost": State(CopyRole.PARTIAL, interrupt_recovery, LOST | AS_IT_IS),
+    "unknown": State(
+        CopyRole.UNKNOWN, lambda shop: shop.write(shop.other, OTHER), {ELSEWHERE: OTHER}
+    ),
+    "abandoned": State(
+        CopyRole.ABANDONED, return_after_empty_start, {**LOST, "--existing": LATEST}
+    ),
+    "node down": State(CopyRole.CURRENT, kill, LOST),
+    "node removed": State(CopyCondition.NODE_GONE, remove, LOST),
+    "survived": State(CopyCondition.NODE_GONE, survive, {**LOST, "--existing": LATEST}),
+    "host path missing": State(CopyCondition.MISSING, prune, {"--existing": OTHER}, PATH),
+    "host path unmounted": State(
+        CopyCondition.REPLACED, overwrite(id=""), {"--existing": OTHER}, PATH
+    ),
+    "host path down": State(CopyRole.CURRENT, kill, {"--empty": EMPTY}, PATH),
+    "host path removed": State(
+        CopyCondition.NODE_GONE, remove, {"--empty": EMPTY, "--existing --node NODE": OTHER}, PATH
+    ),
+    "shared": State(
+        CopyCondition.NODE_GONE,
+        lambda shop: shop.cluster.put(ledger.await_data(shop.volume)),
+        {"--existing": LATEST},
+        "pool",
+    ),
+}
+WITHOUT_DATA = {CopyCondition.UNCONFIRMED, CopyRole.FORMER, CopyRole.CANDIDATE}
+"""No slot has data in such a copy, or waits because of it."""
+
+GUARDS = (
+    "stack deploy shop -d -c {changed}",
+    "up -p shop -d -f {changed}",
+    "service update -d --mount-rm /data shop_db",
+    "service scale -d shop_db=2",
+    "scale -p shop -d db=2",
+    "volume rm -f {name}",
+    "backup restore {name}",
+    "volume recover {name} --empty",
+    "down -p shop --volumes",
+    "stack rm --volumes shop",
+    "node rm {home}",
+)
+"""Commands that are rejected for a healthy copy."""
+VIEWS = (
+    "volume ls",
+    "volume ls --all --format json",
+    "volume inspect {name}",
+    "backup ls",
+    "node ls",
+    "node inspect {other}",
+    "service ls",
+    "service ps shop_db",
+    "service inspect shop_db",
+    "stack ls",
+    "stack ps shop",
+    "stack services shop",
+    "ps -p shop",
+    "operation ls",
+)
+"""Commands that succeed in every state."""
+OTHERS = (
+    "why shop_db",
+    "cluster status",
+    "backup status",
+    "plan -p shop -f {changed}",
+    "volume create {name}",
+    "service update -d --env-add A=1 shop_db",
+    "service rollback -d shop_db",
+    "stack deploy shop -d -c {file}",
+    "rollback -p shop -d",
+    "restart -p shop -d",
+    "node rebalance -d",
+    "node update --availability drain {home}",
+    "node update --availability active {home}",
+    "stop -p shop -d",
+    "start -p shop -d",
+    "backup verify -d {name}",
+    "backup run -d {name}",
+    "volume export {name} {file}.tar --raw",
+    "volume import {name} {file}",
+    "volume move -d {name} {other}",
+    "node reboot -d {home}",
+    "service create -d --name second --mount source={name},target=/data,readonly -- serve",
+    "run -p shop -d db true",
+    "service rm second",
+)
+"""Commands that may be rejected, and that must not let the database start with other data."""
+UNRELATED = re.compile(
+    r"(local|job|network|ingress|config|secret|image|registry|notify|import|user|context) .*"
+    r"|init|join|leave|join-token|ca|unlock|logs|exec|cp|history|runs|port-forward|events|top|ui"
+    r"|audit|completion|upgrade|support-bundle|version|operation (wait|cancel)"
+    r"|cluster (update|transfer-leader|unlock-key|export|force-new)"
+    r"|node (ps|add|promote|demote|resolve-duplicate|setup)|service (logs|wait|approve|stats)"
+    r"|stack (unfollow|recipient|config)|backup (destination .*|policy|key|rm)"
+)
+UNTESTED = {"stack release", "stack follow", "cluster restore", "cluster resume"}
+"""The first two are deploys. For the others, see tests/sim/scenarios/reverts.py."""
+
+
+def enter(shell: Shell, name: str) -> Shop:
+    state = STATES[name]
+    shop = Shop(shell, state.source)
+    if name == "shared":
+        for agent in shop.agents.values():
+            agent.write(shop.name, LATEST)
+    shop.enter(state.change)
+    assert any(state.covers in (copy.role, copy.condition) for copy in shop.volume.ledger.copies)
+    return shop
+
+
+def test_every_condition_and_command_is_covered() -> None:
+    assert {state.covers for state in STATES.values()} | WITHOUT_DATA == {*CopyCondition, *CopyRole}
+    groups = command_line.names()
+    commands = {f"{group} {name}".strip() for group in groups for name in groups[group]}
+    lines = [f"{line} " for line in (*GUARDS, *VIEWS, *OTHERS, *UNTESTED)]
+    related = (name for name in commands - groups.keys() if not UNRELATED.fullmatch(name))
+    assert [name for name in related if not any(at.startswith(f"{name} ") for at in lines)] == []
+
+
+@pytest.mark.parametrize("state", STATES)
+def test_no_guard_is_weaker_than_for_a_healthy_copy(shell: Shell, state: str) -> None:
+    shop = enter(shell, state)
+    before, contents = shop.volume, shop.list_contents()
+    for line in (*VIEWS, *GUARDS, *OTHERS):
+        # Removing a stack never deletes a host path.
+        if shop.volume.is_bind and "--volumes" in line:
+            continue
+        code = shop.run(line)
+        assert not re.search("--help|internal error", shell.err), (line, shell.err)
+        if line not in OTHERS:
+            assert (code == 0) == (line in VIEWS), (line, shell.err)
+            assert shop.volume.ledger == before.ledger, line
+        assert before.ledger.services <= shop.volume.ledger.services, line
+        assert set(shop.list_starts()) <= {LATEST}, line
+        assert contents <= shop.list_contents(), line
+
+
+@pytest.mark.parametrize("state", STATES)
+def test_a_state_prints_exactly_the_choices_that_it_accepts(shell: Shell, state: str) -> None:
+    shop = enter(shell, state)
+    expected = {
+        f"volume recover {shop.name} {flags}".format(**vars(shop))
+        for flags in STATES[state].choices
+    }
+    listed = shop.list_printed("volume recover {name}")
+    # The steps for a diverged copy include the choice of its next state.
+    assert set(listed[: -1 if state == "diverged" else None]) == expected
+    notifications = (" ".join(row.describe()) for row in observe_copies(shop.cluster.tables))
+    displays = [
+        *map(find_choices, notifications),
+        *map(shop.list_printed, ("volume ls", "why shop_db")),
+    ]
+    shown = {line.removesuffix("-id") for lines in displays for line in lines}
+    if "down" in state:
+        assert "skep volume recover shop_db" in shell.out
+    else:
+        assert shown == {line for line in expected if "--backup" not in line}
+    for flag in ("--existing", "--empty", "--stop", "--backup good"):
+        if not any(flag in line for line in expected):
+            assert (
+                set(find_choices(fail(shell, f"volume recover {shop.name} {flag} -y"))) <= expected
+            )
+
+
+@pytest.mark.parametrize(
+    ("state", "flags"), [(name, flags) for name in STATES for flags in STATES[name].choices]
+)
+def test_each_choice_leads_to_its_data(shell: Shell, state: str, flags: str) -> None:
+    shop = enter(shell, state)
+    if shop.name == PATH and "--existing" in flags:
+        shop.agents[shop.other if "NODE" in flags else shop.home].write(PATH, OTHER)
+    if state == "unknown":
+        succeed(shell, "stop -p shop")
+    contents = shop.list_contents()
+    assert shop.run("volume recover {name} -y " + flags.replace("NODE", shop.other)) == 0, shell.err
+    for line in find_choices(shell.out):
+        succeed(shell, line)
+    if state == "unknown":
+        succeed(shell, "start -p shop")
+    assert shop.read() == {"/data": STATES[state].choices[flags]}
+    assert contents <= shop.list_contents()
+    shop.cluster.advance(2)
+    assert not shop.list_printed("why shop_db")
+
+
+@pytest.mark.parametrize("kind", [BackupKind.FILES, BackupKind.DUMP])
+@pytest.mark.parametrize("change", [kill, remove])
+@pytest.mark.parametrize(
+    "lines",
+    [
+        (f"{DATA} --latest", f"{LOGS} --empty"),
+        (f"{LOGS} --empty", f"{DATA} --latest"),
+        ("shop_db --latest --allow-empty",),
+    ],
+)
+def test_volumes_are_recovered_in_any_order_or_together(
+    shell: Shell, kind: BackupKind, change: Callable[[Shop], None], lines: tuple[str, ...]
+) -> None:
+    shop = Shop(shell, logs=True, kind=kind)
+    shop.enter(change)
+    for line in lines:
+        assert not shop.list_starts()
+        succeed(shell, f"volume recover {line} -y")
+        assert bool(find_choices(shell.err)) == (line != lines[-1])
+    assert shop.read() == {"/data": SAVED, "/logs": EMPTY}
+
+
+def test_volumes_of_one_service_take_different_choices(shell: Shell) -> None:
+    shop = Shop(shell, logs=True)
+    shop.enter(overwrite(id="new"))
+    shop.write(shop.home, None, LOGS)
+    before = shop.volume
+    assert f"no files in volume {LOGS}" in fail(shell, "volume recover shop_db --existing")
+    assert shop.volume == before
+    [line] = shop.list_printed("volume recover {name} --existing")
+    succeed(shell, f"{line} -y")
+    assert shop.read() == {"/data": OTHER, "/logs": EMPTY}
+
+
+@pytest.mark.parametrize(("flags", "content"), STATES["replaced"].choices.items())
+def test_a_volume_is_recovered_without_its_service(shell: Shell, flags: str, content: str) -> None:
+    shop = enter(shell, "replaced")
+    succeed(shell, "stack rm shop")
+    assert "Delete all data" in fail(shell, f"volume rm {DATA}")
+    succeed(shell, f"volume recover {DATA} {flags} -y")
+    succeed(shell, f"stack deploy shop -c {shop.file}")
+    assert shop.read() == {"/data": content}
+
+
+def test_a_printed_choice_affects_only_its_replica(shell: Shell) -> None:
+    succeed(shell, "service create --name kv --replicas 2 --mount source=kv,target=/data -- serve")
+    for task in shell.cluster.tasks("kv"):
+        succeed(shell, f"node rm --force {task.node_id}")
+    [line] = find_choices(shell.out + shell.err)
+    succeed(shell, f"{line} -y")
+    assert [at.slot for at in shell.cluster.all(Volume)[0].ledger.waiting] == [1]
+
+
+def test_the_former_command_names_its_replacement(shell: Shell) -> None:
+    assert "use 'skep volume recover'" in fail(shell, "service recover shop_db --latest")
