@@ -285,8 +285,10 @@ async def survivors(world: World) -> None:
                 raise Violation("a service was downgraded")
 
         world.always(check)
-        await _until_running(cluster, *intact)
+        await _until_running(cluster, *(task for task in intact if task[0] == "db"))
         await asyncio.sleep(5.0)
+        # A host path has no identity, so only a user can tell that it is the same.
+        await client.restores.recover(bind.source, RecoveryAction.EXISTING)
         await client.services.update("app", _spec("app", "v2", "w3"))
         await client.restores.recover("app", RecoveryAction.EXISTING)
         await _until_running(cluster, *intact, ("app", "v2", "w3"))
