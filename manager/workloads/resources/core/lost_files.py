@@ -69,6 +69,9 @@ def why_unusable(findings: Findings, volume: Volume, lost: Copy, node: Node | No
             return f"the files on node {node.name} belong to another replica, {owner}"
     state = findings.get((node.id, volume.name), HostPathState.UNKNOWN)
     if state is HostPathState.UNKNOWN:
+        if volume.is_bind and node.is_responsive:
+            # An engine may be able to mount a path that the agent cannot inspect.
+            return ""
         return f"node {node.name} could not inspect {subject}, so try again"
     # The application may not have written anything to its copy.
     known = (*ledger.survivors, *([lost] if lost.is_stale or volume.is_bind else []))
