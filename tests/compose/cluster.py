@@ -78,13 +78,13 @@ class Cluster:
     def create(self, role: str = "worker") -> None:
         """Boot the machines and form the cluster. All nodes but n1 join with `role`."""
         with ThreadPoolExecutor() as pool:
-            list(pool.map(_install, (*self.nodes, self.client)))
+            list(pool.map(install, (*self.nodes, self.client)))
             manager = Project(self.manager, "/")
             manager.skep("init", "--advertise-addr", self.manager.address)
             self.manager.start_skep()
             eventually(lambda: manager.run("node", "ls").returncode == 0, DEADLINE_S, "a leader")
             token = manager.skep("join-token", role, "--quiet").strip()
-            list(pool.map(lambda worker: self._join(worker, token), self.nodes[1:]))
+            list(pool.map(lambda worker: self.join(worker, token), self.nodes[1:]))
         self.add_user("laptop", "--role", "admin")
         Project(self.client, "/").skep("context", "use", "laptop")
 
@@ -111,13 +111,15 @@ class Cluster:
         project.write(files or {})
         return project
 
-    def _join(self, worker: DockerMachine, token: str) -> None:
+    def join(self, worker: DockerMachine, token: str) -> None:
+        """Join a machine, and start its daemons."""
         address = ("--advertise-addr", worker.address)
         Project(worker, "/").skep("join", *address, token, self.manager.address)
         worker.start_skep()
 
 
-def _install(machine: DockerMachine) -> None:
+def install(machine: DockerMachine) -> None:
+    """Boot a machine with an empty disk and the `BUSYBOX` image."""
     machine.install()
     changes = ("--change", 'CMD ["sh"]', "--change", "ENV PATH=/bin")
     machine.execute("docker", "import", *changes, "-", BUSYBOX, stdin=busybox_files())

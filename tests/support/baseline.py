@@ -53,6 +53,12 @@ def check_unreleased() -> None:
         )
 
 
+def check_out(commit: str, source: Path) -> None:
+    """Create a separate clone of a commit."""
+    subprocess.run(("git", "clone", "--quiet", "--no-checkout", build.ROOT, source), check=True)
+    subprocess.run(("git", "-C", source, "checkout", "--quiet", commit), check=True)
+
+
 def build_release(directory: Path, clone: str = "clone", version: str = "") -> Path:
     """Build a release in a separate clone, unless it exists, and return its directory.
 
@@ -67,8 +73,7 @@ def build_release(directory: Path, clone: str = "clone", version: str = "") -> P
     if (output_dir / "SHA256SUMS").exists():
         return output_dir
     shutil.rmtree(source, ignore_errors=True)
-    subprocess.run(("git", "clone", "--quiet", "--no-checkout", build.ROOT, source), check=True)
-    subprocess.run(("git", "-C", source, "checkout", "--quiet", commit), check=True)
+    check_out(commit, source)
     make = ("make", "--no-print-directory", "-C", source, "release")
     options = (
         f"VERSION={version or __version__}",

@@ -26,6 +26,7 @@ T = TypeVar("T")
 
 # Ten times what a boot or a command takes on an idle machine.
 DEADLINE_S = 300.0
+_PACKAGES = ("skep", "manager", "netproxy", "worker")
 _BOOT = """
 cd "$1"
 mkdir -p upper work root lib srv/home
@@ -66,6 +67,7 @@ class DockerMachine:
         self._disk = directory / name
         self._system: BootedSystem
         self._is_on = False
+        self._source = ROOT
 
     def install(self, images: bytes = b"") -> None:
         """Boot with an empty disk, and load an archive of images into Docker."""
@@ -95,8 +97,24 @@ class DockerMachine:
         script = ("sh", "-ec", _BOOT, "sh", self._disk, self.name, mounts)
         self._system = BootedSystem(self._lab.path(self.name), script, self._environ())
         self._is_on = True
+        self._mount_source()
         self._wait_for_docker()
         self.start_skep()
+
+    def use_source(self, source: Path) -> None:
+        """Run another source tree from now on. It must be `ROOT`, or in the machines' directory.
+
+        It is mounted over the current one, because Skep's helper processes ignore $PYTHONPATH.
+        """
+        if self._is_on and self._source != ROOT:
+            self.execute("umount", "--lazy", *(f"{ROOT}/{name}" for name in _PACKAGES))
+        self._source = source
+        self._mount_source()
+
+    def _mount_source(self) -> None:
+        if self._is_on and self._source != ROOT:
+            for name in _PACKAGES:
+                self.execute("mount", "--bind", f"{self._source}/{name}", f"{ROOT}/{name}")
 
     def stop_docker(self) -> None:
         """Stop dockerd. Its containers keep running, because of `live-restore`."""
