@@ -82,7 +82,11 @@ class Server:
     def __init__(self, machine: DockerMachine, scratch: Path) -> None:
         self.machine = machine
         self.project = Project(machine, f"/srv/{SKEP}")
-        common = {"image": BUSYBOX, "command": "sleep 9999", "stop_signal": "SIGKILL"}
+        common: dict[str, object] = {
+            "image": BUSYBOX,
+            "command": "sleep 9999",
+            "stop_signal": "SIGKILL",
+        }
         services = {n: {**common, "restart": "always", "volumes": m} for n, m in MOUNTS.items()}
         # With this, the running container mounts only a part of the storage of ./state.
         services["idle"] = {**common, "scale": 0, "volumes": ["./state:/m"]}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -152,7 +153,7 @@ def test_preview_is_not_guarded(stage: Stage) -> None:
 
 def test_updates_and_manual_rollbacks_need_it(stage: Stage) -> None:
     deploy(stage, db(1))
-    changes = lambda: stage.update(db(1, mounts=(NEW,))), lambda: stage.roll_back("db")
+    changes = partial(stage.update, db(1, mounts=(NEW,))), partial(stage.roll_back, "db")
     for change in changes:
         stage.accepts_new_storage = False
         with pytest.raises(CallError, match="db will start without its data at /data"):

@@ -249,7 +249,7 @@ class CopyTracker:
         """Protect relative mounts from prunes, unless another task is setting them up."""
         if (core := self._core()) is None:
             return
-        names, busy, waiting = set(self._project_volumes), set(), set()
+        names, busy, waiting = set(self._project_volumes), set[str](), set[TaskId]()
         for task in core.tasks:
             mounts, state = task.assignment.spec.task.run.mounts, task.status.state
             names.update(mount.source for mount in mounts if is_in_own_volume(mount))

@@ -391,16 +391,14 @@ class Operator:
         )
         if own := [task.id for task in listed.tasks if not self.is_foreign(task.service_name)]:
             task_id = self._rng.choice(own)
-            ids = {"request_id": caller.ids.new_id(), "ref": task_id}
+            request_id = caller.ids.new_id()
             with contextlib.suppress(NotFound):
                 if is_restart:
-                    await self._call_until_definite(
-                        caller, "RestartTask", RestartTaskRequest(**ids), Task
-                    )
+                    restart = RestartTaskRequest(request_id=request_id, ref=task_id)
+                    await self._call_until_definite(caller, "RestartTask", restart, Task)
                 else:
-                    await self._call_until_definite(
-                        caller, "RemoveTask", RemoveRequest(**ids), RemoveResponse
-                    )
+                    removal = RemoveRequest(request_id=request_id, ref=task_id)
+                    await self._call_until_definite(caller, "RemoveTask", removal, RemoveResponse)
 
     async def _deploy(self, caller: Caller) -> None:
         """Deploy a stack with one new service and some of its previous services."""
