@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from skep.domain.messages.control import MountOutcome
 from skep.domain.options.items import format_mount
-from skep.domain.project import display
+from skep.domain.project import display, display_volume
 from skep.domain.shipping import compute_version
 from skep.domain.spec.storage import Mount, MountKind
 
@@ -21,7 +21,8 @@ def mount_notes(outcomes: Sequence[MountOutcome]) -> Iterator[str]:
     summaries: dict[str, list[MountOutcome]] = {}
     warnings: dict[str, list[MountOutcome]] = {}
     for outcome in outcomes:
-        common = outcome.summary.replace(f" {outcome.source}", "") if outcome.source else ""
+        name = display_volume(outcome.source, outcome.path)
+        common = outcome.summary.replace(f" {name}", "") if name else ""
         summaries.setdefault(common or outcome.summary, []).append(outcome)
         if outcome.warning:
             warnings.setdefault(outcome.warning.removeprefix(display(outcome.path)), []).append(
