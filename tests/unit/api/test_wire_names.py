@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import re
 from collections import Counter
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 import pytest
@@ -14,6 +14,7 @@ from skep.api import descriptors
 from skep.domain.base import Struct
 from skep.domain.spec.order import Condition
 from skep.manager.database.store.core.tables import TABLES
+from skep.worker.volumes.core.jobs import Action
 from tests.support.external_names import list_modules, list_subclasses
 
 # These modules decode documents that Docker or a registry defines, or command-line flags.
@@ -39,11 +40,14 @@ def to_snake_case(name: str) -> str:
 
 
 def test_fields_are_encoded_by_name(structs: set[Any]) -> None:
-    assert [kind for kind in structs if kind.__struct_fields__ != kind.__struct_fields__] == []
+    assert [
+        kind for kind in structs if kind.__struct_encode_fields__ != kind.__struct_fields__
+    ] == []
 
 
 def test_tags_are_class_names(structs: set[Any]) -> None:
-    tags = {kind.__name__: kind.__struct_config__.tag for kind in structs}
+    # The tag of a volume action is the enum value that the leader sends.
+    tags = {kind.__name__: kind.__struct_config__.tag for kind in structs - set(get_args(Action))}
     # The classes of the web UI's documents have the suffix "Model".
     assert {
         name: tag
