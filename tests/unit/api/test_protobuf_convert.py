@@ -26,6 +26,7 @@ from skep.domain.rows.image_checks import (
     RegistryUsage,
 )
 from skep.domain.rows.images import CachedImage
+from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     IdempotencyRecord,
@@ -46,7 +47,7 @@ from tests.support.domain import all_structs, any_of, minimal_instance
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
 UNSENT |= {BackupDestination, BackupJobFailure, BackupResult, BackupSettings, RetainedFiles}
 UNSENT |= {CachedImage, ImageCheck, ManifestFetch, NotifiedImage, RegistryBackoff, RegistryUsage}
-UNSENT |= {GitStatus, PendingDeploy, StackKeys}
+UNSENT |= {GitStatus, Location, PendingDeploy, StackKeys}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.

@@ -41,7 +41,9 @@ class Project:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        response = SimpleNamespace(preview_notes=(), image_notes=(), spec_notes=(), mounts=())
+        response = SimpleNamespace(
+            preview_notes=(), data_notes=(), image_notes=(), spec_notes=(), mounts=()
+        )
         self.deploy = AsyncMock(return_value=response)
         self.get = AsyncMock(side_effect=NotFound("no such stack"))
         self.send = AsyncMock(return_value=PushResult(IMAGE, 1, 1))

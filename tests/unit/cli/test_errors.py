@@ -29,7 +29,7 @@ from tests.support.inprocess.shell import STACK, Shell
         (
             "service frob",
             2,
-            "unknown command 'service frob'; available commands: ls, inspect, ps, recover",
+            "unknown command 'service frob'; available commands: ls, inspect, ps, logs",
         ),
         ("servce ls", 2, "unknown command 'servce'; did you mean 'skep service'; see 'skep -"),
         ("service sacle web=2", 2, "did you mean 'skep service scale'; see 'skep service --help'"),

@@ -130,6 +130,8 @@ def test_permission_table_matches_purpose_of_roles() -> None:
     reads = {"skep.v1.Execution/ObserveTask"}
     # Refreshes what registries say about images, within rate limits.
     reads |= {"skep.v1.Control/CheckImages"}
+    # Selects among the volumes that viewers can list.
+    reads |= {"skep.v1.Control/PlanTeardown"}
     assert changes == calls | own | reads
     assert methods_of(Role.VIEWER) < methods_of(Role.DEPLOYER) < methods_of(Role.ADMIN)
     assert not any(
