@@ -323,14 +323,17 @@ class CopyTracker:
     def _forget_accepted(self, inventory: Inventory, assignment: Assignment) -> None:
         """Forget the host paths that a user has accepted as they are now.
 
-        A deploy names their records. After a recovery, the leader no longer expects their data.
+        A deploy names their records, and a recovery expects them without an ID. If no deploy checks
+        a path, nothing could confirm it for its first writer, which therefore does not wait.
         """
         accepted = {id_ for row in assignment.host_paths for id_ in row.accepted_ids}
-        expected = {copy.name for copy in assignment.copies if copy.id}
+        checked = {row.path for row in assignment.host_paths}
+        expected = {copy.name: copy.id for copy in assignment.copies}
         for path in self._list_paths(assignment):
-            if path not in expected and (known := inventory.known.get(path)):
+            if not expected.get(path) and (known := inventory.known.get(path)):
                 is_data = path in self._list_copies(assignment)
-                if known.marker.id in accepted or (is_data and inventory.find_path_problem(path)):
+                is_free = is_data and (path in expected or path not in checked)
+                if known.marker.id in accepted or (is_free and inventory.find_path_problem(path)):
                     inventory.forget(path)
 
     def _find_path_problem(self, inventory: Inventory, assignment: Assignment) -> str:
