@@ -69,7 +69,8 @@ def list_choices(case: Case) -> list[Choice]:
     if case.is_stranded:
         return [*_list_repairs(case), *_list_files(case), *_list_replacements(case)]
     if case.copy.role is CopyRole.PARTIAL:
-        where = f" --node {node}" if case.volume.is_per_node else ""
+        node = node if case.volume.is_per_node else ""
+        where = f" --node {node}" if node else ""
         return [
             Choice("repeat the restore"),
             Choice("import an export", f"skep volume import {name} FILE{where}"),

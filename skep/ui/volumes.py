@@ -242,14 +242,17 @@ async def _list_recoveries(
         if (await cluster.users.permissions(service=service)).denial_reason:
             continue
         try:
-            plan = await cluster.restores.plan_recovery(service)
+            # A volume takes precedence over a service with the same name.
+            is_hidden = any(row.volume.name == service for row in await cluster.volumes.list())
+            ref = (await cluster.services.get(service)).service.id if is_hidden else service
+            plan = await cluster.restores.plan_recovery(ref)
         except (FailedPrecondition, NotFound, PermissionDenied):
             continue
-        plans.setdefault((plan.volumes, plan.old_node), _build_recovery(service, plan, nodes))
+        plans.setdefault((plan.volumes, plan.old_node), _build_recovery(service, ref, plan, nodes))
     return list(plans.values())
 
 
-def _build_recovery(service: str, plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
+def _build_recovery(service: str, ref: str, plan: RecoveryPlan, nodes: Nodes) -> dict[str, object]:
     targets: list[Option] = [("", "Automatic"), *_list_targets(nodes)]
     choices = []
     for choice in list_recent(plan):
@@ -257,7 +260,7 @@ def _build_recovery(service: str, plan: RecoveryPlan, nodes: Nodes) -> dict[str,
         offer = Offer(
             label,
             "recover-service",
-            {"ref": service, "choice": name_choice(choice)},
+            {"ref": ref, "choice": name_choice(choice)},
             title=f"Recover {service} {source}",
             options={"node": targets},
             restriction=merge_restrictions(*(backup.restriction for backup in choice.backups)),

@@ -187,6 +187,11 @@ def kill(shop: Shop) -> None:
     shop.cluster.kill_node(shop.home)
 
 
+def prune_and_kill(shop: Shop) -> None:
+    prune(shop)
+    kill(shop)
+
+
 def remove(shop: Shop) -> None:
     shop.cluster.kill_node(shop.home, wait=False)
     succeed(shop.shell, f"node rm --force {shop.home}")
@@ -416,7 +421,7 @@ def test_each_choice_leads_to_its_data(shell: Shell, state: str, flags: str) -> 
 
 
 @pytest.mark.parametrize("kind", [BackupKind.FILES, BackupKind.DUMP])
-@pytest.mark.parametrize("change", [kill, remove])
+@pytest.mark.parametrize("change", [kill, remove, prune_and_kill])
 @pytest.mark.parametrize(
     "lines",
     [
@@ -466,6 +471,27 @@ def test_a_printed_choice_affects_only_its_replica(shell: Shell) -> None:
     [line] = find_choices(shell.out + shell.err)
     succeed(shell, f"{line} -y")
     assert [at.slot for at in shell.cluster.all(Volume)[0].ledger.waiting] == [1]
+
+
+def test_a_choice_for_a_volume_spares_the_service_with_its_name(shell: Shell) -> None:
+    mounts = "--mount source=kv,target=/cache --mount source=rows,target=/data"
+    succeed(shell, f"service create --name kv {mounts} -- serve")
+    succeed(shell, f"node rm --force {shell.cluster.task('kv.1').node_id}")
+    succeed(shell, "volume recover kv --empty -y")
+    error = fail(shell, "volume recover kv --empty -y")
+    assert [row.name for row in shell.cluster.all(Volume) if row.ledger.losses] == ["rows"]
+    [line] = re.findall("'skep (volume recover .*)'", error)
+    succeed(shell, f"{line} --empty -y")
+    assert shell.cluster.task("kv.1").status.is_available
+
+
+def test_partial_shared_files_are_accepted_without_the_node_that_wrote_them(shell: Shell) -> None:
+    shop = Shop(shell, "pool")
+    shop.enter(interrupt)
+    remove(shop)
+    [line] = set(shop.list_printed("volume recover {name}"))
+    succeed(shell, line)
+    assert not shop.volume.ledger.partial
 
 
 def test_the_former_command_names_its_replacement(shell: Shell) -> None:

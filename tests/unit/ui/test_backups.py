@@ -87,6 +87,14 @@ def test_a_recovery_uses_the_selected_backup(shell: Shell) -> None:
     assert {part.backup_id for part in list_restores(shell)[0].parts} == {"dump", ""}
 
 
+def test_a_volume_does_not_hide_the_recovery_of_a_service_with_its_name(shell: Shell) -> None:
+    succeed(shell, "volume create shop_db")
+    kill_database_node(shell)
+    page = call(shell, lambda sdk: read_page(sdk, "volume", ref="shop_data"))
+    use(shell, next(row for row in list_offers(page) if row["params"].get("choice") == "dump"))
+    assert {part.volume for part in list_restores(shell)[0].parts} == {"shop_data", "shop_logs"}
+
+
 def test_pending_restore_of_an_unused_volume_replaces_the_advice_to_start_empty(
     shell: Shell,
 ) -> None:

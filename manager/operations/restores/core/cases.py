@@ -8,7 +8,7 @@ from skep.domain.messages.restores import PlanRecoveryRequest, RecoverVolumeRequ
 from skep.domain.rows.ledger import CopyRole
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
-from skep.explain.volume_recovery import Case, list_cases, list_choices
+from skep.explain.volume_recovery import Case, list_cases, list_choices, name_command
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.restores.core.lost import StrandedCopy, find_groups, list_current_slots
@@ -33,6 +33,11 @@ class Group(NamedTuple):
         return tuple(case.volume.display_name for case in self.cases)
 
     @property
+    def is_node_down(self) -> bool:
+        """Whether replacing the cases' data gives up copies on a node that is down."""
+        return any(copy.down_node_id for copy in self.stranded)
+
+    @property
     def selected(self) -> list[StrandedCopy]:
         """The stranded copies of the cases."""
         return [copy for copy in self.stranded if copy.volume.display_name in self.volumes]
@@ -51,8 +56,11 @@ def select(view: View, request: Request) -> tuple[Volume | Service, list[Group]]
     """
     target = find_volume_or_service(view, request.ref)
     groups = list_groups(view, target)
-    if not groups and (service := view.named(Service, request.ref)):
-        target, groups = service, list_groups(view, service)
+    if not groups and (service := view.named(Service, request.ref)) and list_groups(view, service):
+        raise failed_precondition(
+            f"volume {target.name} needs no recovery; for the other volumes of the service with "
+            f"that name, run '{name_command(service.id)}'"
+        )
     groups = [group for group in groups if request.source in ("", group.cases[0].node_name)]
     if not groups:
         where = " on that node" if request.source else ""

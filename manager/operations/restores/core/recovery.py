@@ -79,7 +79,7 @@ def build_plan(view: View, request: PlanRecoveryRequest, user: User | None) -> R
         for name, rows in usable.items()
         if rows and rows[0].last_good_id and (anomaly := describe_anomaly(view, rows[0]))
     ]
-    if first.is_node_down and len(group.stranded) > len(group.cases):
+    if group.is_node_down and len(group.stranded) > len(group.cases):
         notes.append(f"its services' other volumes on {first.node_name} must be recovered too")
     notes += [f"backup {id_} cannot be used: {why}" for id_, why in reasons.items() if why]
     shown = (case for other in (group, *others) for case in other.cases)
@@ -188,8 +188,7 @@ def recover_volume(
 def _authorize(
     view: View, user: User, target: Volume | Service, group: Group, action: RecoveryAction
 ) -> None:
-    is_down = group.cases[0].is_node_down
-    for copy in group.stranded if is_down else group.cases:
+    for copy in group.stranded if group.is_node_down else group.cases:
         permissions.check_volume(view, user, copy.volume)
     affected = set() if action is RecoveryAction.EXISTING else group.services
     names = {target.name} if isinstance(target, Service) else affected
@@ -253,7 +252,7 @@ def _replace_data(
     tx: Transaction, group: Group, request: RecoverVolumeRequest, new_id: NewId, findings: Findings
 ) -> Operation | None:
     """Start restoring backups or setting files aside, or else just let the slots start empty."""
-    user, first = permissions.limited_user(tx, tx.caller), group.cases[0]
+    user = permissions.limited_user(tx, tx.caller)
     sources = [(copy, _select_backup(tx, copy, request, user)) for copy in group.selected]
     empty = {copy.volume.name for copy, backup in sources if backup is None}
     is_complete = len(request.backups) + len(empty) == len(sources)
@@ -268,11 +267,11 @@ def _replace_data(
         for case in group.cases
         if case.volume.name in empty and _must_empty(case, _find_node(tx, case, request), findings)
     ]
-    if not (request.backups or request.node or occupied or first.is_node_down):
+    if not (request.backups or request.node or occupied or group.is_node_down):
         for case in group.cases:
             _use_files(tx, case, None)
         return None
-    for copy in group.stranded if first.is_node_down else ():
+    for copy in group.stranded if group.is_node_down else ():
         # Otherwise, the other volumes would tie the slots to that node.
         if copy not in group.selected:
             mark_lost(tx, copy)
