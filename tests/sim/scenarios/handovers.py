@@ -74,7 +74,8 @@ class _Shop:
             networks=(NetworkSpec(name="net"),),
             dependencies=order,
         )
-        return (await self.client.stacks.deploy(spec, prune=True)).stack.revision
+        response = await self.client.stacks.deploy(spec, prune=True, accept_new_storage=True)
+        return response.stack.revision
 
     async def watch(self, state: UpdateState = UpdateState.COMPLETED) -> None:
         """Send requests until the update has ended in this state, and the old tasks are gone."""
