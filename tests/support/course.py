@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+from collections.abc import Sequence
 
 import pytest
 
@@ -38,17 +39,19 @@ class Course:
         self.skep = net.cluster.skep
         self.run = net.cluster.run
 
-    def deploy(self, stack: str, *files: str) -> subprocess.CompletedProcess[str]:
+    def deploy(
+        self, stack: str, *files: str, flags: Sequence[str] = ()
+    ) -> subprocess.CompletedProcess[str]:
         """Run `skep stack deploy` and return the result.
 
         Each file is either the name of a course file or an absolute path.
         """
         options = (word for file in files for word in ("-c", file_of(file)))
-        return self.run("stack", "deploy", *options, stack, within_s=180.0)
+        return self.run("stack", "deploy", *options, *flags, stack, within_s=180.0)
 
-    def deploy_and_wait(self, stack: str, *files: str) -> str:
+    def deploy_and_wait(self, stack: str, *files: str, flags: Sequence[str] = ()) -> str:
         """Deploy a stack successfully, wait until every node has applied it, and return stderr."""
-        result = self.deploy(stack, *files)
+        result = self.deploy(stack, *files, flags=flags)
         assert result.returncode == 0, result.stderr
         self.net.settle()
         return result.stderr

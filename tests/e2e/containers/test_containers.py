@@ -300,9 +300,10 @@ def test_database_on_removed_node_waits_for_volume_restore(shop: Shop) -> None:
     [row] = shop.cluster.running("db")
     skep("node", "rm", "--force", row["node"], within_s=WITHIN_S)
 
-    advice = re.findall("'skep (volume (?:import|recover) [^']+)'", skep("why", "db"))
-    restore_base, *_, reset_logs = advice
-    skep(*reset_logs.split())
+    advice = skep("why", "db")
+    restore_base = re.findall("'skep (volume import base [^']+)'", advice)[0]
+    reset_logs = re.findall("'skep (volume recover logs --empty[^']*)'", advice)[0]
+    skep(*reset_logs.split(), "--yes")
     skep(*restore_base.replace("FILE", file).split())
     eventually(
         lambda: len(shop.cluster.running("db")) == 1, WITHIN_S, "the database is running again"

@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -67,6 +68,15 @@ class Site:
         return [row for row in self.engine.containers() if row["State"] == "running"]
 
 
+@contextmanager
+def mounted(source: Path, target: Path) -> Iterator[None]:
+    subprocess.run(("mount", "--bind", source, target), check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(("umount", "-l", target), check=True)
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     if reason := unavailable_reason("containers"):
@@ -109,20 +119,20 @@ def test_a_task_that_dies_unobserved_waits_for_its_data_root(site: Site) -> None
     site.skep("stack", "rm", "--volumes", "--force", "live")
 
 
-def test_a_bind_mount_that_is_mounted_over_is_not_used(site: Site, tmp_path: Path) -> None:
-    site.deploy("bound", f"{tmp_path}:/data", pre_start=[{"command": "touch /data/hook"}])
-    site.inside("bound", "echo kept >/data/file")
-    subprocess.run(("mount", "-t", "tmpfs", "skep-test", tmp_path), check=True)
-    try:
-        site.wait_for_finding("bound", "mounted over")
-        (container,) = (row for row in site.list_containers() if "bound" in row["Names"][0])
-        kill_pid(site.engine.inspect(container["Id"])["State"]["Pid"])
-        site.wait_for_finding("bound", "was replaced")
-        assert not list(tmp_path.iterdir())
-    finally:
-        subprocess.run(("umount", tmp_path), check=True)
-    site.wait_for_task("bound")
-    assert site.inside("bound", "cat /data/file") == "kept\n"
+def test_no_task_or_hook_uses_a_host_path_without_its_disk(site: Site, tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    (path := tmp_path / "path").mkdir()
+    with mounted(disk, path):
+        site.deploy("bound", f"{path}:/data", pre_start=[{"command": "touch /data/hook"}])
+        site.inside("bound", "echo kept >/data/file")
+    (container,) = (row for row in site.list_containers() if "bound" in row["Names"][0])
+    kill_pid(site.engine.inspect(container["Id"])["State"]["Pid"])
+    eventually(lambda: not site.cluster.running("bound_db"), WITHIN_S, "the task has failed")
+    site.wait_for_finding("bound", "is not mounted")
+    with mounted(disk, path):
+        site.wait_for_task("bound")
+        assert site.inside("bound", "cat /data/file") == "kept\n"
+    assert not list(path.iterdir())
 
 
 def test_a_lost_disk_is_given_up_as_advised(site: Site, tmp_path: Path) -> None:

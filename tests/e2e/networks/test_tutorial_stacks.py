@@ -83,7 +83,9 @@ def add_volume_on_labeled_nodes(course: Course) -> None:
     nodes = course.skep("node", "ls", "-q").split()
     course.skep("node", "update", "--label-add", "storage=raid", *nodes)
     assert VOLUME not in course.skep("volume", "ls", "-q")
-    course.deploy_and_wait("todo", "todo-list/v5.yml")
+    # The named volume takes the place of the anonymous one that the image declares.
+    assert "--accept-new-storage" in course.deploy("todo", "todo-list/v5.yml").stderr
+    course.deploy_and_wait("todo", "todo-list/v5.yml", flags=("--accept-new-storage",))
     assert VOLUME in course.skep("volume", "ls", "-q")
     assert course.page(TODO_PORT, "/new/milk") == "To do: milk"
 
