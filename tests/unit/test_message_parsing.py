@@ -42,6 +42,8 @@ WORDING_ONLY = {
     "manager/controllers/git/api.py:_recall_rejection",
     "manager/controllers/git/core/attempts.py:classify_error",
     "manager/controllers/git/core/stack_files.py:read_stack",
+    "skep/cli/cluster/deletion.py:send_confirmed",
+    "skep/ui/changes.py:plan_or_apply",
     "skep/cli/commands/follow.py:_describe_error",
     "skep/explain/following.py:_to_finding",
     "skep/cli/main.py:_report_failure",

@@ -75,7 +75,7 @@ EXISTING_VOLUMES = {
         ("mounts an unknown copy",),
     ),
     "an unknown copy is notified": Ablation(
-        lambda patch: patch.setattr(copies, "_observe_unknown", lambda *_: ()),
+        lambda patch: patch.setattr(copies, "_observe", lambda *_: ()),
         "unknown-copy",
         range(1),
         ("the unknown copy is notified",),

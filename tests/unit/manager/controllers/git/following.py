@@ -42,8 +42,9 @@ class Following:
 
         def write(tx: Transaction) -> None:
             self.git.follow(tx, owner=owner)
-            (source,) = tx.all(GitSource)
-            tx.update(replace(source, accepts_new_storage=accept_new_storage))
+            if accept_new_storage:
+                (source,) = tx.all(GitSource)
+                tx.update(replace(source, accepts_new_storage=True))
 
         self.cluster.write(write)
         self.cluster.advance(1.5)
