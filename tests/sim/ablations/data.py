@@ -122,6 +122,8 @@ def _ignore_unfinished_renames(patch: pytest.MonkeyPatch) -> None:
         return not is_renaming and may_inherit(view, new, old, volumes)
 
     patch.setattr(renames, "_may_inherit", only_once)
+    # The deploy would otherwise stop, because it notices the new storage.
+    patch.setattr(plan, "require_confirmation", lambda *_: None)
 
 
 def _inherit_nothing(patch: pytest.MonkeyPatch) -> None:

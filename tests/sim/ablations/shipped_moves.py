@@ -9,7 +9,7 @@ import pytest
 from skep.domain.rows.operations import OperationPhase
 from skep.manager.operations.moves.core import steps
 from skep.manager.operations.moves.driver import Transfer
-from skep.manager.workloads.mounts.core import read_only
+from skep.manager.workloads.mounts.core import plan, read_only
 from skep.worker.volumes.inventory import Inventory
 from tests.sim.ablations.ablation import Ablation
 
@@ -33,6 +33,8 @@ def keep_old_copy(patch: pytest.MonkeyPatch) -> None:
 def presume_as_shipped(patch: pytest.MonkeyPatch) -> None:
     """Make a copy of any path that is mounted read-only."""
     patch.setattr(read_only, "is_as_shipped", lambda _: True)
+    # The deploy would otherwise stop, because it notices the new storage.
+    patch.setattr(plan, "require_confirmation", lambda *_: None)
 
 
 def leave_to_engine(patch: pytest.MonkeyPatch) -> None:
