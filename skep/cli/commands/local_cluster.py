@@ -218,7 +218,7 @@ async def _renew_admin(home: Home, plan: core.LocalCluster, name: str, deadline:
 async def _wait_until_ready(
     home: Home, plan: core.LocalCluster, cluster: client.Cluster, deadline: float
 ) -> str:
-    """Wait for a leader and all workers, and return the leader's name.
+    """Wait for a leader, all workers and each manager's first status; return the leader's name.
 
     Raises Failure on timeout or if a process exits.
     """
@@ -242,8 +242,11 @@ async def _wait_until_ready(
                 )
             else:
                 reason = ""
-                ready = {n.name for n in nodes.nodes if n.state is NodeState.READY}
-                pending = [node.name for node in plan.workers() if node.name not in ready]
+                states = {node.name: node.state for node in nodes.nodes}
+                pending = [
+                    *(n.name for n in plan.managers() if states.get(n.name) is NodeState.UNKNOWN),
+                    *(n.name for n in plan.workers() if states.get(n.name) is not NodeState.READY),
+                ]
                 leaders = [node.name for node in nodes.nodes if node.id == nodes.leader_id]
                 if leaders and not pending:
                     return leaders[0]

@@ -1,20 +1,26 @@
-"""Tests for how `skep local up` allocates a cluster's addresses and reports published ports."""
+"""Tests for how `skep local up` allocates addresses, waits for nodes and reports ports."""
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import math
 import random
 import socket
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
+from skep.cli.commands import local_cluster
 from skep.cli.commands.local_cluster import metrics_lines, published_addresses
-from skep.discovery.local import core
+from skep.discovery.local import core, processes
 from skep.discovery.local.core import NODE_LIMIT, Ports
 from skep.discovery.local.home import accepts_connections, is_listening
+from skep.domain.rows.nodes import NodeState
 from skep.domain.spec.service import Port, Protocol
 from skep.runtime.env import RandomIds
+from tests.unit.manager import build
 
 HOSTS = ["127.32.0.4", "127.32.0.5"]
 
@@ -63,3 +69,20 @@ def test_metrics_urls_use_the_scheme_that_is_served() -> None:
         plan = core.plan_cluster("demo", options, 64, RandomIds(random.Random("x")))
         (line, *_) = metrics_lines(plan)
         assert line.split()[-1].startswith(prefix)
+
+
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DOWN])
+def test_start_waits_until_the_state_of_each_manager_is_known(
+    state: NodeState, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes, "check_alive", Mock())
+    monkeypatch.setattr(local_cluster, "POLL_INTERVAL_S", 0.0)
+    plan = core.plan_cluster("demo", core.ClusterOptions(3, 1), 64, RandomIds(random.Random("x")))
+    ready = [build.node(name) for name in ("m1", "m2", "w1")]
+    cluster = AsyncMock()
+    cluster.nodes.snapshot.side_effect = [
+        Mock(leader_id="m1", nodes=[*ready, build.node("m3", state=reported)])
+        for reported in (NodeState.UNKNOWN, state)
+    ]
+    assert asyncio.run(local_cluster._wait_until_ready(Mock(), plan, cluster, math.inf)) == "m1"
+    assert cluster.nodes.snapshot.await_count == 2
