@@ -38,7 +38,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.workloads.images.core.digests import specs_of
 from skep.manager.workloads.mounts.core import file_queries, stored_content
-from skep.manager.workloads.mounts.core.adoption import volumes_to_probe
+from skep.manager.workloads.mounts.core.existing_copies import volumes_to_probe
 from skep.manager.workloads.mounts.core.path_survey import (
     PathSurvey,
     can_probe,

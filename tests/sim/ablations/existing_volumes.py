@@ -6,8 +6,8 @@ from skep.domain.rows.objects import Volume
 from skep.manager.controllers.notifications.core import copies
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core import volumes
-from skep.manager.workloads.mounts.core.adoption import rule
-from skep.manager.workloads.mounts.core.adoption.slots import SlotAssigner
+from skep.manager.workloads.mounts.core import adoption
+from skep.manager.workloads.mounts.core.existing_copies import SlotAssigner
 from skep.worker.storage.core import copies as rules
 from skep.worker.volumes import tracker
 from tests.sim.ablations.ablation import Ablation
@@ -21,7 +21,7 @@ async def _do_nothing(*_: object) -> None:
 
 EXISTING_VOLUMES = {
     "a deploy adopts existing volumes": Ablation(
-        lambda patch: patch.setattr(rule._Adopter, "_record", lambda *_: None),
+        lambda patch: patch.setattr(adoption._Adopter, "_record", lambda *_: None),
         "existing-volumes",
         range(1),
         ("does not run on its existing data",),
@@ -33,13 +33,13 @@ EXISTING_VOLUMES = {
         ACCEPTED,
     ),
     "a volume that another container uses is not adopted": Ablation(
-        lambda patch: patch.setattr(rule, "check_unused", lambda *_, **__: None),
+        lambda patch: patch.setattr(adoption, "check_unused", lambda *_, **__: None),
         "existing-volumes",
         range(1),
         ACCEPTED,
     ),
     "a preview is rejected if its volume exists": Ablation(
-        lambda patch: patch.setattr(rule._Adopter, "_check_new", lambda *_: None),
+        lambda patch: patch.setattr(adoption._Adopter, "_check_new", lambda *_: None),
         "existing-volumes",
         range(1),
         ACCEPTED,

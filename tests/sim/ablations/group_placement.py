@@ -11,7 +11,7 @@ from skep.manager.orchestration.scheduler import actor
 from skep.manager.orchestration.scheduler.core import filters, place
 from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.workloads.mounts.core.adoption import rule
+from skep.manager.workloads.mounts.core import adoption
 from skep.manager.workloads.resources.core import holds
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.cluster.databases import Kind, Role
@@ -63,7 +63,7 @@ GROUP_PLACEMENT = {
         _ignore_owners, _CRASH, range(1), ("the group is split",)
     ),
     "a group with data on different nodes is rejected": _replace(
-        rule, "find_split_groups", lambda *_: (), split_data, SPLIT
+        adoption, "find_split_groups", lambda *_: (), split_data, SPLIT
     ),
     "a move takes the volumes of all members": _replace(
         planning, "name_root", lambda _, name: name, split_data, "cannot run on node w3"

@@ -25,7 +25,8 @@ from skep.manager.orchestration.scheduler.core.place import Placement, place
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.storage import store_bindings
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.workloads.mounts.core.adoption import create_volume, volumes_to_probe
+from skep.manager.workloads.mounts.core.adoption import create_volume
+from skep.manager.workloads.mounts.core.existing_copies import volumes_to_probe
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from tests.support.ledger import build_ledger, unknown_on
 from tests.unit.manager.api.control.memorystore import MemoryStore

@@ -1,7 +1,8 @@
 """Adopts existing volumes for an admin's change, and rejects a change that must not use them.
 
-An adopted copy is recorded as the location of a slot, so the scheduler, backups and moves treat it
-like any other data. Deployers and previews never adopt, because the files may be anyone's.
+This applies to every request that creates a volume or stores a service's spec. An adopted copy is
+bound to a slot, so the scheduler, backups and moves treat it like any other data. Deployers and
+previews never adopt, because the files may be anyone's.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ from typing import NamedTuple
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.colocation import must_spread
 from skep.domain.groups import find_groups
+from skep.domain.messages.files import CreateVolumeRequest, VolumeView
 from skep.domain.messages.paths import PATHS_LIMIT
 from skep.domain.rows.copies import LocalCopy
+from skep.domain.rows.ledger import Copy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
@@ -34,17 +37,25 @@ from skep.manager.orchestration.scheduler.core.task_requirements import VolumeUs
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.volumes.copies import with_reported_backing
+from skep.manager.orchestration.volumes.divergence import diverged_reason
+from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
 from skep.manager.workloads.authorization.core import permissions
-from skep.manager.workloads.mounts.core.adoption.claims import (
+from skep.manager.workloads.authorization.core.ownership import denied
+from skep.manager.workloads.mounts.core.existing_copies import (
+    Assignment,
     Claim,
+    Conflict,
+    Inventory,
+    SlotAssigner,
+    has_data,
     is_running_with,
     list_claims,
     list_unsplit_names,
     name_in_compose,
 )
-from skep.manager.workloads.mounts.core.adoption.inventory import Inventory, has_data
-from skep.manager.workloads.mounts.core.adoption.slots import Assignment, Conflict, SlotAssigner
-from skep.manager.workloads.mounts.core.path_survey import PathSurvey
+from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
+from skep.manager.workloads.resources.core import volumes
+from skep.manager.workloads.resources.core.find import find
 
 NewId = Callable[[], str]
 
@@ -195,7 +206,7 @@ class _Adopter:
             if inventory.find_unknown(name, engine):
                 remedy = "ask an admin to deploy it once, or use another volume name"
                 remedy = "choose another name for the preview" if self._is_preview else remedy
-                raise Conflict(f"{describe_unknown(name)}; {remedy}")
+                raise Conflict(f"{_describe_unknown(name)}; {remedy}")
         is_needed = claim.slot is None or claim.slot <= max(spec.replicas, 1)
         if claim.storage.name not in self._change.external or not is_needed:
             return
@@ -279,7 +290,7 @@ class _Adopter:
         for engine, names in self._new.items():
             if not (silent := self._inventory.list_silent(engine)):
                 continue
-            self.notes.append(describe_silence(self._inventory, silent, list(names)))
+            self.notes.append(_describe_silence(self._inventory, silent, list(names)))
             for name in names:
                 # A later report is compared only with a row. A deployer's row for a name outside
                 # the stack would make that name pass as the deployer's.
@@ -313,7 +324,7 @@ def check_unused(
     )
 
 
-def describe_unknown(name: str) -> str:
+def _describe_unknown(name: str) -> str:
     """Explain a rejection without revealing anything but the name that the caller has used."""
     return f"volume {name} already exists on a node, and deployers and previews cannot adopt it"
 
@@ -327,7 +338,7 @@ def _describe_members(name: str, where: str, outcome: str) -> str:
     )
 
 
-def describe_silence(inventory: Inventory, nodes: Collection[NodeId], names: Sequence[str]) -> str:
+def _describe_silence(inventory: Inventory, nodes: Collection[NodeId], names: Sequence[str]) -> str:
     """Return the warning for nodes that may have these volumes, but did not respond."""
     return (
         f"warning: {inventory.name_nodes(nodes)} did not respond, and may have data in "
@@ -368,10 +379,10 @@ def find_split_groups(
 def _find_split(view: View, stack: Stack, specs: Sequence[ServiceSpec]) -> str:
     if not specs[0].mode.is_counted:
         return ""
-    names, volumes = {spec.name for spec in specs}, tuple(view.all(Volume))
-    slots = {at.slot for row in volumes for at in row.ledger.usable if at.service_name in names}
+    names, rows = {spec.name for spec in specs}, tuple(view.all(Volume))
+    slots = {at.slot for row in rows for at in row.ledger.usable if at.service_name in names}
     loads = loads_by_node({node.id: node for node in view.all(Node)})
-    places, reader = VolumeLocations(volumes, loads), RequirementsReader(view)
+    places, reader = VolumeLocations(rows, loads), RequirementsReader(view)
     for slot in sorted({1, *(slot for slot in slots if 0 < slot <= specs[0].replicas)}):
         data = [
             _MemberData(member.task.name, use, nodes)
@@ -417,3 +428,105 @@ def _describe_split(view: View, data: Sequence[_MemberData], loads: dict[NodeId,
         f"nodes ({'; '.join(places)}); first "
         + ", and ".join(dict.fromkeys(map(advise, reversed(distant.values()))))
     )
+
+
+def create_volume(
+    tx: Transaction, request: CreateVolumeRequest, new_id: NewId, survey: PathSurvey = NO_SURVEY
+) -> VolumeView:
+    """Create a volume as `volumes.create_volume` does, and adopt its files if a node has them.
+
+    Raises:
+        CallError: The files exist on several nodes or are in use, or the caller is a deployer.
+    """
+    view = volumes.create_volume(tx, request, new_id)
+    notes = _adopt_unused(tx, request.name, survey)
+    return replace(view, volume=tx.named(Volume, request.name) or view.volume, notes=notes)
+
+
+def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, ...]:
+    row = tx.named(Volume, name)
+    if row is None or name not in survey.volume_names or row.ledger.current:
+        return ()
+    inventory = Inventory(tx, survey)
+    found = [
+        (node_id, copies[node_id])
+        for engine in ENGINES
+        if (copies := inventory.find_unknown(name, engine))
+        for node_id in inventory.list_distinct(copies, engine)
+    ]
+    found = [(node_id, copy) for node_id, copy in found if has_data(copy)] or found[:1]
+    silent = {node_id for engine in ENGINES for node_id in inventory.list_silent(engine)}
+    notes = [_describe_silence(inventory, silent, [name])] if silent else []
+    if not found:
+        return tuple(notes)
+    where = inventory.name_nodes(node_id for node_id, _ in found)
+    try:
+        if is_limited(tx.caller):
+            raise Conflict(f"{_describe_unknown(name)}; ask an admin, or use another name")
+        if len(found) > 1:
+            raise Conflict(
+                f"volume {name} exists on {where}, and the copies may differ; to choose one, "
+                "deploy a service that mounts it with a placement constraint"
+            )
+        node_id, copy = found[0]
+        check_unused(inventory, node_id, copy)
+    except Conflict as conflict:
+        authorize(tx)
+        raise failed_precondition(f"name: {conflict}", "name") from None
+    tx.update(ledger.adopt(row, node_id, copy, "", 0))
+    return (f"note: adopted the existing volume {name} on {where}", *notes)
+
+
+def switch_copy(tx: Transaction, row: Volume, unknown: Copy, survey: PathSurvey) -> tuple[str, ...]:
+    """Switch a volume to a node's unknown copy, and return notes for the user.
+
+    The previous data stays on its node, as an old copy.
+
+    Raises:
+        CallError: The caller is not an admin, the volume is in use, or the copy is gone.
+    """
+    node = find(tx, Node, unknown.node_id)
+    if is_limited(tx.caller):
+        raise denied(f"only admins can adopt an unknown copy of volume {row.name}")
+    inventory, engine = Inventory(tx, survey), unknown.engine
+    copy = inventory.find(row.name, engine).get(node.id)
+    if copy is None or node.id in inventory.list_silent(engine):
+        raise failed_precondition(f"node {node.name} did not report its copy of {row.name}")
+    places = inventory.list_slot_places(row, engine)
+    if any(place.copy.engine not in ("", engine) for place in row.ledger.usable):
+        raise failed_precondition(f"only services with engine {engine!r} can mount that copy")
+    sources = {
+        place.node_id
+        for place in places or inventory.list_places(row, engine)
+        if places or not place.service_name
+    }
+    try:
+        _check_switch(tx, inventory, row, sources)
+        check_unused(inventory, node.id, copy)
+    except Conflict as conflict:
+        raise failed_precondition(str(conflict)) from None
+    for source in sources:
+        row = ledger.leave(row, source, engine, tx.now_ns)
+    for name, slot in [(place.service_name, place.slot) for place in places] or [("", 0)]:
+        row = ledger.adopt(row, node.id, copy, name, slot)
+    tx.update(row)
+    notes = [f"note: volume {row.display_name} now has the files on node {node.name}"]
+    if sources:
+        notes.append(
+            f"note: its previous data is kept as an old copy on {inventory.name_nodes(sources)}"
+        )
+    return tuple(notes)
+
+
+def _check_switch(tx: Transaction, inventory: Inventory, row: Volume, sources: set[NodeId]) -> None:
+    """Raise Conflict if the slots cannot leave their data on `sources` now."""
+    if len(sources) > 1:
+        raise Conflict(
+            f"volume {row.name} has separate data on {inventory.name_nodes(sources)}, so another "
+            "copy can only go to a new replica"
+        )
+    reason = locked_reason(row) or unusable_reason(row)
+    for source in sources:
+        reason = reason or diverged_reason(tx, row, source) or volumes.describe_usage(tx, row)
+    if reason:
+        raise Conflict(reason)
