@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.manager.orchestration.orchestrator.core import downgrades
-from skep.manager.orchestration.volumes.member_guard import DataGuard
+from skep.manager.orchestration.volumes.member_data import DataGuard
 from tests.sim.ablations.ablation import Ablation
 
 LEFT = ("has left its data",)

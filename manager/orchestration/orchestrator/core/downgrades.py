@@ -23,7 +23,7 @@ from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.plan import Decision
-from skep.manager.orchestration.volumes.member_guard import separates_from_data
+from skep.manager.orchestration.volumes.member_data import separates_from_data
 
 
 def may_have_started(task: Task) -> bool:

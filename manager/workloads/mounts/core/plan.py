@@ -51,7 +51,7 @@ from skep.manager.workloads.mounts.core.file_reports import read_report
 from skep.manager.workloads.mounts.core.host_paths import HostPathChecker
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.mounts.core.read_only import is_as_shipped
-from skep.manager.workloads.resources.core.other_writers import check_other_writers, has_same_image
+from skep.manager.workloads.resources.core.writers import check_other_writers, has_same_image
 
 NewId = Callable[[], str]
 

@@ -16,8 +16,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
-from skep.manager.orchestration.volumes.member_data import may_mount
-from skep.manager.orchestration.volumes.member_guard import DataGuard
+from skep.manager.orchestration.volumes.member_data import DataGuard, may_mount
 
 
 def check_members(

@@ -19,8 +19,7 @@ from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.group_rules import list_partners, list_unpaired
 from skep.manager.workloads.resources.core.canary import check_release
 from skep.manager.workloads.resources.core.groups import scale_partners
-from skep.manager.workloads.resources.core.other_writers import find_second_instance
-from skep.manager.workloads.resources.core.writers import find_writer_problem
+from skep.manager.workloads.resources.core.writers import find_second_instance, find_writer_problem
 
 NewId = Callable[[], str]
 
