@@ -90,6 +90,18 @@ def describe_untracked(path: str, group: FileGroup) -> str:
     )
 
 
+def describe_formerly_tracked(path: str, group: FileGroup, deployed: FileGroup | None) -> str:
+    """Return the error for files that Git no longer tracks, and that choices cannot list."""
+    flags = _format_flags("--use-node", path)
+    if deployed and can_choose(deployed):
+        flags += f" {_format_flags('--use-local', path, (deployed,))}"
+    return (
+        "has files that Git no longer tracks, and that cannot be kept one by one: "
+        f"{_list_names(path, group)}. To keep them, add '{flags}' once. That deploys only the "
+        "paths that --use-local names, so name any other changes too, or deploy them first"
+    )
+
+
 def describe_uncopied(path: str, name: str) -> str:
     """Return the warning for a chosen path that has no files."""
     return (

@@ -57,11 +57,14 @@ class Report:
     comparisons only if its volume is not new.
     """
 
+    def list_groups(self, *verdicts: FileVerdict) -> list[FileGroup]:
+        """Return the files with these verdicts on all nodes."""
+        groups = (group for item in self.comparisons.values() for group in item.groups)
+        return [group for group in groups if group.verdict in verdicts]
+
     def find(self, verdict: FileVerdict) -> FileGroup | None:
         """Return the files with a verdict on the node that has the most of them, if any."""
-        groups = (group for item in self.comparisons.values() for group in item.groups)
-        matches = (group for group in groups if group.verdict is verdict)
-        return max(matches, key=lambda group: group.count, default=None)
+        return max(self.list_groups(verdict), key=lambda group: group.count, default=None)
 
     @property
     def restored(self) -> FileGroup | None:
@@ -73,9 +76,10 @@ class Report:
         """Whether a node would write or delete a file."""
         return bool(self.find(FileVerdict.DEPLOYED) or self.find(FileVerdict.OVERWRITTEN))
 
-    def describe_stop(self, path: str) -> str:
+    def describe_stop(self, path: str, *, is_in_git: bool = False) -> str:
         """Return why the files need a choice, or "" if they do not."""
-        return explain.describe_stop(path, filter(None, map(self.find, FileVerdict)))
+        verdicts = (FileVerdict.CONFLICT, FileVerdict.ABSENT) if is_in_git else FileVerdict
+        return explain.describe_stop(path, filter(None, map(self.find, verdicts)))
 
     def describe(self, path: str) -> str:
         """Return what becomes of the files that differ."""

@@ -181,8 +181,8 @@ class VolumeFiles:
         selection.report, selection.choices = Report(is_new=True), FileChoices()
 
     def _update_in_git(self, selection: Selection, local: LocalPath) -> None:
-        _keep_formerly_tracked(selection)
         self._stop_for_choice(selection, local)
+        self._keep_formerly_tracked(selection, local)
         report, copied = selection.report, narrow_choices(self._copied, local.path).use_local
         if copied:
             self._check_copied(selection, local, copied)
@@ -195,6 +195,20 @@ class VolumeFiles:
             selection.warnings.append(explain.SKIPPED)
         if untracked := report.find(FileVerdict.UNTRACKED):
             selection.warnings.append(explain.describe_untracked(local.path, untracked))
+
+    def _keep_formerly_tracked(self, selection: Selection, local: LocalPath) -> None:
+        """Leave to the application the files that exist locally, but that Git no longer tracks.
+
+        A node would take them for deleted, so the shipment has to name them.
+        """
+        report, kept = selection.report, set(selection.choices.use_node)
+        for group in report.list_groups(FileVerdict.UNDECIDED):
+            if not explain.can_choose(group):
+                deployed = report.find(FileVerdict.DEPLOYED)
+                problem = explain.describe_formerly_tracked(local.path, group, deployed)
+                raise self._contents.error(local.path, problem)
+            kept.update(group.names)
+        selection.choices = replace(selection.choices, use_node=tuple(sorted(kept)))
 
     def _check_copied(self, selection: Selection, local: LocalPath, copied: Sequence[str]) -> None:
         """Reject the untracked paths that cannot be copied, and warn of those without files."""
@@ -266,7 +280,7 @@ class VolumeFiles:
             self._select_all(selection, local)
 
     def _stop_for_choice(self, selection: Selection, local: LocalPath) -> None:
-        if problem := selection.report.describe_stop(local.path):
+        if problem := selection.report.describe_stop(local.path, is_in_git=bool(local.tracked)):
             raise self._contents.error(local.path, problem, is_named=True)
 
     def describe(self, path: str) -> tuple[str, str]:
@@ -307,22 +321,6 @@ class VolumeFiles:
         )
         is_affected = names and selection.report.has_writes
         return [f"changes for {', '.join(names)} too, without a restart"] if is_affected else []
-
-
-def _keep_formerly_tracked(selection: Selection) -> None:
-    """Leave to the application the files that still exist locally, but that Git no longer tracks.
-
-    A node would take them for deleted. If it has not named them all, the user has to choose.
-    """
-    comparisons, kept = dict(selection.report.comparisons), set(selection.choices.use_node)
-    for node_id, item in comparisons.items():
-        for group in item.groups:
-            if group.verdict is FileVerdict.UNDECIDED and explain.can_choose(group):
-                kept.update(group.names)
-                others = tuple(other for other in item.groups if other is not group)
-                comparisons[node_id] = replace(item, groups=others)
-    selection.choices = replace(selection.choices, use_node=tuple(sorted(kept)))
-    selection.report = Report(comparisons, selection.report.unknown)
 
 
 def _can_seed(view: View) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import sqlite3
 import stat
@@ -207,6 +208,27 @@ def test_large_directory_that_git_no_longer_tracks_needs_no_choice(
     assert read_files(data) == before | {"a": code}
     site.roll_back(first)
     assert read_files(data) == before
+
+
+@pytest.mark.parametrize("names", [[f"{n}.log" for n in range(NAMES_LIMIT + 1)], ["{{n}}.log"]])
+def test_advice_keeps_untracked_files_that_cannot_be_listed_and_deploys_the_rest(
+    tmp_path: Path, names: list[str]
+) -> None:
+    logs = dict.fromkeys(names, "1")
+    site = deploy_directory(tmp_path, is_in_git=True, **logs)
+    site.git("rm", "-q", "--cached", "conf/*.log")
+    site.edit({".gitignore": "*.log", "conf/a": "2", "conf/b": None})
+    with pytest.raises(CallError) as raised:
+        site.deploy()
+    advice = re.findall(r"'(--use-.*?)'", str(raised.value))[0]
+    site.deploy(
+        use_local=re.findall(r"--use-local \./(\S+)", advice),
+        use_node=re.findall(r"--use-node \./(\S+)", advice),
+    )
+    assert read_files(site.data("conf")) == logs | {"a": "2", "sub/c": "1"}
+    site.edit({"conf/a": "3"})
+    site.deploy()
+    assert read_files(site.data("conf")) == logs | {"a": "3", "sub/c": "1"}
 
 
 def test_seed_that_git_starts_to_track_follows_the_table(tmp_path: Path) -> None:
