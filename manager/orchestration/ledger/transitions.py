@@ -1,13 +1,15 @@
-"""The one table of what can happen to a copy, and the only function that changes one."""
+"""The one table of what can happen to a copy, and the steps of which commands consist."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 
-from skep.domain.base import replace
-from skep.domain.rows.ledger import Copy, CopyCondition, CopyRole
+from skep.domain.base import NodeId, replace
+from skep.domain.rows.ledger import Binding, Copy, CopyCondition, CopyRole, Location
 from skep.domain.rows.objects import Volume
+
+Selector = Callable[[Location], bool]
 
 
 class State(enum.Enum):
@@ -107,7 +109,7 @@ def list_in_state(volume: Volume, *states: State) -> list[Copy]:
 
 
 def apply(volume: Volume, event: Event, old: Copy | None, new: Copy | None) -> Volume:
-    """Return a volume with one copy added, changed or removed. The transition must be legal."""
+    """Add, change or remove one copy, which nothing else does. The transition must be legal."""
     if old == new:
         return volume
     is_legal = state_of(new) in TRANSITIONS[event].get(state_of(old), ())
@@ -118,6 +120,76 @@ def apply(volume: Volume, event: Event, old: Copy | None, new: Copy | None) -> V
     if new is not None:
         copies.insert(len(copies) if event is Event.BIND else index, new)
     return replace(volume, ledger=replace(volume.ledger, copies=tuple(copies)))
+
+
+def build_copy(
+    node_id: NodeId, engine: str, bindings: Collection[Binding] = (), *, has_files: bool = False
+) -> Copy:
+    """Return a current copy without an ID. Files can be expected only in a known engine."""
+    return Copy(
+        role=CopyRole.CURRENT,
+        condition=CopyCondition.PRESENT if has_files and engine else CopyCondition.UNCONFIRMED,
+        node_id=node_id,
+        engine=engine,
+        bindings=tuple(bindings),
+    )
+
+
+def with_condition(copy: Copy, condition: CopyCondition) -> Copy:
+    """Return a copy in another condition, without the details of its previous one."""
+    return Copy(
+        role=copy.role,
+        condition=condition,
+        node_id=copy.node_id,
+        engine=copy.engine,
+        bindings=copy.bindings,
+        id=copy.id,
+        is_adopted=copy.is_adopted,
+        starts=copy.starts,
+        handover=copy.handover,
+    )
+
+
+def install(volume: Volume, event: Event, old: Copy | None, new: Copy) -> Volume:
+    """Make `new` the only record of the files on its node, with all slots that use them."""
+    for other in volume.ledger.held_on(new.node_id, new.engine):
+        volume = apply(volume, Event.MERGE, other, None)
+        if other.is_usable:
+            new = replace(new, role=CopyRole.CURRENT, engine=new.engine or other.engine)
+            new = with_bindings(new, *other.bindings, *new.bindings)
+    if new.engine:
+        # Otherwise, the next report shows which engine has the files, and they are adopted.
+        volume = drop_found(volume, new.node_id, new.engine)
+    return apply(volume, event, old, new)
+
+
+def select(copy: Copy, is_selected: Selector) -> tuple[Binding, ...]:
+    """Return some of a copy's bindings."""
+    pairs = zip(copy.bindings, copy.locations, strict=True)
+    return tuple(binding for binding, at in pairs if is_selected(at))
+
+
+def is_abandoned(volume: Volume, copy_id: str) -> bool:
+    """Return whether a user has chosen an empty volume in place of a copy."""
+    return any(c.id == copy_id and c.role is CopyRole.ABANDONED for c in volume.ledger.copies)
+
+
+def list_found(volume: Volume, node_id: NodeId, engine: str) -> list[Copy]:
+    """Return the unknown copies and the candidates in a node's engine."""
+    local = (copy for copy in volume.ledger.copies if copy.is_on(node_id, engine))
+    return [copy for copy in local if copy.role in (CopyRole.UNKNOWN, CopyRole.CANDIDATE)]
+
+
+def drop_found(volume: Volume, node_id: NodeId, engine: str) -> Volume:
+    """Drop the records that `list_found` returns."""
+    for copy in list_found(volume, node_id, engine):
+        volume = apply(volume, Event.MERGE, copy, None)
+    return volume
+
+
+def with_bindings(copy: Copy, *bindings: Binding) -> Copy:
+    """Return a copy with these bindings, without duplicates."""
+    return replace(copy, bindings=tuple(dict.fromkeys(bindings)))
 
 
 def check_invariants(volume: Volume) -> None:

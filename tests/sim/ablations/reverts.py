@@ -10,7 +10,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.census import Census
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
-from skep.manager.orchestration.ledger import survivors
+from skep.manager.orchestration.ledger import reports
 from skep.manager.orchestration.services import ahead
 from skep.manager.workloads.stacks.core import dependencies
 from tests.sim.ablations.ablation import Ablation
@@ -40,11 +40,11 @@ def _wait_for_dependencies(patch: pytest.MonkeyPatch) -> None:
 
 
 def _trust_every_writer(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(survivors, "_is_known", lambda *_: True)
+    patch.setattr(reports, "_is_known", lambda *_: True)
 
 
 def _ignore_survivors(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(survivors, "find_survivor", lambda *_: None)
+    patch.setattr(reports, "find_survivor", lambda *_: None)
 
 
 def _send_claimed_specs(patch: pytest.MonkeyPatch) -> None:
