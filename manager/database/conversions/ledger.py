@@ -32,9 +32,9 @@ def upgrade(row: Fields) -> None:
         *_read_held(row.pop("locations", []), row.pop("former_locations", []), known),
         *_read_lost(row.pop("lost", [])),
     ]
-    found = _read_found(unknown, row.pop("survivors", []))
+    unused = _read_found(unknown, row.pop("survivors", []))
     # Nothing but a user's choice relates a host path on one node to that on another.
-    copies += [] if row["name"].startswith("/") else found
+    copies += [] if row["name"].startswith("/") else unused
     for node_id in row.pop("partly_restored_on", ()):
         copies.append({"role": "partial", "condition": "unconfirmed", "node_id": node_id})
     for copy_id in row.pop("abandoned_copy_ids", ()):

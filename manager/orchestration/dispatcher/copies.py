@@ -93,8 +93,8 @@ class CopyTracker:
         for node_id, volume in started[:ATTACHED_VOLUMES_LIMIT]:
             changed = volume = tx.get(Volume, volume.id) or volume
             for disk in self._disks.get(node_id, {}).values():
-                if found := disk.copies.get(volume.name):
-                    changed = ledger.observe_start(changed, node_id, found)
+                if files := disk.copies.get(volume.name):
+                    changed = ledger.observe_start(changed, node_id, files)
             if changed != volume and len(encode(changed.ledger)) <= ATTACHED_LEDGER_LIMIT_BYTES:
                 tx.update(changed)
 

@@ -97,13 +97,13 @@ def unbind(volume: Volume, is_selected: Selector) -> Volume:
 
 
 def adopt(
-    volume: Volume, node_id: NodeId, found: LocalCopy, service_name: str, slot: int | None
+    volume: Volume, node_id: NodeId, files: LocalCopy, service_name: str, slot: int | None
 ) -> Volume:
     """Make existing files the data of a slot or, without one, of any slot that is placed there."""
-    engine, binding = found.engine, Binding(service_name=service_name, slot=slot or 0)
+    engine, binding = files.engine, Binding(service_name=service_name, slot=slot or 0)
     if volume.ledger.confirmed_on(node_id, engine) is None:
         new = replace(build_copy(node_id, engine, has_files=True), role=CopyRole.FORMER)
-        new = replace(new, id=found.id, is_adopted=True, handover=found.handover)
+        new = replace(new, id=files.id, is_adopted=True, handover=files.handover)
         volume = replace(install(volume, Event.ADOPT, None, new), is_external=True)
     if slot is None:
         copy = volume.ledger.held_on(node_id, engine)[0]
@@ -140,7 +140,7 @@ def move(volume: Volume, source_id: NodeId, target_id: NodeId) -> Volume:
         if copy.is_usable:
             new = build_copy(target_id, copy.engine, copy.bindings, has_files=copy.is_confirmed)
             volume = install(volume, Event.MOVE, copy, replace(new, is_adopted=copy.is_adopted))
-    return drop_old_copy(volume, target_id)
+    return _drop_retained(volume, target_id)
 
 
 def leave(volume: Volume, node_id: NodeId, engine: str, now_ns: int) -> Volume:
@@ -171,7 +171,7 @@ def choose(
         new = build_copy(node_id, engine or lost.engine, lost.bindings, has_files=has_files)
         new = replace(new, is_adopted=new.is_confirmed and lost.is_adopted)
         volume = install(volume, Event.CHOOSE, lost, new)
-    return volume
+    return _drop_retained(volume, node_id)
 
 
 def choose_empty(volume: Volume, lost_node: str) -> Volume:
@@ -305,27 +305,20 @@ def _lose_with_node(volume: Volume, copy: Copy, node_name: str, is_needed: Selec
     return apply(volume, Event.LOSE_NODE, copy, lost if needed else None)
 
 
-def delete_unknown(volume: Volume, copy: Copy) -> Volume:
-    """Drop an unknown copy that its node is about to delete."""
-    return apply(volume, Event.DELETE, copy, None)
+def delete(volume: Volume, copy: Copy | RetainedCopy) -> Volume:
+    """Drop the record of an unknown or retained copy. The caller is responsible for its files."""
+    if isinstance(copy, Copy):
+        return apply(volume, Event.DELETE, copy, None)
+    return _drop_retained(volume, copy.node_id, copy.id)
 
 
 def retain(volume: Volume, copy: RetainedCopy) -> Volume:
     """Add a retained copy, or replace the one that has its ID and node."""
-    key = copy.id, copy.node_id
-    others = (old for old in volume.ledger.retained if (old.id, old.node_id) != key)
-    return set_retained(volume, (*others, copy))
+    return set_retained(volume, (*delete(volume, copy).ledger.retained, copy))
 
 
-def drop_retained(volume: Volume, copy_id: str) -> Volume:
-    """Drop the record of files that were set aside."""
-    assert copy_id, volume.name
-    return set_retained(volume, (old for old in volume.ledger.retained if old.id != copy_id))
-
-
-def drop_old_copy(volume: Volume, node_id: NodeId) -> Volume:
-    """Drop the record of a node's old copy."""
-    others = (old for old in volume.ledger.retained if old.id or old.node_id != node_id)
+def _drop_retained(volume: Volume, node_id: NodeId, copy_id: str = "") -> Volume:
+    others = (old for old in volume.ledger.retained if (old.node_id, old.id) != (node_id, copy_id))
     return set_retained(volume, others)
 
 

@@ -45,21 +45,21 @@ class Observation(NamedTuple):
 
     node: Node
     engine: str
-    found: LocalCopy | None
+    files: LocalCopy | None
     is_new: bool
     """False if the report may predate a copy without an ID, and so cannot contradict it."""
 
 
-def observe(view: View, volume: Volume, seen: Observation) -> Volume:
+def observe(view: View, volume: Volume, report: Observation) -> Volume:
     """Return a volume's row as it should be, given a node's disk. It may be unchanged."""
     if volume.is_bind:
-        return _observe_path(view, volume, seen)
+        return _observe_path(view, volume, report)
     for lost in volume.ledger.losses:
-        if lost.is_on(seen.node.id, seen.engine):
-            volume = _observe_lost(view, volume, lost, seen.found)
-    for copy in volume.ledger.held_on(seen.node.id, seen.engine):
-        volume = _observe_held(view, volume, copy, seen)
-    volume = _observe_other(view, volume, seen)
+        if lost.is_on(report.node.id, report.engine):
+            volume = _observe_lost(view, volume, lost, report.files)
+    for copy in volume.ledger.held_on(report.node.id, report.engine):
+        volume = _observe_held(view, volume, copy, report)
+    volume = _observe_other(view, volume, report)
     if not volume.ledger.losses:
         for copy in volume.ledger.survivors:
             new = replace(copy, evidence=None) if copy.role is CopyRole.UNKNOWN else None
@@ -71,12 +71,12 @@ def observe(view: View, volume: Volume, seen: Observation) -> Volume:
     return volume if OperationKind.RECOVERY in active else use_survivors(view, volume)
 
 
-def observe_start(volume: Volume, node_id: NodeId, found: LocalCopy) -> Volume:
+def observe_start(volume: Volume, node_id: NodeId, files: LocalCopy) -> Volume:
     """Record only the number of starts that a node has reported."""
-    copy = volume.ledger.confirmed_on(node_id, found.engine)
-    if copy is None or copy.id != found.id or volume.is_bind:
+    copy = volume.ledger.confirmed_on(node_id, files.engine)
+    if copy is None or copy.id != files.id or volume.is_bind:
         return volume
-    new = replace(copy, starts=max(copy.starts, found.starts or 0))
+    new = replace(copy, starts=max(copy.starts, files.starts or 0))
     return apply(volume, Event.OBSERVE, copy, new)
 
 
@@ -105,110 +105,112 @@ def needs_data(view: View, volume: Volume, place: Location, *, with_node: bool =
     return service.spec.mode.is_counted and not is_exempt
 
 
-def _observe_path(view: View, volume: Volume, seen: Observation) -> Volume:
+def _observe_path(view: View, volume: Volume, report: Observation) -> Volume:
     """Record whether a host path is usable, which it is while its node reports it with any ID."""
     for copy in volume.ledger.current:
-        if not copy.is_on(seen.node.id, seen.engine):
+        if not copy.is_on(report.node.id, report.engine):
             continue
         new = copy
-        if seen.found and seen.found.id:
-            present = build_copy(copy.node_id, seen.engine, copy.bindings, has_files=True)
-            new = replace(present, id=seen.found.id)
+        if report.files and report.files.id:
+            present = build_copy(copy.node_id, report.engine, copy.bindings, has_files=True)
+            new = replace(present, id=report.files.id)
             if copy.is_lost:
                 is_free = not _is_being_replaced(view, volume)
                 return install(volume, Event.OBSERVE, copy, new) if is_free else volume
         elif copy.id and not volume.lock:
-            new = _lose(view, volume, copy, seen) or copy
+            new = _lose(view, volume, copy, report) or copy
         volume = apply(volume, Event.OBSERVE, copy, new)
     return volume
 
 
-def _judge(copy: Copy, found: LocalCopy | None) -> CopyCondition:
+def _judge(copy: Copy, files: LocalCopy | None) -> CopyCondition:
     """Return whether a node has a copy with its latest writes, or else what has happened to it."""
-    if found is None:
+    if files is None:
         return CopyCondition.MISSING
     # Without an ID, the files are all that distinguishes the copy from a new volume.
-    if found.id != copy.id or (found.is_empty and not found.id):
+    if files.id != copy.id or (files.is_empty and not files.id):
         return CopyCondition.REPLACED
-    if found.is_behind(copy.starts):
+    if files.is_behind(copy.starts):
         return CopyCondition.OUTDATED
-    return CopyCondition.MOVED if found.is_superseded(copy.handover) else CopyCondition.PRESENT
+    return CopyCondition.MOVED if files.is_superseded(copy.handover) else CopyCondition.PRESENT
 
 
-def _as_lost(copy: Copy, node_name: str, found: LocalCopy | None) -> Copy:
-    lost = replace(with_condition(copy, _judge(copy, found)), node_name=node_name)
-    handover = found.handover if found and lost.condition is CopyCondition.MOVED else None
+def _as_lost(copy: Copy, node_name: str, files: LocalCopy | None) -> Copy:
+    lost = replace(with_condition(copy, _judge(copy, files)), node_name=node_name)
+    handover = files.handover if files and lost.condition is CopyCondition.MOVED else None
     return replace(lost, moved_to=handover.node_name) if handover else lost
 
 
-def _observe_lost(view: View, volume: Volume, lost: Copy, found: LocalCopy | None) -> Volume:
+def _observe_lost(view: View, volume: Volume, lost: Copy, files: LocalCopy | None) -> Volume:
     """Use a lost copy again if it is back, unless a user is replacing it."""
-    if found and not (lost.id or found.is_empty or is_abandoned(volume, found.id)):
+    if files and not (lost.id or files.is_empty or is_abandoned(volume, files.id)):
         # The report that lacked the files may have predated them, and they have an ID by now.
-        found = replace(found, id="")
-    if _judge(lost, found) is not CopyCondition.PRESENT:
-        new = lost if volume.lock else _as_lost(lost, lost.node_name, found)
+        files = replace(files, id="")
+    if _judge(lost, files) is not CopyCondition.PRESENT:
+        new = lost if volume.lock else _as_lost(lost, lost.node_name, files)
         return apply(volume, Event.OBSERVE, lost, new)
     if _is_being_replaced(view, volume):
         return volume
     return install(volume, Event.OBSERVE, lost, with_condition(lost, CopyCondition.PRESENT))
 
 
-def _observe_held(view: View, volume: Volume, copy: Copy, seen: Observation) -> Volume:
+def _observe_held(view: View, volume: Volume, copy: Copy, report: Observation) -> Volume:
     """Confirm a usable or former copy, or lose it."""
-    found, new = seen.found, copy
-    if _is_contradicted(volume, copy, seen):
+    files, new = report.files, copy
+    if _is_contradicted(volume, copy, report):
         if volume.lock is not None or not copy.is_usable:
             # The operation's job fails, and the loss is recorded when the lock is released. A
             # former copy is lost once a slot needs it.
             return volume
-        if lost := _lose(view, volume, copy, seen):
+        if lost := _lose(view, volume, copy, report):
             return apply(volume, Event.OBSERVE, copy, lost)
         new = build_copy(copy.node_id, copy.engine, copy.bindings)
-    elif copy.is_usable and found is not None and found.is_adopted:
+    elif copy.is_usable and files is not None and files.is_adopted:
         volume = replace(volume, is_external=True)
-    others = list_found(volume, seen.node.id, seen.engine)
+    others = list_found(volume, report.node.id, report.engine)
     was_unknown = any(other.role is CopyRole.UNKNOWN for other in others)
     # A node may be creating a new volume that has no ID yet.
-    if found and (new.is_confirmed or (new.is_usable and (found.id or was_unknown))):
-        new = replace(new, engine=seen.engine, is_adopted=new.is_adopted or was_unknown)
-        new = _confirm(view, new, found)
+    if files and (new.is_confirmed or (new.is_usable and (files.id or was_unknown))):
+        new = replace(new, engine=report.engine, is_adopted=new.is_adopted or was_unknown)
+        new = _confirm(view, new, files)
     return apply(volume, Event.OBSERVE, copy, new)
 
 
-def _is_contradicted(volume: Volume, copy: Copy, seen: Observation) -> bool:
+def _is_contradicted(volume: Volume, copy: Copy, report: Observation) -> bool:
     if not copy.is_confirmed:
-        return seen.found is not None and is_abandoned(volume, seen.found.id)
+        return report.files is not None and is_abandoned(volume, report.files.id)
     if not copy.id:
-        return seen.found is None and seen.is_new
-    return _judge(copy, seen.found) is not CopyCondition.PRESENT
+        return report.files is None and report.is_new
+    return _judge(copy, report.files) is not CopyCondition.PRESENT
 
 
-def _lose(view: View, volume: Volume, copy: Copy, seen: Observation) -> Copy | None:
+def _lose(view: View, volume: Volume, copy: Copy, report: Observation) -> Copy | None:
     """Return a copy as lost, or None if no slot needs it. Other slots are bound when they start."""
     needed = select(
         copy, lambda at: not at.is_network and needs_data(view, volume, at, with_node=False)
     )
     if volume.is_expired or not needed:
         return None
-    return _as_lost(replace(copy, engine=seen.engine, bindings=needed), seen.node.name, seen.found)
+    return _as_lost(
+        replace(copy, engine=report.engine, bindings=needed), report.node.name, report.files
+    )
 
 
-def _confirm(view: View, copy: Copy, found: LocalCopy) -> Copy:
+def _confirm(view: View, copy: Copy, files: LocalCopy) -> Copy:
     """Return a copy with the details of a report that does not contradict it."""
-    handover = found.handover if found.is_superseded(copy.handover) else copy.handover
-    new = replace(with_condition(copy, CopyCondition.PRESENT), id=found.id, handover=handover)
-    if not found.live_directory:
-        is_due = (found.starts or 0) > copy.starts and not _is_starting(view, copy)
-        return replace(new, starts=found.starts) if is_due else new
+    handover = files.handover if files.is_superseded(copy.handover) else copy.handover
+    new = replace(with_condition(copy, CopyCondition.PRESENT), id=files.id, handover=handover)
+    if not files.live_directory:
+        is_due = (files.starts or 0) > copy.starts and not _is_starting(view, copy)
+        return replace(new, starts=files.starts) if is_due else new
     # A decision applies only to the directories for which it was made.
-    is_same = (copy.directory, copy.live_directory) == (found.directory, found.live_directory)
+    is_same = (copy.directory, copy.live_directory) == (files.directory, files.live_directory)
     return replace(
         new,
         condition=CopyCondition.DIVERGED,
-        directory=found.directory,
-        live_directory=found.live_directory,
-        is_live_empty=found.is_live_empty,
+        directory=files.directory,
+        live_directory=files.live_directory,
+        is_live_empty=files.is_live_empty,
         decision=copy.decision if is_same else new.decision,
     )
 
@@ -225,30 +227,30 @@ def _is_starting(view: View, copy: Copy) -> bool:
     )
 
 
-def _observe_other(view: View, volume: Volume, seen: Observation) -> Volume:
+def _observe_other(view: View, volume: Volume, report: Observation) -> Volume:
     """Record the files that no slot uses, if they are unknown or may replace a lost copy."""
-    node, engine, found, _ = seen
+    node, engine, files, _ = report
     old = next(iter(list_found(volume, node.id, engine)), None)
-    if found is None:
+    if files is None:
         return apply(volume, Event.OBSERVE, old, None)
     is_held = any(c.is_usable or c.is_confirmed for c in volume.ledger.held_on(node.id, engine))
     # An operation may be writing these files.
     if volume.lock and not is_held and old and old.role is CopyRole.UNKNOWN:
         return volume
-    is_harmless = is_held or volume.lock or found.is_empty or found.is_remote
+    is_harmless = is_held or volume.lock or files.is_empty or files.is_remote
     is_unknown = not (is_harmless or _is_accounted_for(view, volume, node, engine))
     new = replace(
         build_copy(node.id, engine, has_files=True),
         role=CopyRole.UNKNOWN if is_unknown else CopyRole.CANDIDATE,
-        id=found.id,
-        handover=found.handover,
+        id=files.id,
+        handover=files.handover,
     )
-    if (found.id or not found.is_empty) and _may_survive(view, volume, node, new):
+    if (files.id or not files.is_empty) and _may_survive(view, volume, node, new):
         evidence = CopyEvidence(
-            foreign_user=found.foreign_user,
-            last_writer=found.last_writer,
-            backup_ids=found.backup_ids,
-            starts=found.starts,
+            foreign_user=files.foreign_user,
+            last_writer=files.last_writer,
+            backup_ids=files.backup_ids,
+            starts=files.starts,
         )
         new = replace(new, evidence=evidence)
     return apply(volume, Event.OBSERVE, old, new if is_unknown or new.evidence else None)
@@ -420,10 +422,10 @@ def use_survivors(view: View, volume: Volume) -> Volume:
         finding = find_survivor(view, volume, node_name)
         if finding is None or finding.doubt:
             continue
-        found = finding.survivor
+        copy = finding.survivor
         for lost in volume.ledger.lost_on(node_name):
-            new = build_copy(found.node_id, found.engine, lost.bindings, has_files=True)
-            new = replace(new, id=found.id, is_adopted=lost.is_adopted, handover=found.handover)
+            new = build_copy(copy.node_id, copy.engine, lost.bindings, has_files=True)
+            new = replace(new, id=copy.id, is_adopted=lost.is_adopted, handover=copy.handover)
             volume = install(volume, Event.CHOOSE, lost, new)
     return volume
 

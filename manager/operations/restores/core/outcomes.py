@@ -99,7 +99,7 @@ def activate(step: Step[Restore]) -> None:
             if old.node_id == node_id and not old.id:
                 # The swap has set this old copy aside.
                 kept = replace(old, id=step.id, restriction=part.previous_restriction)
-                volume = ledger.retain(ledger.drop_old_copy(volume, node_id), kept)
+                volume = ledger.retain(ledger.delete(volume, old), kept)
         if restore.target is RestoreTarget.LOST:
             if not part.has_data:
                 volume = ledger.abandon(volume, part.lost_node)

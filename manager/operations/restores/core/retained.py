@@ -97,9 +97,9 @@ def record(step: Step[Restore], part: RestorePart, files: RetainedFiles | None) 
         return
     is_committed = step.phase is OperationPhase.COMMITTING
     if is_committed and part.retained is not None and is_renamed(volume, restore, part):
-        volume = ledger.drop_retained(volume, part.retained.id)
+        volume = ledger.delete(volume, part.retained)
     earlier = next((copy for copy in volume.ledger.retained if copy.id == step.id), None)
-    volume = ledger.drop_retained(volume, step.id)
+    volume = ledger.delete(volume, earlier) if earlier else volume
     if files is not None:
         restriction = part.previous_restriction
         if restore.is_activated and not is_committed:

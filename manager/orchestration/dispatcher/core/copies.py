@@ -61,14 +61,14 @@ def compare(view: View, disk: Disk, volume: Volume, *, is_new_report: bool) -> V
     if node is None or any(removed.name == volume.name for removed in node.removed_volumes):
         # The report describes the files that the node is about to delete.
         return volume
-    found = disk.copies.get(volume.name)
-    seen = ledger.Observation(node, disk.engine, found, is_new_report)
+    files = disk.copies.get(volume.name)
+    seen = ledger.Observation(node, disk.engine, files, is_new_report)
     volume = ledger.observe(view, volume, seen)
-    if found is None or not found.is_admin_only:
+    if files is None or not files.is_admin_only:
         return volume
     names = {at.service_name for at in volume.ledger.bound if at.copy.is_on(node.id, disk.engine)}
     services = filter(None, (view.named(Service, name) for name in names))
-    return with_reported_backing(volume, found, (service.spec for service in services))
+    return with_reported_backing(volume, files, (service.spec for service in services))
 
 
 def record_comparison(tx: Transaction, disk: Disk, name: str, *, is_new_report: bool) -> None:

@@ -127,7 +127,6 @@ def resolve_loss(tx: Transaction, volume: Volume, lost_node: str, node: Node | N
         volume = ledger.choose_empty(volume, lost_node)
     else:
         volume = ledger.choose(volume, lost_node, node.id, has_files=True)
-        volume = ledger.drop_old_copy(volume, node.id)
     tx.update(volume)
     return volume
 

@@ -178,14 +178,14 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
 
 def delete_old_copy(tx: Transaction, volume: Volume, copy: RetainedCopy) -> None:
     """Schedule the deletion of the files that a move has left on a node."""
-    tx.update(ledger.drop_old_copy(volume, copy.node_id))
+    tx.update(ledger.delete(volume, copy))
     # Only admins move volumes, so this does not count against the owner's limit.
     _delete_data(tx, replace(volume, owner=""), (copy,), spares_retained=True)
 
 
 def delete_unknown_copy(tx: Transaction, volume: Volume, copy: Copy) -> None:
     """Schedule the deletion of an unknown copy, and of no other files under its name."""
-    tx.update(ledger.delete_unknown(volume, copy))
+    tx.update(ledger.delete(volume, copy))
     _delete_data(tx, replace(volume, owner=""), (copy,), spares_retained=True)
 
 

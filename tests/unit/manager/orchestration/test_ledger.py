@@ -38,7 +38,7 @@ def list_slots(volume: Volume) -> set[tuple[str, int]]:
 def change_randomly(rng: random.Random, view: Tables, volume: Volume) -> Volume:
     (node, other), engine = rng.sample(NODES, 2), rng.choice(("docker", "docker", "process"))
     binding = Binding(service_name="db", slot=rng.randint(1, 2))
-    found = LocalCopy(
+    files = LocalCopy(
         name="data",
         engine=engine,
         id=rng.choice(("", "x", "x", "y")),
@@ -48,13 +48,13 @@ def change_randomly(rng: random.Random, view: Tables, volume: Volume) -> Volume:
         handover=Handover(at_ns=1, node_name=other.name) if rng.random() < 0.1 else None,
     )
     if rng.random() < 0.5:
-        seen = ledger.Observation(node, engine, found if rng.random() < 0.8 else None, True)
+        seen = ledger.Observation(node, engine, files if rng.random() < 0.8 else None, True)
         return ledger.observe(view, volume, seen)
     names, policy = {row.id: row.name for row in NODES}, SurvivorPolicy(is_automatic=True)
     abandoned = ledger.abandon(volume, other.name)
     results = (
         ledger.bind(volume, binding, node.id, engine, partial(has_slot, binding)),
-        ledger.adopt(volume, node.id, found, "db", None),
+        ledger.adopt(volume, node.id, files, "db", None),
         ledger.inherit(volume, "db", "pg"),
         ledger.move(volume, node.id, other.id),
         ledger.choose(volume, other.name, node.id, has_files=True),
@@ -86,7 +86,7 @@ def test_no_sequence_of_events_unbinds_a_slot() -> None:
 
 def test_a_transition_that_the_table_does_not_list_is_a_bug() -> None:
     with pytest.raises(AssertionError, match="event=DELETE"):
-        ledger.delete_unknown(MISSING, MISSING.ledger.losses[0])
+        ledger.delete(MISSING, MISSING.ledger.losses[0])
 
 
 def test_a_missing_copy_blocks_the_removal_of_its_node() -> None:

@@ -19,8 +19,8 @@ NODE = docker_node("n1")
 
 
 def report(volume: Volume, **fields: Any) -> Volume:
-    found = LocalCopy(name=volume.name, engine=DOCKER, **fields) if fields else None
-    seen = ledger.Observation(NODE, DOCKER, found, is_new=True)
+    files = LocalCopy(name=volume.name, engine=DOCKER, **fields) if fields else None
+    seen = ledger.Observation(NODE, DOCKER, files, is_new=True)
     return ledger.observe(MemoryStore(NODE).tables, volume, seen)
 
 
