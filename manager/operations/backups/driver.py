@@ -32,7 +32,7 @@ from skep.manager.operations.backups.core.sources import NotReady, PlannedDump, 
 from skep.manager.operations.backups.maintenance import clean_up, find_damage
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.driver import Driver, Job
-from skep.manager.orchestration.volumes.divergence import diverged_reason
+from skep.manager.orchestration.volumes.copies import diverged_reason
 
 CHECK_INTERVAL_NS = 7 * 24 * 3600 * SECOND_NS
 """How often a run also reads the earlier backups."""

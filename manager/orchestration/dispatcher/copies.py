@@ -18,14 +18,14 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration import ledger
-from skep.manager.orchestration.dispatcher.core.copies import (
+from skep.manager.orchestration.dispatcher.nodestates import try_write
+from skep.manager.orchestration.volumes.copies import (
     Disk,
     compare,
+    list_task_copies,
     read_report,
     record_comparison,
 )
-from skep.manager.orchestration.dispatcher.nodestates import try_write
-from skep.manager.orchestration.volumes.copies import list_task_copies
 from skep.runtime.actor import run_concurrently
 from skep.runtime.env import Env
 

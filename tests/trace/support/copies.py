@@ -9,7 +9,7 @@ from skep.domain.rows.copies import CopyReport, LocalCopy
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import DOCKER
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.dispatcher.core.copies import read_report, record_comparison
+from skep.manager.orchestration.volumes.copies import read_report, record_comparison
 from tests.trace.support.stage import Stage
 
 

@@ -28,7 +28,7 @@ from skep.manager.controllers.sleep.core.reports import Reports
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.demand import find_demand
-from skep.manager.orchestration.volumes.divergence import why_must_keep
+from skep.manager.orchestration.volumes.copies import why_must_keep
 from skep.manager.workloads.resources.core.scaling import apply_decision
 
 # Time for a connection that a node forwarded just before the switch to arrive at its task.

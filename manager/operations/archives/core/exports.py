@@ -32,8 +32,7 @@ from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.operations.backups.core.sources import NotReady
 from skep.manager.operations.core.step import NewId, Step, create
-from skep.manager.orchestration.volumes.divergence import diverged_reason
-from skep.manager.orchestration.volumes.restores import incomplete_reason
+from skep.manager.orchestration.volumes.copies import diverged_reason, incomplete_reason
 from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.authorization.core.ownership import denied
 from skep.manager.workloads.authorization.core.permissions import check_retained, limited_user

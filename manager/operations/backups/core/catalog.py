@@ -26,7 +26,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.core.step import list_states
-from skep.manager.orchestration.volumes.divergence import diverged_reason
+from skep.manager.orchestration.volumes.copies import diverged_reason
 
 ABANDONED_LIMIT = 32
 REPLACEMENT_DELAY_NS = 300 * SECOND_NS

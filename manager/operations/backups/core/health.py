@@ -12,7 +12,7 @@ from skep.manager.operations.backups.core import catalog
 from skep.manager.operations.backups.core.queue import is_running
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import why_unavailable
-from skep.manager.orchestration.volumes.divergence import diverged_reason
+from skep.manager.orchestration.volumes.copies import diverged_reason
 
 
 def list_health(view: View, now_ns: int) -> list[BackupHealth]:

@@ -29,7 +29,7 @@ from skep.manager.operations.backups.core.series import find_copy
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.core.stores import choose_store
 from skep.manager.operations.core.step import NewId, Step, create, list_states
-from skep.manager.orchestration.volumes.restores import locked_reason
+from skep.manager.orchestration.volumes.copies import locked_reason
 
 RETRY_DELAYS_S = (60, 300, 1800)
 """The delay after each failure of a scheduled run. It then waits for its next scheduled time."""

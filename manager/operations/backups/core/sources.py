@@ -32,8 +32,7 @@ from skep.manager.operations.backups.core.coverage import (
 from skep.manager.operations.backups.core.runs import BackupFailed
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
-from skep.manager.orchestration.volumes.divergence import diverged_reason
-from skep.manager.orchestration.volumes.restores import incomplete_reason
+from skep.manager.orchestration.volumes.copies import diverged_reason, incomplete_reason
 from skep.manager.workloads.authorization.core.permissions import (
     check_access,
     check_exec,

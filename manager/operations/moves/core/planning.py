@@ -30,7 +30,7 @@ from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.orchestration.volumes.restores import unusable_reason
+from skep.manager.orchestration.volumes.copies import unusable_reason
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.holds import find_users
 from skep.manager.workloads.resources.core.retained import why_cannot_retain

@@ -22,7 +22,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import rolling
 from skep.manager.operations.core.step import NewId, create, list_states
 from skep.manager.operations.reboots.core import checks
-from skep.manager.orchestration.volumes.divergence import why_must_stay_up
+from skep.manager.orchestration.volumes.copies import why_must_stay_up
 
 # Checking a node reads all tasks. Further nodes are checked only when it is their turn.
 CHECKED_LIMIT = 10

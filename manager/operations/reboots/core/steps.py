@@ -35,7 +35,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims, rolling
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.reboots.core import checks
-from skep.manager.orchestration.volumes.divergence import why_must_stay_up
+from skep.manager.orchestration.volumes.copies import why_must_stay_up
 from skep.manager.workloads.nodes.core.nodes import with_availability
 from skep.manager.workloads.resources.core.drains import find_drain_wait, list_remaining_tasks
 

@@ -48,7 +48,7 @@ from skep.manager.operations.restores.core.selection import (
     why_unusable,
 )
 from skep.manager.orchestration import ledger
-from skep.manager.orchestration.volumes.restores import locked_reason
+from skep.manager.orchestration.volumes.copies import locked_reason
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.mounts.core.adoption import switch_copy
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey

@@ -39,8 +39,7 @@ from skep.manager.orchestration.services import listening, shipments
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
 from skep.manager.orchestration.services.shared_networks import list_network_owners
-from skep.manager.orchestration.volumes.copies import list_read_paths
-from skep.manager.orchestration.volumes.host_paths import host_paths_of
+from skep.manager.orchestration.volumes.copies import host_paths_of, list_read_paths
 
 LiveSettings = tuple[StopPolicy | None, listening.AwaitedPorts | None]
 """A task's stop policy, and the ports on which it is awaited."""

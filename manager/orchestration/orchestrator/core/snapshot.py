@@ -54,7 +54,7 @@ from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.rollback_order import awaits_restored_dependency
 from skep.manager.orchestration.services.stop_checks import find_check_revision
 from skep.manager.orchestration.services.stopped import find_blocker
-from skep.manager.orchestration.volumes.divergence import why_must_keep
+from skep.manager.orchestration.volumes.copies import why_must_keep
 from skep.manager.orchestration.volumes.writers import previous_writers
 
 # Allowance for netproxies that have yet to apply the change and for workers that report late.

@@ -41,7 +41,7 @@ from skep.manager.orchestration.scheduler.core.task_requirements import (
 )
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service, volumes_of_slot
-from skep.manager.orchestration.volumes.host_paths import host_paths_of
+from skep.manager.orchestration.volumes.copies import host_paths_of
 
 
 @dataclass(frozen=True)

@@ -37,7 +37,7 @@ from skep.manager.orchestration.scheduler.core.task_requirements import (
     TaskRequirements,
     VolumeUse,
 )
-from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
+from skep.manager.orchestration.volumes.copies import locked_reason, unusable_reason
 
 # Maximum number of nodes named in an explanation.
 _SHOWN_NODES = 3

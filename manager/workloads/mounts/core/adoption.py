@@ -36,9 +36,12 @@ from skep.manager.orchestration.scheduler.core.requirements import RequirementsR
 from skep.manager.orchestration.scheduler.core.task_requirements import VolumeUse
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.groups import group_of
-from skep.manager.orchestration.volumes.copies import with_reported_backing
-from skep.manager.orchestration.volumes.divergence import diverged_reason
-from skep.manager.orchestration.volumes.restores import locked_reason, unusable_reason
+from skep.manager.orchestration.volumes.copies import (
+    diverged_reason,
+    locked_reason,
+    unusable_reason,
+    with_reported_backing,
+)
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.ownership import denied
 from skep.manager.workloads.mounts.core.existing_copies import (

@@ -11,7 +11,7 @@ from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.storage import storage_of
 from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.volumes.divergence import diverged_reason, list_diverged
+from skep.manager.orchestration.volumes.copies import diverged_reason, list_diverged
 
 PROBLEMS_LIMIT = 5
 

@@ -29,8 +29,7 @@ from skep.manager.orchestration.scheduler.core.requirements import RequirementsR
 from skep.manager.orchestration.scheduler.core.volumes import belongs_to_slot
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
-from skep.manager.orchestration.volumes.divergence import diverged_reason, why_must_keep
-from skep.manager.orchestration.volumes.restores import locked_reason
+from skep.manager.orchestration.volumes.copies import diverged_reason, locked_reason, why_must_keep
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import volume_views
 

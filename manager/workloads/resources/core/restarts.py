@@ -15,7 +15,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.services.revisions import needs_new_tasks
-from skep.manager.orchestration.volumes.divergence import why_must_keep
+from skep.manager.orchestration.volumes.copies import why_must_keep
 
 
 def check_restarts(tx: Transaction) -> None:

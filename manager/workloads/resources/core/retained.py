@@ -19,7 +19,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
-from skep.manager.orchestration.volumes.restores import locked_reason
+from skep.manager.orchestration.volumes.copies import locked_reason
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import delete_old_copy, delete_unknown_copy
 

@@ -19,7 +19,7 @@ from skep.domain.volumes import can_use, volume_name_problem
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.requirements import nodes_for
-from skep.manager.orchestration.volumes import restores
+from skep.manager.orchestration.volumes import copies
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 from skep.manager.workloads.resources.core.volumes import describe_usage, find_volume_user, uses
@@ -82,7 +82,7 @@ def rejection_reason(view: View, volume: Volume, action: VolumeAction) -> str:
         return ""
     if volume.driver != SHARED:
         return f"volume {volume.display_name!r} is not shared; its files remain on its nodes"
-    locked = restores.locked_reason(volume)
+    locked = copies.locked_reason(volume)
     return locked or find_volume_user(view, volume) or describe_usage(view, volume)
 
 

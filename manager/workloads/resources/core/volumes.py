@@ -33,7 +33,7 @@ from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
-from skep.manager.orchestration.volumes.restores import (
+from skep.manager.orchestration.volumes.copies import (
     locked_reason,
 )
 from skep.manager.workloads.resources.core.checks import NAMES_LIMIT, find_removal_blocker

@@ -21,7 +21,7 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import outcomes
 from skep.manager.orchestration import ledger
-from skep.manager.orchestration.volumes import restores
+from skep.manager.orchestration.volumes import copies
 from skep.manager.workloads.resources.core.losses import lose_volumes
 from tests.support.ledger import build_ledger, copy_on, partial_on
 from tests.support.restores import recover
@@ -32,7 +32,7 @@ from tests.unit.manager.cluster.nodeproxy.proxying import M1, Echo, Harness, run
 def unusable_reason(harness: Harness, name: str) -> str:
     volume = harness.execs[0].store.tables.named(Volume, name)
     assert volume is not None
-    return restores.unusable_reason(volume)
+    return copies.unusable_reason(volume)
 
 
 @pytest.mark.parametrize("name", ["media", "data", "lost"])
@@ -182,7 +182,7 @@ def test_each_copy_of_local_volume_is_blocked_until_restored_or_node_removed() -
     )
     volume = ledger.mark_complete(next(iter(tx.all(Volume))), w2)
     tx.update(volume)
-    assert "--node w1" in restores.unusable_reason(volume)
-    assert not restores.incomplete_reason(volume, w2)
+    assert "--node w1" in copies.unusable_reason(volume)
+    assert not copies.incomplete_reason(volume, w2)
     lose_volumes(tx, node("w1"))
-    assert [restores.unusable_reason(volume) for volume in tx.all(Volume)] == [""]
+    assert [copies.unusable_reason(volume) for volume in tx.all(Volume)] == [""]

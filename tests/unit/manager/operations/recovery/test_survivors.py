@@ -22,7 +22,7 @@ from skep.manager.operations.recovery.core.database import (
 )
 from skep.manager.operations.recovery.core.survivors import list_bypassed_copies
 from skep.manager.operations.restores.core.recovery import build_plan
-from skep.manager.orchestration.dispatcher.core.copies import read_report, record_comparison
+from skep.manager.orchestration.volumes.copies import read_report, record_comparison
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import resolve_loss
 from tests.support.ledger import build_ledger, copy_on, with_copies
