@@ -30,19 +30,19 @@ from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import catalog, queue, runs
-from skep.manager.operations.backups.core.coverage import Coverage
-from skep.manager.operations.backups.core.health import list_health
-from skep.manager.operations.backups.core.policy import (
+from skep.manager.operations.backups.core.admission import (
     confirm_key,
     describe_policy,
     remove_policy,
     require_key,
     set_policy,
 )
+from skep.manager.operations.backups.core.catalog import list_health
+from skep.manager.operations.backups.core.coverage import Coverage
+from skep.manager.operations.backups.core.destinations import why_unavailable
 from skep.manager.operations.backups.core.series import sync_cluster, sync_volume
 from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, get_settings
 from skep.manager.operations.backups.core.sources import check_copy
-from skep.manager.operations.backups.core.stores import why_unavailable
 from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core.ownership import Owners

@@ -20,9 +20,9 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.context import BackupContext
 from skep.manager.operations.backups.core import catalog
+from skep.manager.operations.backups.core.destinations import is_lost
 from skep.manager.operations.backups.core.runs import ERROR_LIMIT, BackupFailed, RepositoryDamaged
 from skep.manager.operations.backups.core.settings import get_settings
-from skep.manager.operations.backups.core.stores import is_lost
 from skep.manager.operations.core import claims
 
 

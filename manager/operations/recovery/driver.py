@@ -15,8 +15,8 @@ from skep.errors import CallError, Code
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.access import repository_for_manager
-from skep.manager.operations.backups.images import archive_name, connect, import_image
+from skep.manager.operations.backups.cluster import archive_name, connect, import_image
+from skep.manager.operations.backups.jobs import repository_for_manager
 from skep.manager.operations.driver import Driver, Job
 from skep.manager.operations.recovery.core import progress
 from skep.manager.workloads.images.core.copies import rank_nodes

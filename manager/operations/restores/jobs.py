@@ -33,9 +33,14 @@ from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.tables import View
-from skep.manager.operations.backups.access import repository_for_worker
 from skep.manager.operations.backups.core.restrictions import of_failure
-from skep.manager.operations.backups.jobs import JOB_LIMIT_S, MESSAGE_LIMIT, JobFailed, run_job
+from skep.manager.operations.backups.jobs import (
+    JOB_LIMIT_S,
+    MESSAGE_LIMIT,
+    JobFailed,
+    repository_for_worker,
+    run_job,
+)
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.mounts import list_mounted_paths

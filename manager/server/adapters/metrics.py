@@ -302,7 +302,7 @@ def backup_metrics(view: View, now_ns: int) -> Iterable[Metric]:
     paused = _gauge("skep_backups_paused", "1 while a restored cluster is paused.", int(is_paused))
     if not view.count(BackupSeries):
         return (paused,)
-    from skep.manager.operations.backups.core.health import list_health
+    from skep.manager.operations.backups.core.catalog import list_health
 
     names = ["series", "volume", "stack", "slot"]
     last = GaugeMetricFamily(

@@ -55,8 +55,8 @@ CLUSTER_WORK = {
     "manager/database/store/core/authors.py": "derives all other principals",
     "manager/orchestration/services/principals.py": "restricts the principal of a preview",
     "manager/cluster/livemetrics/core/readings.py": "polls counters",
-    "manager/operations/backups/images.py": "backs up the built-in registry",
-    "manager/operations/backups/store_jobs.py": "maintains repositories",
+    "manager/operations/backups/cluster.py": "backs up the built-in registry",
+    "manager/operations/backups/jobs.py": "maintains repositories",
     "manager/operations/restores/reaper.py": "lists and expires retained copies",
 }
 """The modules that may choose a principal, rather than derive it from an author."""

@@ -24,9 +24,8 @@ from skep.explain.node_removal import advise_removal
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.database.store.core.tables import View
-from skep.manager.operations.backups.core.catalog import is_of_earlier_volume
+from skep.manager.operations.backups.core.catalog import is_of_earlier_volume, list_health
 from skep.manager.operations.backups.core.coverage import Coverage
-from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.settings import get_settings
 
 DAY_NS = 86_400 * SECOND_NS

@@ -9,7 +9,7 @@ from skep.explain.text import format_utc
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.workloads import is_node_down
 from skep.manager.database.store.core.tables import View
-from skep.manager.operations.backups.core.health import list_health
+from skep.manager.operations.backups.core.catalog import list_health
 
 # If a backup failed because its node was lost, the node is marked as down within this time.
 FAILURE_DELAY_S = 15.0

@@ -17,7 +17,6 @@ from skep.errors import CallError, Rejected, StreamBroken
 from skep.explain.text import printable
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.volumes import NullStream
-from skep.manager.operations.backups.access import repository_for_manager, repository_for_worker
 from skep.manager.operations.backups.cluster import save_cluster
 from skep.manager.operations.backups.context import BackupContext, SavedSnapshot
 from skep.manager.operations.backups.core import restrictions
@@ -27,8 +26,14 @@ from skep.manager.operations.backups.core.runs import (
     RepositoryDamaged,
 )
 from skep.manager.operations.backups.core.sources import RunningTask
-from skep.manager.operations.backups.jobs import JobFailed, run_job
-from skep.manager.operations.backups.store_jobs import connect_repository, run_store_job
+from skep.manager.operations.backups.jobs import (
+    JobFailed,
+    connect_repository,
+    repository_for_manager,
+    repository_for_worker,
+    run_job,
+    run_store_job,
+)
 from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic
 

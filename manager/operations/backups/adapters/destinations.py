@@ -84,7 +84,7 @@ async def get_backup_usage(
 
 
 async def _measure(context: ApiContext, node: Node, slots: asyncio.Semaphore) -> list[BackupUsage]:
-    from skep.manager.operations.backups.store_jobs import run_store_job
+    from skep.manager.operations.backups.jobs import run_store_job
 
     try:
         async with slots:

@@ -24,10 +24,9 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.operations.backups.core import anomalies, catalog, queue
-from skep.manager.operations.backups.core.destinations import get_destination
+from skep.manager.operations.backups.core.destinations import choose_store, get_destination
 from skep.manager.operations.backups.core.series import find_copy
 from skep.manager.operations.backups.core.settings import get_settings
-from skep.manager.operations.backups.core.stores import choose_store
 from skep.manager.operations.core.step import NewId, Step, create, list_states
 from skep.manager.orchestration.volumes.copies import locked_reason
 

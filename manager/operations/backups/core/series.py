@@ -18,8 +18,8 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import catalog, queue
 from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy, resolve_policy
+from skep.manager.operations.backups.core.destinations import is_lost
 from skep.manager.operations.backups.core.settings import get_settings
-from skep.manager.operations.backups.core.stores import is_lost
 from skep.manager.orchestration.services.revisions import stack_name
 
 # A backup is overdue when the next one is due, within these bounds.

@@ -14,7 +14,7 @@ from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core.catalog import describe_anomaly
-from skep.manager.operations.backups.core.stores import why_unavailable
+from skep.manager.operations.backups.core.destinations import why_unavailable
 from skep.manager.workloads.resources.core.find import find
 
 Slot = tuple[str, int]

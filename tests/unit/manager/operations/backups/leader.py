@@ -26,8 +26,8 @@ from skep.manager.operations.actor import OperationController
 from skep.manager.operations.backups import api
 from skep.manager.operations.backups.actor import BackupScheduler
 from skep.manager.operations.backups.adapters import backend as adapter
+from skep.manager.operations.backups.core.catalog import list_health
 from skep.manager.operations.backups.core.coverage import Coverage
-from skep.manager.operations.backups.core.health import list_health
 from skep.manager.operations.backups.core.settings import get_settings, save_settings
 from skep.runtime.env import Env
 from tests.support.fake_backups import FakeBackend, FakeSnapshot

@@ -19,8 +19,12 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core.admission import NODES_WARNING
-from skep.manager.operations.backups.core.policy import confirm_key, remove_policy, set_policy
+from skep.manager.operations.backups.core.admission import (
+    NODES_WARNING,
+    confirm_key,
+    remove_policy,
+    set_policy,
+)
 from skep.manager.operations.backups.core.settings import get_settings
 from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.api.control.memorystore import MemoryStore

@@ -26,8 +26,8 @@ from skep.domain.rows.objects import Object
 from skep.domain.spec.backups import BackupPolicy, BackupSpec
 from skep.errors import CallError, Rejected
 from skep.manager.operations.backups.core import destinations
-from skep.manager.operations.backups.core.health import list_health
-from skep.manager.operations.backups.core.stores import choose_store, why_unavailable
+from skep.manager.operations.backups.core.catalog import list_health
+from skep.manager.operations.backups.core.destinations import choose_store, why_unavailable
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import node, service, service_spec
 from tests.unit.manager.operations.backups.peers import N1, N2, N3, peer

@@ -14,7 +14,7 @@ from skep.domain.messages.execution import ExecOutput, ExecStreamRequest
 from skep.domain.messages.peers import StoreJob
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.errors import CallError, Code
-from skep.manager.operations.backups.store_jobs import authorize_job, run_store_job
+from skep.manager.operations.backups.jobs import authorize_job, run_store_job
 from skep.runtime.env import Stream, real_env
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.operations.backups.peers import N1, N2, peer

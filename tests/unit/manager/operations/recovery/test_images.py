@@ -23,7 +23,7 @@ from skep.domain.messages.images import (
 )
 from skep.domain.rows.images import Image
 from skep.errors import CallError, Rejected
-from skep.manager.operations.backups.images import ImageConnection, export_image, import_image
+from skep.manager.operations.backups.cluster import ImageConnection, export_image, import_image
 from skep.worker.images.adapters.pushes import _Push
 from skep.worker.images.adapters.store import BlobStore
 
