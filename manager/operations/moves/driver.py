@@ -36,7 +36,7 @@ from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.store.core.authors import principal_of
 from skep.manager.operations.backups.jobs import run_job
 from skep.manager.operations.driver import Driver, Job
-from skep.manager.operations.moves.core import evacuation, steps
+from skep.manager.operations.moves.core import api, steps
 from skep.manager.operations.moves.core.planning import list_volumes
 from skep.manager.operations.moves.core.steps import record_replaced
 from skep.manager.workloads.resources.core.find import find
@@ -274,7 +274,7 @@ MOVE = Driver(
 )
 EVACUATION = Driver(
     phases=(OperationPhase.QUEUED, OperationPhase.RUNNING),
-    advance=evacuation.advance,
-    fail=evacuation.fail,
-    cancel=evacuation.cancel,
+    advance=api.advance_evacuation,
+    fail=api.fail_evacuation,
+    cancel=api.cancel_evacuation,
 )

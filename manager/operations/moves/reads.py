@@ -14,7 +14,7 @@ from skep.domain.rows.objects import Volume
 from skep.explain.text import join_names
 from skep.manager.cluster.context import ApiContext
 from skep.manager.database.store.core.tables import View
-from skep.manager.operations.moves.core import creation
+from skep.manager.operations.moves.core import api
 from skep.manager.operations.moves.core.planning import list_volumes, why_unmovable
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.find import find
@@ -34,7 +34,7 @@ def predict_drain(
     volumes = view.all(Volume) if move_volumes else ()
     moved = {row.name for row in volumes for node in nodes if not why_unmovable(view, row, node.id)}
     notes = []
-    for move in () if move_volumes else creation.plan_shipped_moves(view, nodes):
+    for move in () if move_volumes else api.plan_shipped_moves(view, nodes):
         moved.update(move.names)
         rows = list_volumes(view, move)
         services = join_names(sorted({at.service_name for row in rows for at in row.ledger.usable}))

@@ -20,7 +20,7 @@ from skep.manager.api.control.core import services
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step
-from skep.manager.operations.moves.core import evacuation
+from skep.manager.operations.moves.core import api
 from skep.manager.workloads.resources.core.find import find
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.environment.world import Scenario, World
@@ -59,10 +59,10 @@ def _without_claim(kind: OperationKind, resources: str, cell: str, *words: str) 
 
 def _plan_only_once(patch: pytest.MonkeyPatch) -> None:
     def drain(step: Step[Evacuation]) -> None:
-        evacuation.drain(step.tx, find(step.tx, Node, step.state.node_id), ignore_budget=False)
+        api.drain(step.tx, find(step.tx, Node, step.state.node_id), ignore_budget=False)
         step.finish()
 
-    patch.setattr(evacuation, "_drain_if_empty", drain)
+    patch.setattr(api, "_drain_if_empty", drain)
 
 
 def _restart_extra_tasks(patch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ def update_node(tx: Transaction, request: UpdateNodeRequest, new_id: NewId) -> N
     is_drain = request.availability is Availability.DRAIN and node.reboot is None
     if is_drain and any(volume.project_path for volume in tx.all(Volume)):
         # Operations are imported on first use.
-        from skep.manager.operations.moves.core import creation
+        from skep.manager.operations.moves.core import api
 
-        creation.start_shipped_moves(tx, node, new_id)
+        api.start_shipped_moves(tx, node, new_id)
     return node

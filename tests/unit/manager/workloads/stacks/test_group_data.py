@@ -12,7 +12,7 @@ from skep.domain.rows.moves import MoveVolumesRequest
 from skep.domain.rows.nodes import Node
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.moves.core import creation, planning
+from skep.manager.operations.moves.core import api, planning
 from skep.manager.operations.rebalance.core.eligibility import find_obstacle
 from skep.manager.operations.restores.core.lost import find_groups
 from skep.manager.orchestration import ledger
@@ -107,11 +107,11 @@ def with_group_on_n1(constraint: str = "") -> Cluster:
 def test_move_takes_the_volumes_of_all_members_to_a_node_that_suits_them_all() -> None:
     cluster = with_group_on_n1("placement: {constraints: [node.hostname != n2]}")
     request = MoveVolumesRequest(request_id="r")
-    move = creation.build_move(cluster.tables, cluster.volume(), NodeId("n1"), request)
+    move = api.build_move(cluster.tables, cluster.volume(), NodeId("n1"), request)
     assert move.names == ("shop_conf", "shop_data")
     problem = planning.find_problem(cluster.tables, replace(move, target_id=NodeId("n2")))
     assert problem.startswith("shop_vpn.1 cannot run on node n2: scheduling constraints")
-    assert creation.choose_target(cluster.tables, move, {NodeId("n1")}).target_id == "n3"
+    assert api.choose_target(cluster.tables, move, {NodeId("n1")}).target_id == "n3"
 
 
 def test_lost_volumes_of_members_are_restored_together_where_the_group_can_run() -> None:
