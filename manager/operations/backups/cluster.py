@@ -16,7 +16,7 @@ import hashlib
 import logging
 import tarfile
 from collections.abc import AsyncIterator, Awaitable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from skep import __version__
 from skep.api import codec
@@ -47,6 +47,7 @@ from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.cluster.nodeproxy.volumes import NullStream
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.operations.backups.context import SavedSnapshot
 from skep.restic.runner import Restic
 from skep.runtime.env import Env
 
@@ -61,24 +62,13 @@ T = TypeVar("T")
 RESPONSE_TIMEOUT_S = 300.0
 
 
-class SavedCluster(NamedTuple):
-    """The snapshots of one cluster backup."""
-
-    snapshot_id: str
-    """The database, which the caller must read back."""
-    size_bytes: int
-    image_snapshot_ids: tuple[str, ...]
-    """The images, which have been read back. They must be retained along with the database."""
-    problem: str
-    """Names the images that are missing from the backup, if any."""
-
-
 async def save_cluster(
     execs: ExecProxy, restic: Restic, tag: str, previous: Backup | None
-) -> SavedCluster:
+) -> SavedSnapshot:
     """Save the images that `previous` does not have, and then the database.
 
-    An unavailable image does not prevent the database from being saved.
+    An unavailable image does not prevent the database from being saved. The images have been read
+    back, but the database has not.
 
     Raises:
         ResticError: The repository cannot be written or read.
@@ -106,9 +96,8 @@ async def save_cluster(
         )
     result = await restic.save_stream(_encode(execs.env, head, chunks), CLUSTER_FILE, tags=(tag,))
     missing = [row for row in images if not saved[row.digest] and store.tables.get(Image, row.id)]
-    return SavedCluster(
+    return SavedSnapshot(
         result.snapshot_id,
-        result.size_bytes,
         tuple(filter(None, saved.values())),
         _describe_missing(missing) if missing else "",
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from functools import partial
-from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.principal import merge_restrictions
@@ -15,7 +14,6 @@ from skep.domain.rows.backups import (
     BackupSeries,
     RepositoryLocation,
     SavedDump,
-    SavedMount,
 )
 from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
 from skep.domain.tasktext import TaskText, error_text, join_text
@@ -39,18 +37,6 @@ CHECK_INTERVAL_NS = 7 * 24 * 3600 * SECOND_NS
 HAND_OVER_LIMIT_S = 120.0
 READER_RECHECK_S = 1.0
 _EARLIER_FILES = "only its dumps are new, because the volume has diverged"
-
-
-class _Captured(NamedTuple):
-    """A new snapshot, and how it was made."""
-
-    snapshot: SavedSnapshot
-    kind: BackupKind
-    taken_at_ns: int
-    is_possibly_inconsistent: bool = False
-    dumps: tuple[SavedDump, ...] = ()
-    anomaly: str = ""
-    mounts: tuple[SavedMount, ...] = ()
 
 
 class _Postponed(Exception):
@@ -130,7 +116,7 @@ class _BackupAttempt:
             message, details = str(message), [message, *details]
         return BackupFailed(message, join_text("; ", details), restriction)
 
-    async def _capture(self) -> _Captured | None:
+    async def _capture(self) -> Backup | None:
         captured = None
         try:
             location = await self._prepare()
@@ -175,7 +161,7 @@ class _BackupAttempt:
         dumps = [] if job.command else sources.plan_dumps(context.view, copy, job)
         return copy, PlannedJob(node_id, job, principal), dumps
 
-    async def _save_volume(self, location: RepositoryLocation) -> _Captured:
+    async def _save_volume(self, location: RepositoryLocation) -> Backup:
         context = self._context
         copy, (node_id, job, principal), planned = self._plan()
         layout = sources.find_layout(context.view, copy)
@@ -188,20 +174,34 @@ class _BackupAttempt:
         # The dumps come first, so that the files which a database refers to are saved too.
         dumps = tuple([await self._save_dump(location, copy, dump) for dump in planned])
         if dumps and (reason := diverged_reason(context.view, copy.volume, node_id)):
-            snapshot, kind = self._reuse_files(location, dumps, reason), BackupKind.MIXED
-            return _Captured(
-                snapshot, kind, taken_at_ns, True, dumps, _EARLIER_FILES, layout.mounts
-            )
-        had_writer = sources.has_writer(context.view, copy, taken_at_ns, planned)
-        snapshot = await self._save(location, copy, PlannedJob(node_id, job, principal))
-        if job.command:
-            return _Captured(snapshot, BackupKind.DUMP, taken_at_ns)
-        had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns, planned)
-        if copy.spec.stop:
-            await self._hand_over()
+            snapshot = self._reuse_files(location, dumps, reason)
+            anomaly, had_writer = _EARLIER_FILES, True
+        else:
+            had_writer = sources.has_writer(context.view, copy, taken_at_ns, planned)
+            snapshot = await self._save(location, copy, PlannedJob(node_id, job, principal))
+            if job.command:
+                return self._build_backup(snapshot, BackupKind.DUMP, taken_at_ns)
+            had_writer = had_writer or sources.has_writer(context.view, copy, taken_at_ns, planned)
+            anomaly = layout.problem[: runs.ERROR_LIMIT]
+            if copy.spec.stop:
+                await self._hand_over()
         kind = BackupKind.MIXED if dumps else BackupKind.FILES
-        anomaly = layout.problem
-        return _Captured(snapshot, kind, taken_at_ns, had_writer, dumps, anomaly, layout.mounts)
+        backup = replace(self._build_backup(snapshot, kind, taken_at_ns), mounts=layout.mounts)
+        return replace(backup, dumps=dumps, anomaly=anomaly, is_possibly_inconsistent=had_writer)
+
+    def _build_backup(self, snapshot: SavedSnapshot, kind: BackupKind, taken_at_ns: int) -> Backup:
+        """Return the row of a new snapshot, without the sizes that `_verify` measures."""
+        assert self._written_to is not None
+        return Backup(
+            id=self._backup_id,
+            series_id=self._series_id,
+            kind=kind,
+            repository=self._written_to,
+            snapshot_id=snapshot.snapshot_id,
+            image_snapshot_ids=snapshot.image_snapshot_ids,
+            taken_at_ns=taken_at_ns,
+            copy_id=snapshot.copy_id,
+        )
 
     async def _save(
         self, location: RepositoryLocation, copy: VolumeCopy, planned: PlannedJob
@@ -252,7 +252,7 @@ class _BackupAttempt:
             await self._volume.wait_for(check_taken_over, HAND_OVER_LIMIT_S)
         await self._job.commit(lambda step: step.update(successor_id=""))
 
-    async def _save_cluster(self, location: RepositoryLocation) -> _Captured:
+    async def _save_cluster(self, location: RepositoryLocation) -> Backup:
         context = self._context
         await self._job.commit(lambda step: step.enter(OperationPhase.COPYING))
         latest = catalog.find_latest_good(context.view, self._series_id)
@@ -261,32 +261,18 @@ class _BackupAttempt:
         snapshot = await context.backend.save_cluster(location, self._run_id, previous)
         if snapshot.problem:
             self._failures.append(BackupFailed(snapshot.problem))
-        return _Captured(snapshot, BackupKind.CLUSTER, taken_at_ns)
+        return self._build_backup(snapshot, BackupKind.CLUSTER, taken_at_ns)
 
-    async def _verify(self, captured: _Captured) -> None:
-        context, location = self._context, self._written_to
-        assert location is not None
+    async def _verify(self, captured: Backup) -> None:
+        context, location = self._context, captured.repository
         try:
-            size_bytes = await context.backend.read_back(location, captured.snapshot.snapshot_id)
+            size_bytes = await context.backend.read_back(location, captured.snapshot_id)
             dumps = []
             for dump in captured.dumps:
                 dump_bytes = await context.backend.read_back(location, dump.snapshot_id)
                 dumps.append(replace(dump, size_bytes=dump_bytes))
-            backup = Backup(
-                id=self._backup_id,
-                series_id=self._series_id,
-                kind=captured.kind,
-                repository=location,
-                snapshot_id=captured.snapshot.snapshot_id,
-                image_snapshot_ids=captured.snapshot.image_snapshot_ids,
-                taken_at_ns=captured.taken_at_ns,
-                size_bytes=size_bytes + sum(dump.size_bytes for dump in dumps),
-                dumps=tuple(dumps),
-                mounts=captured.mounts,
-                anomaly=captured.anomaly[: runs.ERROR_LIMIT],
-                copy_id=captured.snapshot.copy_id,
-                is_possibly_inconsistent=captured.is_possibly_inconsistent,
-            )
+                size_bytes += dump_bytes
+            backup = replace(captured, size_bytes=size_bytes, dumps=tuple(dumps))
 
             def record(step: Step[BackupRun]) -> None:
                 runs.record_backup(step.tx, restrictions.apply(step.tx, backup, self._restrictions))

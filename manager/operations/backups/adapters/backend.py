@@ -103,8 +103,7 @@ class ResticBackend:
         self, location: RepositoryLocation, tag: str, previous: Backup | None
     ) -> SavedSnapshot:
         async with self._open(location) as restic:
-            saved = await save_cluster(self._execs, restic, tag, previous)
-        return SavedSnapshot(saved.snapshot_id, saved.image_snapshot_ids, saved.problem)
+            return await save_cluster(self._execs, restic, tag, previous)
 
     async def read_back(self, location: RepositoryLocation, snapshot_id: str) -> int:
         async with self._open(location) as restic:

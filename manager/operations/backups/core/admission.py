@@ -111,14 +111,6 @@ def list_cluster_warnings(view: View, policy: BackupPolicy) -> Iterator[str]:
         yield f"all backups fail while {' or '.join(managers)} is the leader, which verifies them"
 
 
-def _describe_inconsistency(service: str) -> str:
-    """Return the warning for a service that keeps writing while its files are backed up."""
-    return (
-        f"{service}: backups are possibly inconsistent, because files are read while it runs; for "
-        "a database, set 'dump' or 'stop' in x-backup"
-    )
-
-
 def _is_new(view: View, stack: Stack | None, spec: ServiceSpec) -> bool:
     """Return whether no stored revision of the service has these backup settings and mounts."""
     service = view.named(Service, spec.name)
@@ -227,7 +219,10 @@ def list_warnings(view: View, stack: str, spec: ServiceSpec) -> Iterator[str]:
         for target in sorted(writable - set(map(normalize_path, backup.volumes))):
             yield f"{spec.name}: {target} is not backed up, because x-backup.volumes omits it"
     if writable and not (backup.dump or backup.stop or spec.mode.is_job):
-        yield _describe_inconsistency(spec.name)
+        yield (
+            f"{spec.name}: backups are possibly inconsistent, because files are read while it "
+            "runs; for a database, set 'dump' or 'stop' in x-backup"
+        )
     if cluster_policy is None and policy.destination != NODES_DESTINATION:
         yield (
             "the cluster itself is not backed up, and no backup can be read without its recovery "

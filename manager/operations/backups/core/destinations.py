@@ -13,12 +13,10 @@ from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.destinations import BackupDestinationView, SetBackupDestinationRequest
 from skep.domain.messages.peers import peer_port
 from skep.domain.rows.backups import (
-    SETTINGS_ID,
     Backup,
     BackupDestination,
     BackupEndpoint,
     BackupSeries,
-    BackupSettings,
     RepositoryLocation,
 )
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -30,6 +28,7 @@ from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.queue import has_running
+from skep.manager.operations.backups.core.settings import get_settings
 
 DESTINATIONS_LIMIT = 64
 PATTERNS_LIMIT = 64
@@ -203,8 +202,8 @@ def remove_backup_destination(tx: Transaction, request: RemoveRequest) -> Remove
 def _find_uses(view: View, name: str) -> Iterator[str]:
     if name == NODES_DESTINATION:
         yield "it is built in"
-    settings = view.get(BackupSettings, SETTINGS_ID)
-    if settings and settings.policy and settings.policy.destination == name:
+    settings = get_settings(view)
+    if settings.policy and settings.policy.destination == name:
         yield "the cluster's backup policy uses it; change the policy first"
     for service in view.all(Service):
         if service.spec.backup and service.spec.backup.policy.destination == name:
