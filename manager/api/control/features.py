@@ -74,17 +74,12 @@ def _load_upgrades() -> Sequence[Handler]:
 
 def _load_backups() -> Sequence[Handler]:
     from skep.manager.operations.backups import api
-
-    reads = api.list_backups, api.get_backup_policy, api.get_recovery_key
-    return *reads, api.run_backup, api.remove_backup, api.set_backup_policy
-
-
-def _load_destinations() -> Sequence[Handler]:
-    from skep.manager.operations.backups.adapters import destinations as api
     from skep.manager.operations.backups.core.destinations import remove_backup_destination
 
-    reads = api.list_backup_destinations, api.get_backup_usage
-    return *reads, api.set_backup_destination, remove_backup_destination
+    lists = api.list_backups, api.list_backup_destinations
+    reads = api.get_backup_policy, api.get_recovery_key
+    calls = api.set_backup_policy, api.set_backup_destination, api.get_backup_usage
+    return *lists, *reads, *calls, api.run_backup, api.remove_backup, remove_backup_destination
 
 
 def _load_restores() -> Sequence[Handler]:
@@ -152,15 +147,9 @@ FEATURES: Mapping[str, FeatureMethod] = {
     **_declare(_load_upgrades, writes="UpgradeNodes"),
     **_declare(
         _load_backups,
-        writes="RunBackup RemoveBackup",
-        reads="ListBackups GetBackupPolicy GetRecoveryKey",
-        calls="SetBackupPolicy",
-    ),
-    **_declare(
-        _load_destinations,
-        writes="RemoveBackupDestination",
-        reads="ListBackupDestinations",
-        calls="SetBackupDestination GetBackupUsage",
+        writes="RunBackup RemoveBackup RemoveBackupDestination",
+        reads="ListBackups GetBackupPolicy GetRecoveryKey ListBackupDestinations",
+        calls="SetBackupPolicy SetBackupDestination GetBackupUsage",
     ),
     **_declare(
         _load_restores,

@@ -1,7 +1,9 @@
-"""Handlers for backups, the backup policy and the recovery key."""
+"""Handlers for backups, their destinations, the backup policy and the recovery key."""
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
 from collections.abc import Callable
 
 from skep.domain.base import replace
@@ -17,12 +19,30 @@ from skep.domain.messages.catalog import (
     RunBackupRequest,
 )
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.messages.destinations import (
+    BackupDestinationView,
+    BackupUsage,
+    GetBackupUsageResponse,
+    ListBackupDestinationsRequest,
+    ListBackupDestinationsResponse,
+    SetBackupDestinationRequest,
+)
+from skep.domain.messages.peers import StoreJob
 from skep.domain.project import parse_volume
-from skep.domain.rows.backups import CLUSTER_SERIES, Backup, BackupRun, BackupSeries, UncoveredData
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.backups import (
+    CLUSTER_SERIES,
+    Backup,
+    BackupDestination,
+    BackupRun,
+    BackupSeries,
+    UncoveredData,
+)
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import IdempotencyRecord, Service, Volume
 from skep.domain.rows.operations import ListOperationsResponse, Operation
 from skep.domain.rows.users import User, UserRole
 from skep.errors import CallError, Code, invalid_field
+from skep.explain.text import printable
 from skep.manager.cluster.context import ApiContext
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.rpc.pauses import with_pauses
@@ -39,7 +59,12 @@ from skep.manager.operations.backups.core.admission import (
 )
 from skep.manager.operations.backups.core.catalog import list_health
 from skep.manager.operations.backups.core.coverage import Coverage
-from skep.manager.operations.backups.core.destinations import why_unavailable
+from skep.manager.operations.backups.core.destinations import (
+    build_destination,
+    list_destinations,
+    to_view,
+    why_unavailable,
+)
 from skep.manager.operations.backups.core.series import sync_cluster, sync_volume
 from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, get_settings
 from skep.manager.operations.backups.core.sources import check_copy
@@ -51,6 +76,11 @@ from skep.manager.workloads.authorization.core.permissions import (
 )
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import uses
+from skep.runtime.actor import run_concurrently
+
+# Each measurement counts toward the limit on exec sessions.
+MEASUREMENTS_LIMIT = 8
+NAME_LIMIT = 128
 
 
 async def list_backups(context: ApiContext, request: ListBackupsRequest) -> ListBackupsResponse:
@@ -221,3 +251,81 @@ def get_backup_policy(context: ApiContext, request: GetBackupSettingsRequest) ->
 def get_recovery_key(context: ApiContext, request: GetBackupSettingsRequest) -> RecoveryKeyView:
     """Return the recovery key. Raise CallError if the cluster has none yet."""
     return RecoveryKeyView(recovery_key=require_key(context.store.tables))
+
+
+async def set_backup_destination(
+    context: ApiContext, request: SetBackupDestinationRequest
+) -> BackupDestinationView:
+    """Probe a destination and store it. Raises Rejected or CallError without changing anything."""
+    probed = None
+    warnings: tuple[str, ...] = ()
+    if context.store.tables.get(IdempotencyRecord, request.request_id) is None:
+        probed = build_destination(context.store.tables, request)
+        if probed.endpoint is not None:
+            from skep.manager.operations.backups.adapters.probes import probe_destination
+
+            warnings = await probe_destination(probed, context.env.ids.new_id())
+
+    def store(tx: Transaction, request: SetBackupDestinationRequest) -> BackupDestinationView:
+        row = build_destination(tx, request)
+        if row != probed:
+            raise CallError(Code.ABORTED, f"destination {row.id} was changed concurrently; retry")
+        row = replace(row, warnings=warnings)
+        if tx.get(BackupDestination, row.id) is None:
+            tx.create(row)
+        else:
+            tx.update(row)
+        return to_view(row)
+
+    view: BackupDestinationView = await context.mutate(store, request)
+    return view
+
+
+def list_backup_destinations(
+    context: ApiContext, request: ListBackupDestinationsRequest
+) -> ListBackupDestinationsResponse:
+    """Return the destinations without their credentials."""
+    rows = list_destinations(context.store.tables)
+    views = tuple(to_view(row, is_admin=context.user is None) for row in rows)
+    return ListBackupDestinationsResponse(destinations=views)
+
+
+async def get_backup_usage(
+    context: ApiContext, request: ListBackupDestinationsRequest
+) -> GetBackupUsageResponse:
+    """Query the nodes that store backups for their usage."""
+    view = context.store.tables
+    node_ids = {backup.repository.node_id for backup in view.all(Backup)}
+    node_ids |= {row.repository.node_id for row in view.all(BackupSeries) if row.repository}
+    nodes = sorted((row for row in view.all(Node) if row.id in node_ids), key=lambda row: row.name)
+    slots = asyncio.Semaphore(MEASUREMENTS_LIMIT)
+    reports = {node.id: list[BackupUsage]() for node in nodes}
+
+    async def measure(node: Node) -> None:
+        async with slots:
+            reports[node.id] = await _measure(context, node)
+
+    await run_concurrently(context.env, "backups/usage", map(measure, nodes))
+    return GetBackupUsageResponse(entries=tuple(row for rows in reports.values() for row in rows))
+
+
+async def _measure(context: ApiContext, node: Node) -> list[BackupUsage]:
+    from skep.manager.operations.backups.jobs import run_store_job
+
+    try:
+        usage = await run_store_job(context.execs, node.id, StoreJob())
+    except CallError as error:
+        return [BackupUsage(node=node.name, problem=error.message)]
+    used = Counter(usage.used_bytes)
+    stacks = (
+        BackupUsage(
+            node=node.name,
+            stack=printable(directory.rpartition("/")[2][:NAME_LIMIT]),
+            used_bytes=used_bytes,
+            limit_bytes=usage.stack_limit_bytes,
+        )
+        for directory, used_bytes in used.most_common()
+        if directory
+    )
+    total = BackupUsage(node=node.name, used_bytes=used.total(), limit_bytes=usage.limit_bytes)
+    return [total, *stacks]
