@@ -175,13 +175,8 @@ class VolumeLocations:
             lock = volume.lock if volume and obeys_locks else None
             if volume and lock and lock.excludes(task.service_id, node_id):
                 excluded[node_id] = locked_reason(volume)
-            elif volume and volume.ledger.old_copy_on(node_id):
-                advice = advise_deletion(name, node.name)
-                excluded[node_id] = f"node {node.name} has an outdated copy; {advice}"
-            elif volume and not volume.ledger.is_usable_on(node_id):
-                reason = _why_unknown(requirements, use, volume, node)
-                if reason := reason or _why_lost(requirements, use, volume, node):
-                    excluded[node_id] = reason
+            elif volume and (reason := _why_occupied(requirements, use, volume, node)):
+                excluded[node_id] = reason
         return excluded
 
     def _follow_data(self, requirements: TaskRequirements) -> TaskRequirements:
@@ -519,25 +514,19 @@ def encoded_size(volume: Volume) -> int:
     return len(msgspec.msgpack.encode(volume.ledger.current))
 
 
-def _why_unknown(requirements: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:
-    """Explain which files under a volume's name keep a task off a node, or return ""."""
-    engine = requirements.spec.engine
-    if volume.ledger.awaits_report(node.id, engine):
+def _why_occupied(needs: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:
+    """Explain which copy keeps a task from creating a volume on a node, or return ""."""
+    if volume.ledger.is_usable_on(node.id):
+        return ""
+    if volume.ledger.old_copy_on(node.id):
+        return f"node {node.name} has an outdated copy; {advise_deletion(volume.name, node.name)}"
+    if volume.ledger.awaits_report(node.id, needs.spec.engine):
         return f"node {node.name} has not reported whether it has volume {volume.name}"
-    if (copy := volume.ledger.unknown_on(node.id, engine)) is None:
-        return ""
-    if copy.id and (use.is_movable or requirements.task.pinned_node_id is not None):
-        # A node that has rejoined still has the per-node volumes that Skep created.
-        return ""
-    return explain(Case(volume, copy, node.name))
-
-
-def _why_lost(requirements: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:
-    """Explain why a slot must not create a volume in place of another slot's copy, or return ""."""
-    is_exempt = use.is_movable or requirements.task.pinned_node_id is not None
-    for lost in () if is_exempt else volume.ledger.losses:
-        if lost.is_on(node.id, requirements.spec.engine):
-            return explain(Case(volume, lost, lost.node_name))
+    is_exempt = use.is_movable or needs.task.pinned_node_id is not None
+    for copy in (*volume.ledger.unknown, *volume.ledger.losses):
+        # A node that has rejoined still has the per-node volumes that Skep created, with their IDs.
+        if copy.is_on(node.id, needs.spec.engine) and not (is_exempt and (copy.id or copy.is_lost)):
+            return explain(Case(volume, copy, copy.node_name or node.name))
     return ""
 
 
