@@ -101,10 +101,10 @@ def test_volume_row_never_exceeds_command_size(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, volume: str
 ) -> None:
     monkeypatch.setattr(volumes, "LOCATIONS_LIMIT_BYTES", 1_000)
-    stage.create(app("web", replicas=150, mounts=mount(volume)))
+    stage.create(app("web", replicas=50, mounts=mount(volume)))
     stage.run()
     waiting = [task for task in stage.tasks() if task.node_id is None]
-    assert 0 < len(waiting) < 140
+    assert 0 < len(waiting) < 40
     assert all(volumes.TOO_MANY_LOCATIONS in task.status.error for task in waiting)
     stage.fail("web.1")
     stage.advance(10)

@@ -29,6 +29,8 @@ UPGRADES: Mapping[int, Mapping[str, Conversion]] = {2: {"volume": _upgrade_volum
 
 DOWNGRADES: Mapping[str, Conversion] = {"volume": ledger.downgrade}
 """The conversions from `FEATURE_LEVEL` to the level before it, by table."""
+BINDING_GROWTH_BYTES = 52
+"""What `downgrade` adds to each usable binding of a volume, by repeating its node and engine."""
 
 
 def upgrade(table: str, data: msgspec.Raw, level: int) -> msgspec.Raw:

@@ -29,6 +29,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
 from skep.explain.retained import advise_deletion
 from skep.explain.volume_recovery import Case, explain
+from skep.manager.database.conversions import BINDING_GROWTH_BYTES
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, incompatibility
 from skep.manager.orchestration.scheduler.core.load import NodeLoad
@@ -510,8 +511,10 @@ def _intersect(members: Sequence[TaskRequirements]) -> TaskRequirements:
 
 
 def encoded_size(volume: Volume) -> int:
-    """Return the size in bytes of the current copies in a volume's row."""
-    return len(msgspec.msgpack.encode(volume.ledger.current))
+    """Return the size in bytes of a volume's current copies, in the larger of its stored forms."""
+    copies = volume.ledger.current
+    bindings = sum(len(copy.bindings) for copy in copies)
+    return len(msgspec.msgpack.encode(copies)) + bindings * BINDING_GROWTH_BYTES
 
 
 def _why_occupied(needs: TaskRequirements, use: VolumeUse, volume: Volume, node: Node) -> str:

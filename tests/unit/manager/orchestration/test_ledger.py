@@ -11,9 +11,12 @@ from skep.domain.base import VolumeId, replace
 from skep.domain.rows.copies import Handover, LocalCopy
 from skep.domain.rows.ledger import Binding, CopyCondition, Location, SurvivorPolicy
 from skep.domain.rows.objects import Volume
+from skep.manager.database.store.core.command import encode_row, wire_size
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration import ledger
+from skep.manager.orchestration.scheduler.core.volumes import encoded_size
 from skep.manager.workloads.resources.core.losses import find_volume_blocker
+from skep.runtime.env import ID_LENGTH
 from tests.support.ledger import check_ledger, copy_on, with_copies
 from tests.unit.manager.orchestration.scheduler.volumes import (
     NODES,
@@ -99,3 +102,9 @@ def test_a_new_slot_creates_no_volume_in_place_of_a_missing_copy() -> None:
     task = replace(waiting("a"), slot=2)
     result = SchedulerPass(NODES[0], web(volume_mount()), MISSING, task)
     assert "volume data is missing on node n1" in result.placements["a"]
+
+
+def test_the_size_of_a_row_covers_the_form_of_the_previous_release() -> None:
+    slots = (copy_on("n" * ID_LENGTH, "a", slot, engine="process", id="x") for slot in range(100))
+    volume = with_copies(EMPTY, *slots)
+    assert wire_size(encode_row(volume, 1)) <= encoded_size(volume)
