@@ -120,6 +120,18 @@ def test_a_task_waits_until_the_same_copy_returns(
     assert not list(observe_copies(stage.store.tables))
 
 
+def test_a_missing_host_path_is_reported_only_once_a_task_waits_for_it(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(BIND,)))
+    report(stage, copy(name=BIND.source))
+    report(stage)
+    run(stage, 4)
+    assert not list(observe_copies(stage.store.tables))
+    stage.fail("db.1")
+    run(stage)
+    [condition] = observe_copies(stage.store.tables)
+    assert BIND.source in condition.describe()[0]
+
+
 def test_the_status_of_a_stopped_service_names_the_loss(stage: Stage) -> None:
     stop_and_prune(stage)
     view = stage.store.tables

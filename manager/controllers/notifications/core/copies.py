@@ -15,6 +15,7 @@ from skep.manager.controllers.notifications.core.conditions import (
     State,
 )
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 
 # After a reboot, a disk may be mounted a few seconds after the agent has started.
 LOSS_DELAY_S = 15.0
@@ -34,10 +35,13 @@ def _observe(view: View, case: volume_recovery.Case) -> Iterator[Condition]:
     summary, advice = _as_sentence(volume_recovery.describe(case)), volume_recovery.advise(case)
     if copy.is_reported_lost:
         services = sorted({binding.service_name for binding in copy.bindings})
+        rows = [row for name in services if (row := view.named(Service, name))]
+        if volume.is_bind and not any(is_waiting_for_data(view, row) for row in rows):
+            return  # The path is the administrator's, who may be rebuilding it.
         key, delay_s = f"lost/{volume.id}/{node}", LOSS_DELAY_S
         title = f"The data of {subject} is missing on node {node}"
         impact = f"No task starts with it: {join_names(services)}"
-        if not any(view.named(Service, name) for name in services):
+        if not rows:
             advice += f"; or discard the record with 'skep volume rm {volume.display_name}'"
     elif copy.is_undecided:
         key = f"diverged/{volume.id}/{copy.node_id}"
