@@ -170,7 +170,8 @@ def remove_node(cluster: Cluster, random: Random) -> None:
 def restore_cluster(cluster: Cluster, random: Random) -> None:
     """Destroy the manager and a worker, and restore the cluster from a backup.
 
-    The other worker rejoins with its existing data, which its databases use again.
+    The other worker rejoins with its existing data, which its databases use again. A host path has
+    no identity, so the admin must name its node.
     """
     machines = {database: cluster.locate(database) for database in DATABASES}
     destroyed, survivor = random.sample(cluster.workers, 2)
@@ -184,12 +185,14 @@ def restore_cluster(cluster: Cluster, random: Random) -> None:
     cluster.skep("leave", "--force", on=survivor)
     cluster.init("--restore", file, "--availability", "drain")
     cluster.join(destroyed, survivor)
-    cluster.expect_waiting([db for db in DATABASES if db in lost or db.is_shared])
+    cluster.expect_waiting([db for db in DATABASES if db in lost or db.is_shared or db is BIND])
     for database in DATABASES:
         if database in lost:
             _restore(cluster, database, destroyed, backup)
         elif database.is_shared:
             cluster.skep("volume", "recover", cluster.find_volume(database), "--existing")
+        elif database is BIND:
+            cluster.skep("volume", "recover", HOST_PATH, "--existing", "--node", survivor.name)
     cluster.skep("cluster", "resume")
 
 
