@@ -14,7 +14,7 @@ from skep.client.errors import (
     Superseded,
     Unavailable,
 )
-from skep.client.project_uploads import check_plan
+from skep.client.storage import check_plan
 from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.git import (
     FollowStackRequest,

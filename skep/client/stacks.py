@@ -21,9 +21,8 @@ from skep.client.errors import (
 )
 from skep.client.images import Images
 from skep.client.objects import Nodes
-from skep.client.project_uploads import reporting_all_errors, request_plan, upload_content
 from skep.client.stack_lifecycle import StackLifecycle
-from skep.client.storage import write_files
+from skep.client.storage import reporting_all_errors, request_plan, upload_content, write_files
 from skep.client.wait import StackWaiter, is_finishing
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, pairs, replace

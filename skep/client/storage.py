@@ -1,30 +1,44 @@
-"""Operations on configs, secrets, registry credentials and volumes.
+"""Operations on configs, secrets, registry credentials and volumes, and the uploads of a deploy.
 
 The API never returns a secret's data or a registry password.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import inspect
 import re
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
     AsyncIterator,
+    Awaitable,
     Callable,
     Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
+from dataclasses import dataclass
 
-from skep.client import archives, execution
+from skep.client import execution
 from skep.client.calls import Caller, ResourceClient
-from skep.client.errors import ClientError
+from skep.client.errors import (
+    ClientError,
+    FailedPrecondition,
+    InvalidArgument,
+    OperationFailed,
+    OutcomeUnknown,
+    Unavailable,
+    from_call,
+)
 from skep.client.execution import Execution
+from skep.client.operations import Operations
+from skep.domain import bundles, dumpfile
 from skep.domain.base import SECOND_NS, pairs, replace
-from skep.domain.messages.control import RemoveRequest, RemoveResponse
-from skep.domain.messages.execution import VolumeAction, VolumeRequest
+from skep.domain.messages.control import RemoveRequest, RemoveResponse, ResolveImage
+from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeRequest
 from skep.domain.messages.files import (
     ConfigView,
     CreateConfigRequest,
@@ -46,11 +60,16 @@ from skep.domain.messages.files import (
     SetRegistryRequest,
     VolumeView,
 )
+from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
+from skep.domain.project import part_name
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import EnableStorageRequest, GetStorageRequest, StorageView
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, SecretSpec
-from skep.errors import relabel_field
+from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, LocalPath, SecretSpec
+from skep.errors import CallError, Code, relabel_field
+
+# The magic numbers of gzip, Zstandard, xz and bzip2.
+_COMPRESSED = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY&SY")
 
 
 class Configs(ResourceClient):
@@ -497,7 +516,7 @@ class Volumes(ResourceClient):
         request = VolumeRequest(
             volume=ref, action=VolumeAction.EXPORT, node=node, files=files, retained=retained
         )
-        transfer = archives.Transfer(self._caller, request, progress)
+        transfer = _Transfer(self._caller, request, progress)
         async with contextlib.aclosing(transfer.download()) as chunks:
             async for chunk in chunks:
                 yield chunk
@@ -545,7 +564,7 @@ class Volumes(ResourceClient):
             size_bytes=size_bytes,
             no_retain=no_retain,
         )
-        return await archives.Transfer(self._caller, request, progress).upload(data)
+        return await _Transfer(self._caller, request, progress).upload(data)
 
     async def measure(self, ref: str, *, node: str = "") -> int:
         """Measure a volume's disk usage.
@@ -638,3 +657,184 @@ def _rename_reference(reference: FileReference, names: dict[str, tuple[str, str]
         if name == reference.name
         else replace(reference, name=name, target=reference.target or reference.name)
     )
+
+
+async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackResponse:
+    """Request a plan, without sending the content of project paths.
+
+    Raises:
+        ClientError: The error with which a deploy would fail. `others` has all further errors.
+    """
+    spec = request.deploy.spec
+    paths = tuple(map(_without_bundles, spec.local_paths))
+    deploy = replace(request.deploy, spec=replace(spec, local_paths=paths))
+    request = replace(request, deploy=deploy, all_errors=True)
+    return check_plan(await caller.call("PlanStack", request, PlanStackResponse))
+
+
+def check_plan(response: PlanStackResponse) -> PlanStackResponse:
+    """Return a plan, or raise its first error as a ClientError that has the rest as `others`."""
+    if not response.errors:
+        return response
+    first, *others = (
+        from_call(CallError(Code[error.code], error.message, dict(error.details)))
+        for error in response.errors
+    )
+    first.others, first.warnings = tuple(others), response.spec_notes
+    raise first
+
+
+@contextlib.asynccontextmanager
+async def reporting_all_errors(caller: Caller, plan: PlanStackRequest) -> AsyncIterator[None]:
+    """If a deploy is rejected, add the other errors of its plan: a deploy stops at the first."""
+    try:
+        yield
+    except ClientError as error:
+        if not error.is_rejection or (isinstance(error, InvalidArgument) and not error.field):
+            raise
+        deploy = replace(plan.deploy, resolve_image=ResolveImage.NEVER)
+        try:
+            await request_plan(caller, replace(plan, deploy=deploy))
+        except ClientError as planned:
+            reported = (planned, *planned.others)
+            if any(item.message == error.message for item in reported):
+                error.others = tuple(item for item in reported if item.message != error.message)
+                error.warnings = planned.warnings
+        raise
+
+
+async def upload_content(caller: Caller, request: PlanStackRequest) -> StackSpec:
+    """Upload the content that a deploy needs, and return the spec to deploy.
+
+    A plan comes first, so that nothing is uploaded for a deploy that the managers would reject, or
+    for a path that is unchanged, a developer's data, or used in place.
+    """
+    spec = request.deploy.spec
+    if not spec.local_paths:
+        return spec
+    deploy = replace(request.deploy, resolve_image=ResolveImage.NEVER)
+    plan = await request_plan(caller, replace(request, deploy=deploy))
+    outcomes = {outcome.path: outcome for outcome in plan.mounts}
+    paths = []
+    for local in spec.local_paths:
+        outcome, tracked = outcomes.get(local.path), local.tracked
+        if outcome is not None and outcome.needs_upload:
+            local = replace(local, parts=await _upload(caller, spec.name, local.path, local.bundle))
+        if outcome is not None and outcome.needs_tracked_upload and tracked is not None:
+            parts = await _upload(caller, spec.name, local.path, tracked.bundle)
+            local = replace(local, tracked=replace(tracked, parts=parts))
+        paths.append(_without_bundles(local))
+    return replace(spec, local_paths=tuple(paths))
+
+
+async def _upload(caller: Caller, stack: str, path: str, bundle: bytes) -> tuple[str, ...]:
+    names = []
+    for number, data in enumerate(bundles.split(bundle)):
+        part = SecretSpec(name=part_name(stack, path, number), data=data)
+        names.append((await Secrets(caller).create(part, stack=stack, versioned=True)).name)
+    return tuple(names)
+
+
+def _without_bundles(local: LocalPath) -> LocalPath:
+    tracked = None if local.tracked is None else replace(local.tracked, bundle=b"")
+    return replace(local, bundle=b"", tracked=tracked)
+
+
+@dataclass
+class _Transfer:
+    """One export or import."""
+
+    caller: Caller
+    request: VolumeRequest
+    progress: Callable[[Operation | None], object] | None
+    _operation_id: str = ""
+
+    async def download(self) -> AsyncGenerator[bytes, None]:
+        """Yield the exported file."""
+        opened = await execution.open_volume_stream(self.caller, self.request)
+        try:
+            async with _closing(opened):
+                while (output := await self._receive(opened)).exit_code is None:
+                    if output.data:
+                        yield output.data
+        except (FailedPrecondition, OutcomeUnknown, Unavailable) as error:
+            await self._wait(error)
+            raise
+
+    async def upload(self, data: AsyncIterable[bytes] | Iterable[bytes]) -> Operation:
+        """Send a file, and return the completed operation."""
+        chunks, head = aiter(execution.as_async(data)), b""
+        while len(head) < len(dumpfile.HEADER) and (chunk := await anext(chunks, None)) is not None:
+            head += chunk
+        if head.startswith(_COMPRESSED):
+            raise InvalidArgument("the file is compressed; decompress it, or pipe it through zcat")
+        request = replace(self.request, is_dump=head.startswith(dumpfile.HEADER))
+        opened = await execution.open_volume_stream(self.caller, request)
+        try:
+            async with _closing(opened):
+                await self._receive(opened)
+                await self._exchange(opened, _prepend(head, chunks))
+        except (FailedPrecondition, OutcomeUnknown, Unavailable) as error:
+            return await self._wait(error)
+        return await Operations(self.caller).wait(self._operation_id, progress=self.progress)
+
+    async def _exchange(self, opened: execution.Execution, chunks: AsyncIterator[bytes]) -> None:
+        """Send the file, but stop as soon as the operation ends, even if the source is idle."""
+
+        async def receive_all() -> None:
+            while (await self._receive(opened)).exit_code is None:
+                pass
+
+        async def capture(work: Awaitable[None]) -> Exception | None:
+            try:
+                await work
+            except Exception as error:  # Raised again by the caller.
+                return error
+            return None
+
+        spawn = self.caller.tasks.spawn
+        sending = spawn("import/send", capture(execution.send_all(opened, chunks)))
+        receiving = spawn("import/receive", capture(receive_all()))
+        try:
+            await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
+            if error := (sending.done() and sending.result()) or await receiving:
+                raise error
+        finally:
+            sending.cancel()
+            receiving.cancel()
+            await asyncio.wait((sending, receiving))
+
+    async def _receive(self, opened: execution.Execution) -> ExecOutput:
+        """Report changes of the operation, and return the next other message."""
+        while (output := await execution.receive_output(opened.stream)).operation_id:
+            # The first ID is from the leader. Later messages may come from a node.
+            self._operation_id = self._operation_id or output.operation_id
+            if self.progress is not None:
+                operation = await Operations(self.caller).get(self._operation_id)
+                if inspect.isawaitable(result := self.progress(operation)):
+                    await result
+        return output
+
+    async def _wait(self, error: ClientError) -> Operation:
+        """Wait for the outcome of an operation that has lost its stream."""
+        if not self._operation_id:
+            raise error
+        try:
+            return await Operations(self.caller).wait(self._operation_id, progress=self.progress)
+        except OperationFailed as failure:
+            message = ": ".join(filter(None, (failure.message, error.details.get("output"))))
+            raise OperationFailed(message, failure.operation) from None
+
+
+@contextlib.asynccontextmanager
+async def _closing(opened: execution.Execution) -> AsyncIterator[None]:
+    try:
+        yield
+    finally:
+        await opened.close()
+
+
+async def _prepend(head: bytes, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    yield head
+    async for chunk in chunks:
+        yield chunk

@@ -10,8 +10,8 @@ from skep.domain.options.backups import BACKUP, POLICY, RETENTION
 from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
 from skep.domain.spec.storage import BACKUP_LABEL, Mount
 from skep.stackfile import keys
+from skep.stackfile.mounts import Volumes
 from skep.stackfile.reader import Cursor
-from skep.stackfile.volumes import Volumes
 
 KEY = "x-backup"
 _OPTIONS = tuple(option for option in BACKUP if option.key and "." not in option.field)

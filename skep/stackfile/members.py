@@ -24,8 +24,8 @@ from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.domain.volumes import is_node_local
 from skep.stackfile import keys, nodes
 from skep.stackfile.health import read_check
+from skep.stackfile.mounts import ParsedVolume, Volumes
 from skep.stackfile.reader import Cursor, Fields
-from skep.stackfile.volumes import ParsedVolume, Volumes
 
 KEY = "x-members"
 # A DNS label has at most 63 characters, including the hyphen and the slot number.

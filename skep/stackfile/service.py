@@ -48,7 +48,7 @@ from skep.stackfile.health import NO_TEST, read_health, read_ready, read_safe_to
 from skep.stackfile.hidden_secrets import refer_to_secrets
 from skep.stackfile.logs import read_log
 from skep.stackfile.members import with_members
-from skep.stackfile.mounts import has_only_named_volumes, read_mounts
+from skep.stackfile.mounts import ProjectPaths, Volumes, has_only_named_volumes, read_mounts
 from skep.stackfile.namespaces import SharedNamespace, list_references
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import job_values
@@ -58,9 +58,7 @@ from skep.stackfile.plaintexts import (
     warn_about_plain_settings,
 )
 from skep.stackfile.ports import PlacedPort, read_ports
-from skep.stackfile.project import ProjectPaths
 from skep.stackfile.reader import Cursor, Fields, Readers
-from skep.stackfile.volumes import Volumes
 
 BRIDGE = "bridge"
 _MODE = "task.run.container.network_mode"

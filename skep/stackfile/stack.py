@@ -39,12 +39,18 @@ from skep.stackfile.files import Origin, ParsedFile, read_configs, read_secrets,
 from skep.stackfile.links import WHOLE_FILE, IncludeResolver, parse_documents
 from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_all
-from skep.stackfile.mounts import list_volume_names
+from skep.stackfile.mounts import (
+    ProjectPaths,
+    Scanner,
+    inherit_mounts,
+    list_volume_names,
+    read_volumes,
+    scan_nothing,
+)
 from skep.stackfile.namespaces import inherit_counts, read_namespaces, share_ipc
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
 from skep.stackfile.peers import connect_peers
-from skep.stackfile.project import ProjectPaths, Scanner, scan_nothing
 from skep.stackfile.reader import Cursor
 from skep.stackfile.remainder import find_valid_part
 from skep.stackfile.secret_warnings import list_warnings
@@ -66,8 +72,6 @@ from skep.stackfile.variables import (
     Variables,
     find_stack_name,
 )
-from skep.stackfile.volumes import read_volumes
-from skep.stackfile.volumes_from import inherit_mounts
 from skep.stackfile.warnings import StackWarning, Warn
 from skep.stackfile.writer import tree_values
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import posixpath
 import re
+import stat
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -16,12 +17,16 @@ import yaml
 from skep import client, stackfile
 from skep.client import Cluster
 from skep.client.stack_errors import list_rejections
+from skep.domain import bundles, shipping
 from skep.domain.base import Struct
+from skep.domain.checks.project import is_project_path
 from skep.domain.checks.service import check_stack
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.options.option import with_value
+from skep.domain.project import below, contains, lineage
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
+from skep.domain.spec.storage import LocalPath
 from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
@@ -33,6 +38,7 @@ from skep.explain.stacks import (
 )
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
+from skep.stackfile.mounts import ScanRequest, scan_nothing
 from skep.ui.accounts import compute, parse
 from skep.ui.calls import (
     FILES_BYTES,
@@ -46,7 +52,6 @@ from skep.ui.calls import (
     require_str,
 )
 from skep.ui.deploy_effects import describe_plan, is_dangerous, list_members
-from skep.ui.uploads import scan_uploads
 
 T = TypeVar("T")
 
@@ -66,6 +71,8 @@ _KINDS = {
     PlannedChange.RUN: "run",
     PlannedChange.REMOVE: "removed",
 }
+
+_FILE, _DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 
 
 class ServiceChange(Struct, frozen=True, kw_only=True):
@@ -340,3 +347,34 @@ CHANGES = (
     Change("rollback-stack", "Control/DeployStack", rollback),
     Change("remove-stack", "Control/RemoveStack", remove),
 )
+
+
+def scan_uploads(files: Mapping[str, bytes], request: ScanRequest) -> LocalPath:
+    """Describe a project path, given the uploaded files by their relative paths.
+
+    Browsers omit the directory of a selected file, so a file also matches by its base name. Uploads
+    have no permissions, so a file is executable if it starts with "#!". The project directory
+    itself is never complete.
+    """
+    path = request.path
+    inside = {
+        below(path, name): data
+        for name, data in files.items()
+        if path != "." and is_project_path(name) and contains(path, name)
+    }
+    if "" in inside or (not inside and posixpath.basename(path) in files):
+        data = inside[""] if inside else files[posixpath.basename(path)]
+        return shipping.describe(path, [_build_file("", data)])
+    if not inside:
+        return scan_nothing(request)
+    entries = {name: _build_file(name, data) for name, data in inside.items()}
+    for parent in {parent for name in inside for parent in list(lineage(name))[1:]}:
+        name = "" if parent == "." else parent
+        entries[name] = bundles.Entry(path=name.encode(), mode=_DIRECTORY)
+    names = sorted(entries, key=lambda name: name.encode().split(b"/"))
+    return shipping.describe(path, [entries[name] for name in names])
+
+
+def _build_file(name: str, data: bytes) -> bundles.Entry:
+    mode = _FILE | (0o111 if data.startswith(b"#!") else 0)
+    return bundles.Entry(path=name.encode(), mode=mode, data=data)

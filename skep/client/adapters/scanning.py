@@ -17,7 +17,7 @@ from skep.domain.bundles import Entry
 from skep.domain.spec.storage import LocalPath, LocalPathState
 from skep.errors import Rejected
 from skep.runtime.fileidentity import read_identity
-from skep.stackfile.project import ScanRequest
+from skep.stackfile.mounts import ScanRequest
 
 _ID_LIMIT = 2**31
 # Each takes a Git command.

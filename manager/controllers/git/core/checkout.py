@@ -20,7 +20,7 @@ from skep.domain.bundles import Entry
 from skep.domain.spec.storage import LocalPath, LocalPathState
 from skep.errors import Rejected
 from skep.manager.controllers.git.core.tree import Objects, TreeEntry
-from skep.stackfile.project import ScanRequest
+from skep.stackfile.mounts import ScanRequest
 
 MOUNT_POINT = "/.skep-git"
 """The start of every absolute path that a stack file derives from a relative one."""

@@ -28,7 +28,7 @@ from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.workloads.authorization.core.previews.boundary import can_write
 from skep.stackfile import ReadOptions, StackText, stack_values
-from skep.ui.uploads import scan_uploads
+from skep.ui.stacks import scan_uploads
 from skep.worker.engine.docker.core.project import as_read_only
 from tests.unit.manager.api.control.deployers import World, deployment, spec, update_request
 from tests.unit.manager.api.control.project_mounts import deploy, mounts, parse, unpack
