@@ -37,7 +37,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.workloads.images.core.digests import specs_of
-from skep.manager.workloads.mounts.core import file_queries, stored_content
+from skep.manager.workloads.mounts.core import file_reports, stored_content
 from skep.manager.workloads.mounts.core.existing_copies import volumes_to_probe
 from skep.manager.workloads.mounts.core.path_survey import (
     PathSurvey,
@@ -154,7 +154,7 @@ class PathProber:
                 f"paths/{node_id}/files", self._compare_path(node_id, item, caller)
             )
             for item in items[:PATHS_LIMIT]
-            for node_id in file_queries.list_holders(view, item.volume)
+            for node_id in file_reports.list_holders(view, item.volume)
         }
         try:
             return {key: await task for key, task in tasks.items()}
@@ -163,7 +163,7 @@ class PathProber:
                 task.cancel()
 
     async def _compare_path(
-        self, node_id: NodeId, item: file_queries.PathQuery, caller: Caller | None
+        self, node_id: NodeId, item: file_reports.PathQuery, caller: Caller | None
     ) -> FileComparison:
         async def send(query: FileQuery) -> FileComparison:
             request_id, principal = self._env.ids.new_id(), caller_principal(caller)
@@ -173,11 +173,11 @@ class PathProber:
 
         try:
             with self._meter.time(caller):
-                query = file_queries.with_manifest(self._store.tables, item)
+                query = file_reports.with_manifest(self._store.tables, item)
             if (comparison := await send(query)).state is not MountState.UNRECORDED:
                 return comparison
             with self._meter.time(caller):
-                query = file_queries.with_record(self._store.tables, item, query)
+                query = file_reports.with_record(self._store.tables, item, query)
         except Rejected:
             return FileComparison()
         return await send(query)

@@ -9,7 +9,7 @@ import pytest
 from skep.domain.rows.operations import OperationPhase
 from skep.manager.operations.moves.core import steps
 from skep.manager.operations.moves.driver import Transfer
-from skep.manager.workloads.mounts.core import plan, read_only
+from skep.manager.workloads.mounts.core import plan, project_mounts
 from skep.worker.volumes.inventory import Inventory
 from tests.sim.ablations.ablation import Ablation
 
@@ -32,7 +32,7 @@ def keep_old_copy(patch: pytest.MonkeyPatch) -> None:
 
 def presume_as_shipped(patch: pytest.MonkeyPatch) -> None:
     """Make a copy of any path that is mounted read-only."""
-    patch.setattr(read_only, "is_as_shipped", lambda _: True)
+    patch.setattr(project_mounts, "is_as_shipped", lambda _: True)
     # The deploy would otherwise stop, because it notices the new storage.
     patch.setattr(plan, "require_confirmation", lambda *_: None)
 

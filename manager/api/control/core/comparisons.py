@@ -14,7 +14,7 @@ from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.orchestration.services.shipments import list_mounts
-from skep.manager.workloads.mounts.core.file_queries import PathQuery, query_deploy, query_rollback
+from skep.manager.workloads.mounts.core.file_reports import PathQuery, query_deploy, query_rollback
 from skep.manager.workloads.mounts.core.plan import find_previous
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.stack_revisions import resolve_number

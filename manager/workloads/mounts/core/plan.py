@@ -46,11 +46,10 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.mounts.core import adoption, file_reports, project_mounts
-from skep.manager.workloads.mounts.core.emptied import reject_emptied
 from skep.manager.workloads.mounts.core.file_reports import read_report
 from skep.manager.workloads.mounts.core.host_paths import HostPathChecker
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
-from skep.manager.workloads.mounts.core.read_only import is_as_shipped
+from skep.manager.workloads.mounts.core.project_mounts import is_as_shipped, reject_emptied
 from skep.manager.workloads.resources.core.writers import check_other_writers, has_same_image
 
 NewId = Callable[[], str]

@@ -7,23 +7,25 @@ This is the only place that makes this decision. In order of precedence, a path 
 3. A new volume, if a service writes to it.
 4. A read-only copy.
 
-The only exception is a volume that is no longer needed; see `read_only`.
+The only exception is a volume that is no longer needed; see `_ReadOnlyPaths`.
 """
 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from skep.domain.base import VolumeId, replace
+from skep.domain.bundles import EMPTY_DIGEST
 from skep.domain.checks.container import file_target
 from skep.domain.checks.project import check_choices
 from skep.domain.checks.service import check_stack
 from skep.domain.messages.control import DeployStackRequest, MountOutcome
+from skep.domain.messages.paths import FileVerdict
 from skep.domain.options.option import with_value
 from skep.domain.project import below, contains, display, lineage, volume_name
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import Config, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import ROOT_USER, User, UserRole
 from skep.domain.secret_variables import mounted_secrets
@@ -31,18 +33,25 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, MountKind, ProjectMount
 from skep.domain.storage import normalize_path, storage_of
 from skep.explain.shipping import describe_wal_database
-from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.rpc.errors import failed_precondition, missing_content
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import is_limited
-from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core.permissions import is_admin_service
-from skep.manager.workloads.mounts.core.file_reports import Delivery, check_chosen_paths
+from skep.manager.workloads.mounts.core import stored_content
+from skep.manager.workloads.mounts.core.file_reports import (
+    Delivery,
+    Report,
+    check_chosen_paths,
+    read_report,
+)
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
-from skep.manager.workloads.mounts.core.project_content import Contents
-from skep.manager.workloads.mounts.core.project_files import VolumeFiles, check_support
+from skep.manager.workloads.mounts.core.project_files import Contents, VolumeFiles, check_support
 from skep.manager.workloads.mounts.core.project_layout import Layout, Root, locate
-from skep.manager.workloads.mounts.core.read_only import ReadOnlyPaths
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+_EMPTY = {LocalPathState.MISSING: "does not exist", LocalPathState.EMPTY: "is empty"}
 
 
 def find_undecided(view: View, spec: StackSpec) -> list[Mount]:
@@ -133,7 +142,7 @@ class _Resolver:
                 is_read = local.state in (LocalPathState.CONTENT, LocalPathState.EMPTY)
                 is_file = local.is_file if is_read else self._contents.is_file(path)
                 layout.roots[path] = Root(path, MountKind.VOLUME, name, is_file)
-        self._read_only = ReadOnlyPaths(view, spec, layout, survey)
+        self._read_only = _ReadOnlyPaths(view, spec, layout, survey)
         layout.released = self._read_only.list_copies()
 
     def _check_databases(self, survey: PathSurvey) -> set[str]:
@@ -317,3 +326,193 @@ def record_roots(tx: Transaction, spec: StackSpec, new_id: Callable[[], str]) ->
             )
         elif not row.project_path and (row.stack == stack or not is_bind):
             tx.update(replace(row, stack=stack, project_path=path, is_file=is_file))
+
+
+class _ReadOnlyPaths:
+    """The paths of one deploy that are in volumes, but have local content to ship as a copy.
+
+    This requires that the nodes report the files as they were shipped. The volume is never removed,
+    so whatever a task writes between that report and its exit is not lost.
+    """
+
+    def __init__(self, view: View, spec: StackSpec, layout: Layout, survey: PathSurvey) -> None:
+        self._layout = layout
+        self._found: dict[str, tuple[Root, Report]] = {}
+        for local in (local for local in spec.local_paths if local.path in layout.requested):
+            root = layout.find_root(path := local.path)
+            can_ship = local.state is LocalPathState.CONTENT and not local.problem
+            if root is not None and root.kind is MountKind.VOLUME and can_ship:
+                report = read_report(view, survey, root.source, locate(root, path), path)
+                self._found[path] = root, report
+        self._enclosed = {
+            root: read_report(view, survey, root.source, locate(root, root.path), root.path)
+            for root in layout.list_enclosed()
+        }
+        self._has_content = {
+            local.path for local in spec.local_paths if local.state is LocalPathState.CONTENT
+        }
+        names = {service.name for service in spec.services}
+        others = (old for name, old in layout.services.items() if name not in names)
+        # This includes the mounts that a partial deploy leaves alone.
+        self._in_use = {
+            mount.project.path
+            for service in (*spec.services, *others)
+            for mount in service.task.run.mounts
+            if mount.project and (mount.kind is MountKind.VOLUME or not mount.is_read_only)
+        }
+
+    def _is_in_use(self, path: str) -> bool:
+        return any(contains(path, other) or contains(other, path) for other in self._in_use)
+
+    def list_copies(self) -> set[str]:
+        """Return the paths that leave their volumes."""
+        reports = {path: report for path, (_, report) in self._found.items()}
+        copies = self._select_unused(reports)
+        # The volume of `./conf/app.yml` would hide the local file in a copy of `./conf`.
+        parents = {p for p in self._has_content if p in copies or not self._layout.find_root(p)}
+        return copies | self._select_unused(
+            {
+                root.path: report
+                for root, report in self._enclosed.items()
+                if all(at in parents for at in self._layout.requested if contains(at, root.path))
+            }
+        )
+
+    def _select_unused(self, reports: Mapping[str, Report]) -> set[str]:
+        unchanged = (path for path, report in reports.items() if is_as_shipped(report))
+        return {path for path in unchanged if not self._is_in_use(path)}
+
+    def warn_of_hidden(self, outcome: MountOutcome) -> MountOutcome:
+        """Add to an outcome the volumes below its path that hide local files."""
+        warnings = [
+            f"{display(root.path)} stays in its volume, so local edits to it are not "
+            "deployed; to deploy them, also mount it by itself"
+            for root, report in self._enclosed.items()
+            if root.path not in self._layout.released and contains(outcome.path, root.path)
+            if outcome.path in self._has_content and _has_shipped_files(report)
+        ]
+        return replace(outcome, warning="; ".join(filter(None, (outcome.warning, *warnings))))
+
+    def annotate(self, outcome: MountOutcome) -> MountOutcome:
+        """Add to an outcome what `:ro` has done for its path, or would do."""
+        if (path := outcome.path) not in self._found:
+            return outcome
+        (_, report), summary = self._found[path], outcome.summary
+        if outcome.kind is MountKind.TMPFS:
+            summary += ", instead of the unchanged files in its volume, which is kept"
+        elif self._layout.is_writable(path) and is_as_shipped(report):
+            summary += "; if it is never written to, add ':ro' so that tasks can run on any node"
+        elif outcome.kind is MountKind.VOLUME and not self._is_in_use(path):
+            reason = report.unknown or "it has data that was not shipped"
+            if self._was_writable(path):
+                warning = f"{display(path)} stays in its volume, because {reason}"
+                return replace(outcome, warning="; ".join(filter(None, (warning, outcome.warning))))
+        return replace(outcome, summary=summary)
+
+    def _was_writable(self, path: str) -> bool:
+        mounts = (mount for old in self._layout.services.values() for mount in old.task.run.mounts)
+        return any(m.project and m.project.path == path and not m.is_read_only for m in mounts)
+
+
+def _has_shipped_files(report: Report) -> bool:
+    """Return whether files may have been shipped to a path that was compared with no files."""
+    verdicts = (verdict for verdict in FileVerdict if verdict is not FileVerdict.KEPT)
+    return bool(report.unknown) or any(map(report.find, verdicts))
+
+
+def is_as_shipped(report: Report) -> bool:
+    """Return whether a path is known to have no files other than the shipped ones."""
+    compared = report.comparisons.values()
+    return report.is_new or (bool(compared) and all(item.is_pristine for item in compared))
+
+
+def reject_emptied(
+    view: View, stack: Stack | None, specs: Mapping[str, ServiceSpec], paths: Sequence[LocalPath]
+) -> None:
+    """Raise CallError if an empty or missing directory, config or secret would replace content.
+
+    Compose accepts a missing read-only directory and an empty secret, and so does Skep. If there
+    was content before, the likely cause is an incomplete checkout, a typo, a script that failed, or
+    a file system that is not mounted, which leaves an empty directory.
+
+    `stack` is None if there is no release to compare with. `specs` is keyed by field path in the
+    request. Call this before they are written.
+    """
+    if stack is None:
+        return
+    emptied = {local.path: local.state for local in paths if local.state in _EMPTY}
+    for field, spec in specs.items():
+        for index, mount in enumerate(spec.task.run.mounts):
+            path = mount.project.path if mount.project and mount.kind is MountKind.TMPFS else ""
+            if emptied.get(path) is LocalPathState.EMPTY and _has_nested_mount(spec, mount):
+                continue  # What that mount covers is not shipped, and may be all that there is.
+            if path in emptied and _had_content(view, stack, spec.name, mount):
+                at = f"{field}.task.run.mounts[{index}]"
+                rejections.reject(
+                    view,
+                    missing_content(
+                        f"{at}: {display(path)} {_EMPTY[emptied[path]]}, but the previous release "
+                        f"has content at {mount.target}; restore it or, to deploy it without that "
+                        "content, make it a directory with an empty file such as .gitkeep",
+                        at,
+                    ),
+                )
+        for target, row in _list_files(view, spec):
+            if not row.spec.data and _had_data(view, stack, spec.name, target, row):
+                rejections.reject(
+                    view,
+                    missing_content(
+                        f"{field}: {KINDS[type(row)]} {row.family!r} is empty, but has content in "
+                        "the previous release; restore it or, to deploy it empty, first deploy the "
+                        "stack without it",
+                        field,
+                    ),
+                )
+
+
+def _has_nested_mount(spec: ServiceSpec, mount: Mount) -> bool:
+    prefix = f"{normalize_path(mount.target)}/"
+    return any(normalize_path(other.target).startswith(prefix) for other in spec.task.run.mounts)
+
+
+def _list_previous(view: View, stack: Stack) -> Sequence[ServiceSpec]:
+    """Return the specs of a stack's services, including those that are down."""
+    rows = (row for row in view.all(Service) if row.stack_id == stack.id and not row.is_removing)
+    specs = {spec.name: spec for spec in (*stack.spec.services, *(row.spec for row in rows))}
+    releases = (row.spec.services for row in revisions_of(view, stack))
+    return [*specs.values()] or next(filter(None, releases), ())
+
+
+def _had_content(view: View, stack: Stack, service: str, mount: Mount) -> bool:
+    """Return whether content was shipped from a mount's path, or to its target."""
+    assert mount.project is not None
+    place = service, normalize_path(mount.target)
+    return any(
+        stored_content.read_claim(stored_content.find_parts(view, old.project.content[:1]))
+        != EMPTY_DIGEST
+        for spec in _list_previous(view, stack)
+        for old in spec.task.run.mounts
+        if old.project is not None and old.project.content
+        if old.project.path == mount.project.path
+        or (spec.name, normalize_path(old.target)) == place
+    )
+
+
+def _had_data(view: View, stack: Stack, service: str, target: str, row: Config | Secret) -> bool:
+    """Return whether an earlier version of a file, or another file at its target, had data."""
+    return any(
+        (type(old), old.family) == (type(row), row.family) or (spec.name, at) == (service, target)
+        for spec in _list_previous(view, stack)
+        for at, old in _list_files(view, spec)
+        if old.spec.data
+    )
+
+
+def _list_files(view: View, spec: ServiceSpec) -> Iterator[tuple[str, Config | Secret]]:
+    """Yield the target and the row of each of a service's configs and secrets."""
+    for use in spec.task.run.configs:
+        if config := view.get(Config, use.id):
+            yield file_target(use, is_secret=False), config
+    for use in spec.task.run.secrets:
+        if secret := view.get(Secret, use.id):
+            yield file_target(use, is_secret=True) if use.is_mounted else use.target, secret

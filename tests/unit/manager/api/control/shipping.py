@@ -32,7 +32,7 @@ from skep.manager.api.control.core.services import rollback_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
-from skep.manager.workloads.mounts.core import file_queries
+from skep.manager.workloads.mounts.core import file_reports
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.resources.core.files import create_secret
 from skep.manager.workloads.stacks.core.stack_rollback import fail_update
@@ -95,9 +95,9 @@ class Site:
         tables, comparisons = self.store.tables, {}
         queries = list_queries(Transaction(tables, 0), request)
         for item in queries if self.is_reachable else ():
-            data, query = self._locate(item.volume.name), file_queries.with_manifest(tables, item)
+            data, query = self._locate(item.volume.name), file_reports.with_manifest(tables, item)
             if (found := shipped.compare(data, query)).state is MountState.UNRECORDED:
-                found = shipped.compare(data, file_queries.with_record(tables, item, query))
+                found = shipped.compare(data, file_reports.with_record(tables, item, query))
             comparisons[NODE, item.volume.name, item.path] = found
         return PathSurvey(is_allowed=False, comparisons=comparisons)
 
