@@ -28,7 +28,7 @@ from skep.runtime.space import SpaceGuard
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import quote_error
-from skep.worker.engine.docker.adapters import shipped_record
+from skep.worker.engine.docker.adapters import trees
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.protocol import Execution
 from skep.worker.volumes.adapters.backups.mounts import reject_nested_mounts
@@ -174,7 +174,7 @@ class VolumeTransfers:
         connected, disconnected = asyncio.Event(), asyncio.Event()
         record = b""
         if step.is_final:
-            record = await self._work.in_thread(shipped_record.export, Path(directory))
+            record = await self._work.in_thread(trees.export_record, Path(directory))
         async with self._spawn(directory, script, _SEND_GRANT) as process:
 
             async def serve(stream: Stream) -> None:
@@ -196,7 +196,7 @@ class VolumeTransfers:
     async def _receive(self, step: Receive, directory: str, report: Report) -> None:
         script = _RECEIVE.format(checksum="--checksum" if step.is_final else "")
         # An earlier copy of the volume may have left its record here.
-        await self._work.in_thread(shipped_record.forget, Path(directory))
+        await self._work.in_thread(trees.forget_record, Path(directory))
         async with contextlib.AsyncExitStack() as stack:
             stream = await self._peers.connect(step.link)
             stack.push_async_callback(stream.close)
@@ -212,7 +212,7 @@ class VolumeTransfers:
                     report(process.copied_bytes)
             await process.check_result(is_final=step.is_final)
             await relaying
-        await self._work.in_thread(shipped_record.receive, Path(directory), record)
+        await self._work.in_thread(trees.receive_record, Path(directory), record)
 
     async def _read_size(self, directory: str) -> int:
         async with self._spawn(directory, _MEASURE, Grant(reads_volume=True)) as process:

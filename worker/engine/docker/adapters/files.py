@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import os
 import shutil
 import stat
@@ -16,10 +17,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from skep.domain import node_limits
+from skep.domain.fairness import ConcurrencyLimiter
 from skep.errors import Rejected, Retryable
+from skep.explain.text import data_size
 from skep.runtime import quarantine
 from skep.worker.engine.adapters.secret_store import is_in_memory
-from skep.worker.engine.docker.adapters.file_ledger import FileLedger
 from skep.worker.engine.docker.core.mounts import FileMount, TaskFile, parse_owner
 from skep.worker.engine.docker.core.records import (
     RECORD_FILE,
@@ -36,6 +39,8 @@ _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
 _MNT_DETACH = 2
 _MOUNT_LOCK = threading.Lock()
 _PROJECT = "project"
+
+_CHARGE_FILE = "charge"
 
 
 def _link(path: Path, target: str) -> None:
@@ -74,7 +79,7 @@ class ContainerFiles:
 
     def __init__(self, paths: ContainerPaths) -> None:
         self._paths = paths
-        self._ledger = FileLedger(paths.directory)
+        self._ledger = _FileLedger(paths.directory)
 
     def read_records(self) -> list[ContainerRecord]:
         """Return all readable container records, and quarantine unreadable ones.
@@ -276,3 +281,63 @@ def unmount_tmpfs(directory: Path) -> None:
         with contextlib.suppress(OSError):
             directory.rmdir()
             directory.parent.rmdir()
+
+
+class _FileLedger:
+    """The charges of the tasks in `directory`. All methods block, and are thread-safe.
+
+    The agent writes these files, so they count toward no task's cgroup. Each charge is also
+    recorded in its task's directory, because tasks outlive the agent.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._lock = threading.Lock()
+        memory_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+        self._pool = ConcurrencyLimiter("bytes", node_limits.file_pool_bytes(memory_bytes))
+
+    def charge(self, task_id: str, account: str, size_bytes: int) -> None:
+        """Charge an account for a task's files, replacing any earlier charge of the task.
+
+        Raises:
+            Rejected: The files exceed the account's share.
+            OSError: The charge cannot be recorded.
+        """
+        with self._lock:
+            self._release(task_id)
+            if not (account and size_bytes):
+                return
+            if size_bytes > (available := self._pool.count_available(account)):
+                raise Rejected(
+                    f"the task's configs, secrets and project files need {data_size(size_bytes)} "
+                    f"of memory, but {account} has {data_size(available)} left on this node; mount "
+                    "fewer or smaller files, or run fewer tasks per node"
+                )
+            (self._directory / task_id).mkdir(parents=True, exist_ok=True, mode=0o700)
+            (self._directory / task_id / _CHARGE_FILE).write_text(f"{size_bytes} {account}")
+            self._charges[task_id] = account, size_bytes
+            self._pool.charge(account, size_bytes)
+
+    def release(self, task_id: str) -> None:
+        """Cancel a task's charge, if it has one."""
+        with self._lock:
+            self._release(task_id)
+
+    def _release(self, task_id: str) -> None:
+        if (charge := self._charges.pop(task_id, None)) is not None:
+            self._pool.charge(charge[0], -charge[1])
+            with contextlib.suppress(OSError):
+                (self._directory / task_id / _CHARGE_FILE).unlink()
+
+    @functools.cached_property
+    def _charges(self) -> dict[str, tuple[str, int]]:
+        """The account and size by task ID, starting with the charges of the previous agent."""
+        charges = {}
+        for path in self._directory.glob(f"*/{_CHARGE_FILE}"):
+            with contextlib.suppress(OSError, ValueError):
+                size, account = path.read_text().split(" ", 1)
+                # Nothing would release a task that never got a container.
+                if path.with_name(RECORD_FILE).exists():
+                    charges[path.parent.name] = account, int(size)
+                    self._pool.charge(account, int(size))
+        return charges

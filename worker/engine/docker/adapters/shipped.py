@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from skep.domain import sqlite, three_way
@@ -36,17 +36,17 @@ from skep.domain.shipping import (
     unpack_manifest,
 )
 from skep.domain.three_way import DIRECTORY, MISSING, OTHER, Differences, Rules
+from skep.errors import Retryable
+from skep.runtime.space import BLOCK_BYTES, SpaceGuard
 from skep.worker.engine.docker.adapters import trees
-from skep.worker.engine.docker.adapters.mount_tree import MountTree
-from skep.worker.engine.docker.adapters.mount_writer import (
-    MountWriter,
-    set_staged_attributes,
-    stage,
-)
-from skep.worker.engine.docker.adapters.shipped_record import Record, open_record, resolve
+from skep.worker.engine.docker.adapters.mount_tree import MountTree, without_set_id
+from skep.worker.engine.docker.adapters.trees import Record, open_record, resolve
+from skep.worker.storage.adapters.directories import delete
 
 ListEntries = Callable[[], Sequence[Entry]]
 """Returns the entries of a mount. It is called only if they are needed."""
+
+_STAGING = "skep-shipping"
 
 
 class _ReadOnce(MountTree):
@@ -143,7 +143,7 @@ def _write_seed(data: Path, record: Record, subpath: bytes, entries: Sequence[En
         trees.record_created(data, parent)
         with trees.open_subpath(data, parent):
             pass
-    with stage(data, entries) as staged:
+    with _stage(data, entries) as staged:
         known = {entry.path for entry in entries}
         for entry in entries:
             if os.path.dirname(entry.path) not in known:
@@ -154,7 +154,7 @@ def _write_seed(data: Path, record: Record, subpath: bytes, entries: Sequence[En
                     tree.create_directory(entry.path, entry)
                     tree.set_attributes(entry.path, entry.mode, owner)
             elif tree.stat(entry.path) is None:
-                set_staged_attributes(staged[entry.path], entry.mode, owner)
+                _set_staged_attributes(staged[entry.path], entry.mode, owner)
                 with contextlib.suppress(NotADirectoryError):
                     tree.install(staged[entry.path], entry.path)
     tree.sync()
@@ -307,7 +307,7 @@ def write(
         if overwritten:
             retain(overwritten)
         subpath = resolve(data, shipment.subpath)
-        MountWriter(data, record, subpath, list_entries(), differences).run()
+        _MountWriter(data, record, subpath, list_entries(), differences).run()
         deleted = (path for path in differences.writes if differences.records[path] is None)
         record.note_deleted(join(subpath, path) for path in deleted)
         record.update(subpath, differences.records)
@@ -347,3 +347,122 @@ def _compare_shipment(
         differences.verdicts[path] = FileVerdict.CONFLICT
         del differences.records[path]
     return differences, [join(subpath, at) for at in differences.select(FileVerdict.OVERWRITTEN)]
+
+
+class _MountWriter:
+    """Writes and deletes the files of one shipment."""
+
+    def __init__(
+        self,
+        data: Path,
+        record: Record,
+        subpath: bytes,
+        entries: Sequence[Entry],
+        differences: Differences,
+    ) -> None:
+        self._data = data
+        self._record = record
+        self._subpath = subpath
+        self._entries = {entry.path: entry for entry in entries}
+        self._differences = differences
+        self._shipped = record.list_below(subpath)
+        self._tree = MountTree(data, subpath)
+
+    def run(self) -> None:
+        """Make the changes. The record lists them as pending until the caller saves it again."""
+        files = {path: self._differences.records[path] for path in self._differences.writes}
+        if not files:
+            return
+        # If the disk is full, that shows before anything has changed.
+        with _stage(self._data, [self._entries[path] for path in files if files[path]]) as staged:
+            self._record.pending = {join(self._subpath, path): files[path] for path in files}
+            self._record.save(self._data)
+            for number, (path, file) in enumerate(files.items()):
+                trash = self._data.with_name(_STAGING) / f"deleted-{number}"
+                if file is None:
+                    self._delete(path, trash)
+                else:
+                    self._write(path, file, staged[path], trash)
+            self._tree.sync()
+
+    def _is_forced(self, path: bytes) -> bool:
+        return self._differences.verdicts[path] is FileVerdict.OVERWRITTEN
+
+    def _check_unchanged(self, path: bytes) -> None:
+        """Narrow the time in which a running task's write could be lost to that of one file."""
+        old, on_disk = self._shipped.get(path), self._tree.read(path)
+        if on_disk == DIRECTORY:
+            on_disk = next(self._tree.list_files(path), MISSING)
+        if not self._is_forced(path) and on_disk not in (MISSING, old and old.digest):
+            raise Retryable("a file has changed while the project's files were being written")
+
+    def _delete(self, path: bytes, trash: Path) -> None:
+        self._check_unchanged(path)
+        self._tree.move_out(path, trash)
+        for parent in list_parents(path):
+            is_mounted = join(self._subpath, parent) in self._record.mounts
+            if parent and parent not in self._entries and not is_mounted:
+                self._tree.remove_if_empty(parent)
+
+    def _write(self, path: bytes, file: ShippedFile, staged: Path, trash: Path) -> None:
+        entry, old, tree = self._entries[path], self._shipped.get(path), self._tree
+        status, mode = tree.stat(path), entry.mode
+        if status is not None and stat.S_ISREG(status.st_mode) and stat.S_ISREG(mode):
+            mode = _merge_mode(status.st_mode, old, file)
+            is_same = old is not None and old.digest == file.digest and not self._is_forced(path)
+            if is_same or tree.read(path) == file.digest:
+                tree.set_attributes(path, mode)
+                return
+        self._check_unchanged(path)
+        tree.create_parents(path, self._entries, force=self._is_forced(path))
+        if status is not None and stat.S_ISDIR(status.st_mode):
+            tree.move_out(path, trash)
+            status = None
+        # A task that mounts the file would keep the old one, and its later writes would be lost.
+        if status and stat.S_ISREG(mode) and join(self._subpath, path) in self._record.mounts:
+            self._record.rewriting = join(self._subpath, path)
+            self._record.save(self._data)
+            if tree.rewrite(path, entry.data, mode):
+                return
+        owner = tree.find_parent_owner(path) if status is None else (status.st_uid, status.st_gid)
+        _set_staged_attributes(staged, mode, owner)
+        tree.install(staged, path)
+
+
+def _merge_mode(mode: int, old: ShippedFile | None, new: ShippedFile) -> int:
+    """Return the mode of a file on the node, with any local change to its executable bit."""
+    if old is not None and old.is_executable == new.is_executable:
+        return mode
+    return mode | (mode & 0o444) >> 2 if new.is_executable else mode & ~0o111
+
+
+@contextlib.contextmanager
+def _stage(data: Path, entries: Sequence[Entry]) -> Iterator[Mapping[bytes, Path]]:
+    """Write files durably next to a volume's data directory, and yield their places by path."""
+    staging, staged = data.with_name(_STAGING), dict[bytes, Path]()
+    delete(staging)
+    if entries:
+        size_bytes = sum(len(entry.data) + BLOCK_BYTES for entry in entries)
+        SpaceGuard(str(data.parent)).check(size_bytes, len(entries))
+    staging.mkdir(0o700)
+    try:
+        for entry in (entry for entry in entries if not stat.S_ISDIR(entry.mode)):
+            path = staged[entry.path] = staging / str(len(staged))
+            if stat.S_ISLNK(entry.mode):
+                os.symlink(entry.data, path)
+                continue
+            with path.open("xb") as file:
+                file.write(entry.data)
+                file.flush()
+                os.fsync(file.fileno())
+        yield staged
+    finally:
+        delete(staging)
+
+
+def _set_staged_attributes(staged: Path, mode: int, owner: tuple[int, int]) -> None:
+    """Give a file that `_stage` has written its owner and permissions."""
+    if os.geteuid() == 0:
+        os.lchown(staged, *owner)
+    if not stat.S_ISLNK(mode):
+        staged.chmod(without_set_id(mode))

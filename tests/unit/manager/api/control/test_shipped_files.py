@@ -14,7 +14,7 @@ from skep.domain.rows.objects import Network, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.errors import CallError
 from skep.manager.orchestration.services import revisions
-from skep.worker.engine.docker.adapters import shipped_record
+from skep.worker.engine.docker.adapters import trees
 from skep.worker.volumes.adapters.backups import overwritten
 from tests.unit.manager.api.control.shipping import (
     FIRST,
@@ -234,7 +234,7 @@ def test_record_outlives_the_stack_and_a_move(tmp_path: Path, is_moved: bool) ->
     data = site.data("conf")
     write_files(data, {"b": "app"})
     if is_moved:
-        shipped_record.forget(data)
+        trees.forget_record(data)
     else:
         remove_stack(site)
     site.edit({"conf/a": "2", "conf/sub/c": None, "conf/ignored": None})

@@ -16,7 +16,7 @@ from skep.domain.bundles import Entry
 from skep.domain.messages.paths import FileQuery
 from skep.domain.rows.shipments import Shipment
 from skep.errors import Retryable
-from skep.worker.engine.docker.adapters import mount_writer, shipped, shipped_record, trees
+from skep.worker.engine.docker.adapters import shipped, trees
 from skep.worker.engine.docker.adapters.mount_tree import MountTree
 from skep.worker.engine.docker.core.project import DIRECTORY
 from tests.unit.manager.api.control.shipping import read_files
@@ -47,9 +47,7 @@ def write(data: Path, files: dict[str, str], at_ns: int) -> list[bytes]:
 
 @pytest.fixture
 def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(
-        mount_writer, "delete", lambda path: shutil.rmtree(path, ignore_errors=True)
-    )
+    monkeypatch.setattr(shipped, "delete", lambda path: shutil.rmtree(path, ignore_errors=True))
     (tmp_path / "volume/_data").mkdir(parents=True)
     return tmp_path / "volume/_data"
 
@@ -176,10 +174,10 @@ def test_any_write_but_a_mount_point_counts(data: Path) -> None:
 def test_record_moves_with_its_files(data: Path, tmp_path: Path, is_forged: bool) -> None:
     seed(data, "", tree(OLD))
     target = shutil.copytree(data, tmp_path / "target/_data")
-    with shipped_record.open_record(data) as record:
+    with trees.open_record(data) as record:
         record.files |= {b"../outside": record.files[b"a"]} if is_forged else {}
         record.save(data)
-    shipped_record.receive(target, shipped_record.export(data))
+    trees.receive_record(target, trees.export_record(data))
     assert shipped.compare(target, FileQuery(volume="v")).is_pristine is not is_forged
     if not is_forged:
         shipped.seed(target, "", lambda: tree(NEW), 2, is_file=False)
