@@ -21,7 +21,7 @@ from skep.domain import bundles
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.session import Assignment, FileDependency
 from skep.domain.project import display, needs_seeding
-from skep.domain.shipping import Content, find_shipment, merge_layers
+from skep.domain.shipping import Content, find_shipment, join, merge_layers
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import LOCAL, Mount, MountKind, ProjectMount, content_of
 from skep.domain.storage import normalize_path
@@ -138,26 +138,14 @@ class ProjectMounter:
         return data
 
     def _list_claims(self, mount: Mount, data: Path, uid: int) -> list[bundles.Entry]:
-        seed = rules.below_subpath(mount.subpath, self._list_entries(mount))
+        base = mount.subpath.encode()
+        seed = [replace(entry, path=join(base, entry.path)) for entry in self._list_entries(mount)]
         if mount.subpath or not seed:
             # The directories that the agent creates inherit from the volume's.
             root = data.stat()
             owner = root.st_uid - trees.read_offset(data) if mount.subpath else 0
             seed.insert(0, replace(rules.DIRECTORY, mode=root.st_mode, uid=owner))
         return rules.list_claims(seed, trees.list_created(data), mount.subpath, uid)
-
-    def _seed(
-        self, assignment: Assignment, mount: Mount, data: Path, targets: Mapping[str, bool]
-    ) -> None:
-        assert mount.project is not None
-        shipment = find_shipment(assignment.shipments, mount)
-        # The run that loads a dump has no content, which says nothing about the volume's files.
-        if shipment is not None or content_of((mount,)):
-            at_ns, is_file = 0 if shipment is None else shipment.at_ns, mount.project.is_file
-            entries = functools.partial(self._list_entries, mount)
-            shipped.seed(data, mount.subpath, entries, at_ns, is_file=is_file)
-            if files := [at for at, is_file in rules.list_mount_points(mount, targets) if is_file]:
-                shipped.record_mount_points(data, mount.subpath, files)
 
     def _enter(
         self,
@@ -170,7 +158,14 @@ class ProjectMounter:
         """Seed a volume or one of its subpaths, and prepare it for a container."""
         assert mount.project is not None
         subpath = mount.subpath
-        self._seed(assignment, mount, data, targets)
+        shipment = find_shipment(assignment.shipments, mount)
+        # The run that loads a dump has no content, which says nothing about the volume's files.
+        if shipment is not None or content_of((mount,)):
+            at_ns, is_file = 0 if shipment is None else shipment.at_ns, mount.project.is_file
+            entries = functools.partial(self._list_entries, mount)
+            shipped.seed(data, subpath, entries, at_ns, is_file=is_file)
+            if files := [at for at, is_file in rules.list_mount_points(mount, targets) if is_file]:
+                shipped.record_mount_points(data, subpath, files)
         if subpath and not mount.project.is_file:
             trees.record_created(data, subpath)
             with trees.open_subpath(data, subpath, create=True):

@@ -67,10 +67,7 @@ def record_restored(data: Path, subpaths: Iterable[str], operation_id: str = "")
     forget_record(data, operation_id)
     marker = data.with_name(_RESTORED)
     if lines := "".join(f"{_hash(path)}\n" for path in subpaths if _is_empty(data, path)):
-        marker.write_text(lines)
-        for path in (marker, data.parent):
-            with _open(path) as fd:
-                os.fsync(fd)
+        _replace(marker, lines.encode(), 0o644)
     else:
         marker.unlink(missing_ok=True)
 
@@ -78,7 +75,9 @@ def record_restored(data: Path, subpaths: Iterable[str], operation_id: str = "")
 def record_reverted(data: Path, operation_id: str) -> None:
     """Undo `record_restored` for a failed restore, which need not have got that far."""
     if data.name == _DATA and data.parent.is_dir():
-        _recall(data, operation_id)
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            data.with_name(f"{_FORMER}-{operation_id}").rename(data.with_name(_RECORD))
+            sync_directory(data.parent)
         data.with_name(_RESTORED).unlink(missing_ok=True)
 
 
@@ -167,12 +166,9 @@ def open_subpath(
     Yields:
         A path that refers to the file or directory in this process, even if it is replaced.
     """
-    base, resolved = os.path.realpath(root), Path(os.path.realpath(root / subpath))
-    if not resolved.is_relative_to(base):
-        raise OSError(errno.ELOOP, "a symbolic link leads out of the mount")
     # A task may change the links at any time, so the resolved path is opened without following any.
-    names = resolved.relative_to(base).parts
-    fd = os.open(base, os.O_PATH | os.O_CLOEXEC)
+    names = Path(os.fsdecode(resolve(root, subpath))).parts
+    fd = os.open(root, os.O_PATH | os.O_CLOEXEC)
     try:
         for number, name in enumerate(names, 1):
             is_new = create and _create(fd, name, is_file=create_file and number == len(names))
@@ -199,15 +195,6 @@ def _create(parent_fd: int, name: str, *, is_file: bool) -> bool:
     except FileExistsError:
         return False
     return True
-
-
-@contextlib.contextmanager
-def _open(path: Path) -> Iterator[int]:
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 class Record(msgspec.Struct, kw_only=True):
@@ -254,13 +241,17 @@ class Record(msgspec.Struct, kw_only=True):
 
     def save(self, data: Path) -> None:
         """Store the record atomically and durably."""
-        temporary = data.with_name(f"{_RECORD}.new")
-        with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.write(msgspec.msgpack.encode(self))
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.rename(data.with_name(_RECORD))
-        sync_directory(data.parent)
+        _replace(data.with_name(_RECORD), msgspec.msgpack.encode(self), 0o600)
+
+
+def _replace(path: Path, content: bytes, mode: int) -> None:
+    temporary = path.with_name(f"{path.name}.new")
+    with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.rename(path)
+    sync_directory(path.parent)
 
 
 @contextlib.contextmanager
@@ -312,23 +303,16 @@ def _list_former(data: Path) -> list[Path]:
 def forget_record(data: Path, operation_id: str = "") -> None:
     """Set a volume's record aside because its files are being replaced. `deleted` carries over."""
     with contextlib.suppress(FileNotFoundError, PermissionError):
-        if data.name == "_data":
+        if data.name == _DATA:
             latest = data.with_name(_RECORD).rename(data.with_name(f"{_FORMER}-{operation_id}"))
             for path in set(_list_former(data)) - {latest}:
                 path.unlink()
             sync_directory(data.parent)
 
 
-def _recall(data: Path, operation_id: str) -> None:
-    """Put back the record that an operation has set aside with `forget_record`, if there is one."""
-    with contextlib.suppress(FileNotFoundError, PermissionError):
-        data.with_name(f"{_FORMER}-{operation_id}").rename(data.with_name(_RECORD))
-        sync_directory(data.parent)
-
-
 def export_record(data: Path) -> bytes:
     """Return a volume's record for `receive_record`, or b"" if it has none."""
-    if data.name != "_data" or not data.with_name(_RECORD).exists():
+    if data.name != _DATA or not data.with_name(_RECORD).exists():
         return b""
     with open_record(data) as record:
         return msgspec.msgpack.encode(record)
@@ -342,7 +326,7 @@ def receive_record(data: Path, exported: bytes) -> None:
         return
     paths = (*record.files, *record.mounts, *record.mount_points, *record.seeding)
     paths += (*record.restored, *record.deleted)
-    if data.name == "_data" and not record.pending and all(map(is_relative, paths)):
+    if data.name == _DATA and not record.pending and all(map(is_relative, paths)):
         with open_record(data):
             record.save(data)
 

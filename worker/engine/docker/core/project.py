@@ -96,12 +96,6 @@ def list_claims(
     return claims
 
 
-def below_subpath(subpath: str, entries: Iterable[Entry]) -> list[Entry]:
-    """Return the entries of a subpath's bundle with paths that are relative to its volume."""
-    base = subpath.encode()
-    return [replace(entry, path=posixpath.join(base, entry.path).rstrip(b"/")) for entry in entries]
-
-
 def list_mount_points(mount: Mount, targets: Mapping[str, bool]) -> list[tuple[str, bool]]:
     """Return the relative paths at which other mounts attach directly to a mount.
 
