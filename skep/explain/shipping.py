@@ -13,7 +13,7 @@ from skep.domain.messages.paths import NAMES_LIMIT, FileGroup, FileVerdict
 from skep.domain.project import display, display_below
 from skep.domain.shipping import CHOICE_LENGTH_LIMIT
 from skep.domain.spec.storage import LocalPath
-from skep.explain.text import printable, short_id
+from skep.explain.text import printable
 
 _SUMMARY_NAMES = 5
 _SUMMARIES = {
@@ -65,16 +65,16 @@ def describe_groups(path: str, groups: Iterable[FileGroup], *, is_rollback: bool
     return "; ".join(texts[g.verdict].format(_list_names(path, g)) for g in described)
 
 
-def describe_stop(path: str, found: Iterable[FileGroup]) -> str:
+def describe_stop(path: str, groups: Iterable[FileGroup]) -> str:
     """Return a complete error for the files that need a choice, or "" if there are none."""
-    groups = [group for group in found if group.verdict in _STOPS]
-    reasons = [f"{_list_names(path, g, len(g.names))} {_STOPS[g.verdict]}" for g in groups]
-    if not groups:
+    stops = [group for group in groups if group.verdict in _STOPS]
+    reasons = [f"{_list_names(path, g, len(g.names))} {_STOPS[g.verdict]}" for g in stops]
+    if not stops:
         return ""
     return (
         f"{'; '.join(reasons)}. Choose a version, and try again. To use the project's, and retain "
-        f"any data that it replaces, add '{_format_flags('--use-local', path, groups)}'. To keep "
-        f"the node's, add '{_format_flags('--use-node', path, groups)}'"
+        f"any data that it replaces, add '{_format_flags('--use-local', path, stops)}'. To keep "
+        f"the node's, add '{_format_flags('--use-node', path, stops)}'"
     )
 
 
@@ -102,22 +102,6 @@ def describe_formerly_tracked(path: str, group: FileGroup, deployed: FileGroup |
     )
 
 
-def describe_uncopied(path: str, name: str) -> str:
-    """Return the warning for a chosen path that has no files."""
-    return (
-        f"has nothing to copy at {display_below(path, name)}, and --use-local never deletes files "
-        "that Git does not track"
-    )
-
-
-def describe_outdated(node: str) -> str:
-    """Return the error for untracked files that are chosen, but that an agent would ignore."""
-    return (
-        f"is on node {node}, which must be upgraded before --use-local can copy files that Git "
-        f"does not track"
-    )
-
-
 def describe_restored(path: str, group: FileGroup) -> str:
     """Return the warning for files that a restore has made differ from the release."""
     names = _list_names(path, group, NAMES_LIMIT)
@@ -126,13 +110,6 @@ def describe_restored(path: str, group: FileGroup) -> str:
         f"deploy the project's version, add '{_format_flags('--use-local', path, (group,))}'. To "
         f"keep them as data, add '{_format_flags('--use-node', path, (group,))}'"
     )
-
-
-SKIPPED = (
-    "has untracked files that are too large, unreadable or not regular files, so only the files "
-    "that Git tracks are compared and deployed"
-)
-"""The warning for untracked files that could not even be compared."""
 
 
 def describe_wal_database(*, is_deployed: bool) -> str:
@@ -154,11 +131,6 @@ def describe_unseeded(local: LocalPath) -> str:
     """Return the error for a path in a checkout that is unfit for its first deploy."""
     flags = _format_flags("--use-node", local.path)
     return f"{local.problem}. To ship only the files that Git tracks, add '{flags}'"
-
-
-def describe_unchosen(local: LocalPath) -> str:
-    """Return the error for untracked files that are chosen, but cannot be shipped."""
-    return f"{local.problem}. Until then, --use-local cannot ship files that Git does not track"
 
 
 def describe_uncompared(local: LocalPath) -> str:
@@ -187,34 +159,10 @@ def describe_unknown(path: str, reason: str) -> str:
     )
 
 
-def describe_missing(path: str) -> str:
-    """Return the error for a missing directory that is chosen in place of the node's files."""
-    return f"does not exist; to delete the files that were shipped, create {display(path)} empty"
-
-
 def describe_other_type(volume: str, *, is_file: bool) -> str:
     """Return the error for a mount that is a file on one side and a directory on the other."""
     local, stored = ("file", "directory") if is_file else ("directory", "file")
     return (
         f"is a {local}, but was deployed as a {stored} in volume {volume}; rename the path, or "
         f"remove the services that mount it and run 'skep volume rm {volume}'"
-    )
-
-
-def describe_unused_choice(chosen: str, paths: Sequence[str]) -> str:
-    """Return a complete error for a choice that is about no writable mount."""
-    mounts = ", ".join(map(display, sorted(paths)[:20])) or "none"
-    return (
-        f"{display(chosen)} is not in a relative mount that is stored in a volume; paths are "
-        f"relative to the project directory, and these mounts are: {mounts}"
-    )
-
-
-def describe_retained(volume: str, copy_id: str) -> str:
-    """Return where the overwritten data will be. A plan has no ID."""
-    if not copy_id:
-        return "the node retains a copy of the volume first"
-    return (
-        "the node retains a copy of the volume first; to restore it: "
-        f"skep backup restore {volume} --retained {short_id(copy_id)}"
     )

@@ -47,7 +47,7 @@ def list_current(view: View, spec: ServiceSpec) -> tuple[Shipment, ...]:
 
 def list_versions(view: View, specs: Iterable[ServiceSpec]) -> tuple[str, ...]:
     """Return the versions of these specs' project paths that their volumes should have."""
-    return tuple(sorted({found.version for spec in specs for found in list_current(view, spec)}))
+    return tuple(sorted({item.version for spec in specs for item in list_current(view, spec)}))
 
 
 def align(specs: Sequence[ServiceSpec], revision: StackRevision | None) -> list[ServiceSpec]:

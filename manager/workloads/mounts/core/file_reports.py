@@ -15,7 +15,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.checks.project import check_choices
 from skep.domain.messages.control import MountOutcome
 from skep.domain.messages.paths import FileComparison, FileGroup, FileQuery, FileVerdict, MountState
-from skep.domain.project import below, can_seed_volumes, contains, display
+from skep.domain.project import below, can_seed_volumes, contains, display, lineage
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Secret, Volume
@@ -36,6 +36,7 @@ from skep.domain.shipping import (
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath, Mount, MountKind, ProjectMount, content_of
 from skep.explain import shipping as explain
+from skep.explain.text import short_id
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
@@ -77,17 +78,13 @@ def list_holders(view: View, volume: Volume) -> list[NodeId]:
 def narrow_choices(choices: FileChoices, path: str) -> FileChoices:
     """Return the choices of a request that apply to a mount, with paths that are relative to it."""
     chosen = (*choices.use_local, *choices.use_node)
-    nearest = max((at for at in chosen if contains(at, path)), key=_depth, default=None)
+    nearest = next((at for at in lineage(path) if at in chosen), None)
 
     def narrow(paths: tuple[str, ...]) -> tuple[str, ...]:
         inside = (below(path, at) for at in paths if at != path and contains(path, at))
         return tuple(sorted({*inside, *(("",) if nearest in paths else ())}))
 
     return FileChoices(use_local=narrow(choices.use_local), use_node=narrow(choices.use_node))
-
-
-def _depth(path: str) -> int:
-    return 0 if path == "." else len(path) + 1
 
 
 def select_untracked(choices: FileChoices, paths: Iterable[LocalPath]) -> FileChoices:
@@ -227,7 +224,7 @@ class Report:
     @property
     def has_writes(self) -> bool:
         """Whether a node would write or delete a file."""
-        return bool(self.find(FileVerdict.DEPLOYED) or self.find(FileVerdict.OVERWRITTEN))
+        return bool(self.list_groups(FileVerdict.DEPLOYED, FileVerdict.OVERWRITTEN))
 
     def describe_stop(self, path: str, *, is_in_git: bool = False) -> str:
         """Return why the files need a choice, or "" if they do not."""
@@ -299,7 +296,12 @@ def check_chosen_paths(choices: FileChoices, specs: Iterable[ServiceSpec]) -> No
     paths = [mount.project.path for mount in shipments.list_mounts(specs) if mount.project]
     for chosen in (*choices.use_local, *choices.use_node):
         if not any(contains(path, chosen) or contains(chosen, path) for path in paths):
-            raise failed_precondition(explain.describe_unused_choice(chosen, paths), "choices")
+            mounts = ", ".join(map(display, sorted(paths)[:20])) or "none"
+            raise failed_precondition(
+                f"{display(chosen)} is not in a relative mount that is stored in a volume; paths "
+                f"are relative to the project directory, and these mounts are: {mounts}",
+                "choices",
+            )
 
 
 def check_rollback(
@@ -411,7 +413,9 @@ def with_retained_notes(
     remaining, result = dict(retained_ids), []
     for outcome in outcomes:
         if copy_id := remaining.pop(outcome.source, ""):
-            note = explain.describe_retained(outcome.source, "" if is_plan else copy_id)
+            note = "the node retains a copy of the volume first"
+            command = f"skep backup restore {outcome.source} --retained {short_id(copy_id)}"
+            note += "" if is_plan else f"; to restore it: {command}"
             outcome = replace(outcome, summary=f"{outcome.summary}; {display_volumes(view, note)}")
         result.append(outcome)
     return tuple(result)

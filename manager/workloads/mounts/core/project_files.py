@@ -17,7 +17,13 @@ from skep.domain.bundles import EMPTY_DIGEST
 from skep.domain.hostpaths import can_be_directory
 from skep.domain.messages.control import MountOutcome
 from skep.domain.messages.paths import FileVerdict, MountState
-from skep.domain.project import can_provide, can_seed_volumes, display, display_volume
+from skep.domain.project import (
+    can_seed_volumes,
+    display,
+    display_below,
+    display_volume,
+    needs_seeding,
+)
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Secret, Service, Volume
 from skep.domain.rows.shipments import ALL_FILES, FileChoices, Shipment
@@ -86,7 +92,7 @@ class Contents:
         self._spec = spec
         self._layout = layout
         self._is_plan = is_plan
-        self._locals = {local.path: local for local in spec.local_paths}
+        self._types = {m.project.path: m.project.is_file for m in layout.deployed if m.project}
         self._selected: dict[str, Content] = {}
         self._uploads: set[str] = set()
         self._tracked_uploads: set[str] = set()
@@ -134,7 +140,7 @@ class Contents:
 
     def ship(self, path: str) -> tuple[bool, Content]:
         """Return whether a read-only copy is a file, and its content."""
-        local = self._locals[path]
+        local = self._layout.local_paths[path]
         if local.state is LocalPathState.UNKNOWN and path in self._layout.shipped:
             deployed = self._history[MountKind.TMPFS, path][0].project
             assert deployed is not None
@@ -147,10 +153,6 @@ class Contents:
         if path not in self._selected:
             self._selected[path] = self.take(local, MountKind.TMPFS)
         return local.is_file, self._selected[path]
-
-    def find_local(self, path: str) -> LocalPath:
-        """Return the client's description of a path."""
-        return self._locals[path]
 
     def find_copy(self, path: str) -> Content:
         """Return the latest content of a read-only copy that is still stored."""
@@ -203,12 +205,7 @@ class Contents:
 
     def is_file(self, path: str) -> bool:
         """Return whether a path in a volume is a file. A deployed path keeps its type."""
-        return self._types.get(path, self._locals[path].is_file)
-
-    @cached_property
-    def _types(self) -> dict[str, bool]:
-        mounts = (mount for old in self._layout.services.values() for mount in old.task.run.mounts)
-        return {mount.project.path: mount.project.is_file for mount in mounts if mount.project}
+        return self._types.get(path, self._layout.local_paths[path].is_file)
 
     def describe(
         self, path: str, describe_volume: Callable[[str], tuple[str, str]]
@@ -235,7 +232,7 @@ class Contents:
         )
 
     def _describe_copy(self, path: str) -> tuple[str, str]:
-        local, is_deployed = self._locals[path], path in self._layout.shipped
+        local, is_deployed = self._layout.local_paths[path], path in self._layout.shipped
         stored = self._list_stored(MountKind.TMPFS, path)
         is_changed = is_deployed and path in self._selected and stored[:1] != [self._selected[path]]
         summary = f"read-only copy, shipped to the nodes{' (changed)' if is_changed else ''}"
@@ -250,30 +247,28 @@ class Contents:
         return summary, ""
 
     def _describe_bind(self, path: str, root: Root) -> tuple[str, str]:
-        local, source = self._locals[path], locate(root, path)
+        local, source = self._layout.local_paths[path], locate(root, path)
         summary = f"host path {source}, used in place"
         # A laptop, or another node, can have a checkout at the same path.
         nodes = self._layout.list_homes(root) or self._survey.statuses
-        found = {self._survey.status(node, normalize_path(source)).identity for node in nodes}
-        if local.state is LocalPathState.CONTENT and local.identity not in found - {""}:
+        identities = {self._survey.status(node, normalize_path(source)).identity for node in nodes}
+        if local.state is LocalPathState.CONTENT and local.identity not in identities - {""}:
             return summary, (
                 f"is used in place at {source} on its node, which Skep never writes to, so local "
                 "edits are not deployed; change the files there, or rename the path to ship it"
             )
         return summary, ""
 
-    def _find_user(self, path: str) -> tuple[int, int]:
-        """Return the service index and mount index of a path, preferring a writable mount."""
-        return min(
+    def error(self, path: str, problem: str, *, is_named: bool = False) -> CallError:
+        """Return the error for a path. With `is_named`, the problem has its own subject."""
+        # A writable mount is the likelier cause.
+        _, service_index, index = min(
             (mount.is_read_only, service_index, index)
             for service_index, service in enumerate(self._spec.services)
             for index, mount in enumerate(service.task.run.mounts)
             if self._layout.unresolved_path(mount) == path
-        )[1:]
-
-    def error(self, path: str, problem: str, *, is_named: bool = False) -> CallError:
-        """Return the error for a path. With `is_named`, the problem has its own subject."""
-        field = "spec.services[{}].task.run.mounts[{}]".format(*self._find_user(path))
+        )
+        field = f"spec.services[{service_index}].task.run.mounts[{index}]"
         subject = "" if is_named else f"{display(path)} "
         return failed_precondition(f"{field}: {subject}{problem}", field)
 
@@ -291,12 +286,6 @@ class Selection:
     scopes: tuple[str, ...] = ()
     copied_paths: tuple[str, ...] = ()
     warnings: list[str] = field(default_factory=list)
-
-    @property
-    def delivery(self) -> Delivery:
-        """The shipment to record."""
-        shipment = Shipment(volume=self.root.source, scopes=self.scopes, choices=self.choices)
-        return Delivery(replace(shipment, copied_paths=self.copied_paths), self.report)
 
 
 class VolumeFiles:
@@ -319,7 +308,7 @@ class VolumeFiles:
         self._contents = contents
         self._survey = survey
         self._choices = choices
-        self._copied = select_untracked(choices, map(contents.find_local, layout.requested))
+        self._copied = select_untracked(choices, layout.local_paths.values())
 
     def select(self, root: Root, path: str, *, is_file: bool) -> ProjectMount:
         """Return the mount of a path in a root's volume, with the files to deploy."""
@@ -327,11 +316,20 @@ class VolumeFiles:
             selection = self.selections[path] = self._start(root, path, is_file=is_file)
             if path in self._layout.requested:
                 with rejections.attempt(self._view):
-                    self._choose(selection, self._contents.find_local(path))
+                    self._choose(selection, self._layout.local_paths[path])
                 if selection.report.is_new and path == root.path:
                     is_unseeded = not (selection.project.content or is_file)
                     selection.project = replace(selection.project, is_unseeded=is_unseeded)
         return self.selections[path].project
+
+    def list_deliveries(self) -> dict[tuple[str, str], Delivery]:
+        """Return the files that `select` has chosen, by volume and subpath."""
+        deliveries = {}
+        for path, item in self.selections.items():
+            shipment = Shipment(volume=item.root.source, scopes=item.scopes, choices=item.choices)
+            shipment = replace(shipment, copied_paths=item.copied_paths)
+            deliveries[shipment.volume, locate(item.root, path)] = Delivery(shipment, item.report)
+        return deliveries
 
     def _start(self, root: Root, path: str, *, is_file: bool) -> Selection:
         volume, subpath = self._view.named(Volume, root.source), locate(root, path)
@@ -419,7 +417,8 @@ class VolumeFiles:
         selection.report, selection.choices = Report(is_new=True), FileChoices()
 
     def _update_in_git(self, selection: Selection, local: LocalPath) -> None:
-        self._stop_for_choice(selection, local)
+        if stop := selection.report.describe_stop(local.path, is_in_git=True):
+            raise self._contents.error(local.path, stop, is_named=True)
         self._keep_formerly_tracked(selection, local)
         report, copied = selection.report, narrow_choices(self._copied, local.path).use_local
         if copied:
@@ -430,7 +429,10 @@ class VolumeFiles:
         else:
             self._select_tracked(selection, local)
         if local.problem and "" not in selection.choices.use_node:
-            selection.warnings.append(explain.SKIPPED)
+            selection.warnings.append(
+                "has untracked files that are too large, unreadable or not regular files, so only "
+                "the files that Git tracks are compared and deployed"
+            )
         if untracked := report.find(FileVerdict.UNTRACKED):
             selection.warnings.append(explain.describe_untracked(local.path, untracked))
 
@@ -452,23 +454,31 @@ class VolumeFiles:
         """Reject the untracked paths that cannot be copied, and warn of those without files."""
         comparisons, files = selection.report.comparisons, unpack_manifest(local.manifest)
         # A path can also have been chosen to delete files that Git used to track.
-        groups = (group for item in comparisons.values() for group in item.groups)
+        groups = selection.report.list_groups(*FileVerdict)
         compared = [name.encode() for group in groups for name in group.names]
         for name in copied:
             is_below = functools.partial(covers, name.encode())
             if any(map(is_below, files)):
                 for node_id, item in comparisons.items():
                     if item.is_known and not item.can_copy:
-                        problem = explain.describe_outdated(node_name(self._view, node_id))
+                        problem = (
+                            f"is on node {node_name(self._view, node_id)}, which must be upgraded "
+                            "before --use-local can copy files that Git does not track"
+                        )
                         raise self._contents.error(local.path, problem)
             elif not any(map(is_below, compared)):
                 if local.problem:
-                    raise self._contents.error(local.path, explain.describe_unchosen(local))
-                selection.warnings.append(explain.describe_uncopied(local.path, name))
+                    problem = "Until then, --use-local cannot ship files that Git does not track"
+                    raise self._contents.error(local.path, f"{local.problem}. {problem}")
+                selection.warnings.append(
+                    f"has nothing to copy at {display_below(local.path, name)}, and --use-local "
+                    "never deletes files that Git does not track"
+                )
 
     def _select_all(self, selection: Selection, local: LocalPath) -> None:
         if local.state is LocalPathState.MISSING:
-            raise self._contents.error(local.path, explain.describe_missing(local.path))
+            advice = f"to delete the files that were shipped, create {display(local.path)} empty"
+            raise self._contents.error(local.path, f"does not exist; {advice}")
         content = self._contents.take(local)
         selection.project = replace(selection.project, content=content, tracked_content=())
 
@@ -493,8 +503,8 @@ class VolumeFiles:
             # The directory may be a developer's database, which must not even be uploaded.
             selection.report, selection.choices = Report(), FileChoices()
             return
-        is_changed = local.problem or report.has_writes or report.describe_stop(local.path)
-        if local.has_git_failed and is_changed:
+        stop = report.describe_stop(local.path)
+        if local.has_git_failed and (local.problem or report.has_writes or stop):
             raise self._contents.error(local.path, explain.describe_git_failure(local.path))
         if local.has_git_failed:
             return
@@ -508,7 +518,8 @@ class VolumeFiles:
         if is_same and states == {MountState.NEW}:
             selection.report = Report()  # The next task seeds the volume again.
             return
-        self._stop_for_choice(selection, local)
+        if stop:
+            raise self._contents.error(local.path, stop, is_named=True)
         if not is_same and local.state is not LocalPathState.CONTENT and not report.has_writes:
             had_files = project.tracked_content or (seed and seed.content != EMPTY_DIGEST)
             if not (had_files and report.unknown):
@@ -517,13 +528,9 @@ class VolumeFiles:
         if not is_same:
             self._select_all(selection, local)
 
-    def _stop_for_choice(self, selection: Selection, local: LocalPath) -> None:
-        if problem := selection.report.describe_stop(local.path, is_in_git=bool(local.tracked)):
-            raise self._contents.error(local.path, problem, is_named=True)
-
     def describe(self, path: str) -> tuple[str, str]:
         """Return the summary and the warning for a path, after its files have been selected."""
-        selection, local = self.selections[path], self._contents.find_local(path)
+        selection, local = self.selections[path], self._layout.local_paths[path]
         root, project = selection.root, selection.project
         summary = f"volume {display_volume(root.source, root.path)}"
         if path != root.path:
@@ -563,7 +570,7 @@ class VolumeFiles:
 
 def _can_seed(view: View) -> bool:
     """Return whether a node can seed volumes, or may do so because none has joined yet."""
-    nodes = _list_nodes(view)
+    nodes = [node for node in view.all(Node) if has_engine(node, DOCKER)]
     return not nodes or any(can_seed_volumes(node.description.attributes) for node in nodes)
 
 
@@ -572,13 +579,12 @@ def check_support(view: View, spec: StackSpec) -> None:
 
     Its tasks would otherwise wait forever.
     """
-    nodes = _list_nodes(view)
-    for number, service in enumerate(spec.services if nodes else ()):
+    for number, service in enumerate(() if _can_seed(view) else spec.services):
         old = view.named(Service, service.name)
         for mount in service.task.run.mounts:
             if mount.project is None or (old is not None and mount in old.spec.task.run.mounts):
                 continue
-            if not any(can_provide(node.description.attributes, mount) for node in nodes):
+            if needs_seeding(mount):
                 field = f"spec.services[{number}].task.run.mounts"
                 rejections.reject(
                     view,
@@ -589,7 +595,3 @@ def check_support(view: View, spec: StackSpec) -> None:
                         field,
                     ),
                 )
-
-
-def _list_nodes(view: View) -> list[Node]:
-    return [node for node in view.all(Node) if has_engine(node, DOCKER)]

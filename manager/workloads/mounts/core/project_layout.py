@@ -37,6 +37,8 @@ class Layout:
     """The roots of a stack and its deployed mounts, as they apply to the deploy of `spec`.
 
     Attributes:
+        local_paths: The client's descriptions, by project path.
+        deployed: The mounts of the stack's present services.
         requested: The mounts in `spec` that are not resolved yet, by project path.
         roots: The roots, by project path. The caller adds new roots.
         shipped: The paths that are deployed as read-only copies.
@@ -47,7 +49,8 @@ class Layout:
         self._view = view
         self._spec = spec
         self._stack = view.named(Stack, spec.name)
-        self.requested: dict[str, list[Mount]] = {local.path: [] for local in spec.local_paths}
+        self.local_paths = {local.path: local for local in spec.local_paths}
+        self.requested: dict[str, list[Mount]] = {path: [] for path in self.local_paths}
         for service in spec.services:
             for mount in service.task.run.mounts:
                 if path := self.unresolved_path(mount):
@@ -55,6 +58,7 @@ class Layout:
         self.requested = {path: mounts for path, mounts in self.requested.items() if mounts}
         self.services = self._list_services()
         deployed = [mount for old in self.services.values() for mount in old.task.run.mounts]
+        self.deployed = deployed
         self.shipped = {m.project.path for m in deployed if m.project and m.kind is MountKind.TMPFS}
         self.released: set[str] = set()
         self._stored = {

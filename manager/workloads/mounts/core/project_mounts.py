@@ -109,8 +109,8 @@ def resolve_mounts(
     check_stack(spec)
     check_support(view, spec)
     check_chosen_paths(request.choices, spec.services)
-    outcomes = () if rejections.count(view) else resolver.describe()
-    return Resolution(spec, outcomes, resolver.list_deliveries())
+    outcomes = () if rejections.count(view) else tuple(resolver.describe())
+    return Resolution(spec, outcomes, resolver.files.list_deliveries())
 
 
 class _Resolver:
@@ -127,13 +127,12 @@ class _Resolver:
     ) -> None:
         self._view, spec = view, request.spec
         self._layout = layout = Layout(view, spec)
-        self._locals = {local.path: local for local in spec.local_paths}
         self._contents = Contents(view, spec, layout, survey, is_plan=is_plan)
-        self._files = VolumeFiles(view, layout, self._contents, survey, request.choices)
+        self.files = VolumeFiles(view, layout, self._contents, survey, request.choices)
         self._wal_databases = self._check_databases(survey)
         # Ancestors come first, so that their descendants join them.
         for path in sorted(layout.requested, key=lambda path: len(list(lineage(path)))):
-            local, source = self._locals[path], layout.requested[path][0].source
+            local, source = layout.local_paths[path], layout.requested[path][0].source
             is_undecided = path not in layout.shipped and layout.find_root(path) is None
             if is_undecided and (source in in_place or local.state is LocalPathState.OUTSIDE):
                 layout.roots[path] = Root(path, MountKind.BIND, source)
@@ -148,15 +147,15 @@ class _Resolver:
     def _check_databases(self, survey: PathSurvey) -> set[str]:
         """Reject new writable mounts of a SQLite file in WAL mode, and return the deployed ones."""
         layout = self._layout
-        found = {path for (_, _, path), item in survey.comparisons.items() if item.is_wal_database}
-        found |= {path for path in layout.requested if self._locals[path].is_wal_database}
-        found -= {path for path in layout.requested if not layout.is_writable(path)}
+        paths = {path for (_, _, path), item in survey.comparisons.items() if item.is_wal_database}
+        paths |= {path for path in layout.requested if layout.local_paths[path].is_wal_database}
+        paths -= {path for path in layout.requested if not layout.is_writable(path)}
         mounts = (mount for mount in layout.iter_history() if not mount.is_read_only)
-        deployed = {m.project.path for m in mounts if m.project} if found else set()
-        for path in sorted(found & layout.requested.keys() - deployed - layout.roots.keys()):
+        deployed = {m.project.path for m in mounts if m.project} if paths else set()
+        for path in sorted(paths & layout.requested.keys() - deployed - layout.roots.keys()):
             problem = describe_wal_database(is_deployed=False)
             rejections.reject(self._view, self._contents.error(path, problem))
-        return found
+        return paths
 
     def resolve(self, spec: ServiceSpec) -> ServiceSpec:
         """Return a service's spec with its project mounts resolved."""
@@ -191,7 +190,7 @@ class _Resolver:
             project = None if root.is_adopted else ProjectMount(path=path)
             return replace(mount, source=locate(root, path), project=project)
         is_file = root.is_file if path == root.path else self._contents.is_file(path)
-        project = self._files.select(root, path, is_file=is_file)
+        project = self.files.select(root, path, is_file=is_file)
         return Mount(
             kind=MountKind.VOLUME,
             target=mount.target,
@@ -225,32 +224,25 @@ class _Resolver:
             project = mount.project or ProjectMount(path=root.path)
             yield replace(mount, project=replace(project, is_implied=True))
 
-    def describe(self) -> tuple[MountOutcome, ...]:
-        """Return the outcome for each path, after all services have been resolved."""
-        paths = sorted(self._layout.requested)
-        outcomes = (self._contents.describe(path, self._files.describe) for path in paths)
-        return tuple(map(self._annotate, outcomes))
-
-    def _annotate(self, outcome: MountOutcome) -> MountOutcome:
-        if (selection := self._files.selections.get(outcome.path)) and selection.report.restored:
-            outcome = replace(outcome, has_restored_files=True)
-        for path in sorted(self._wal_databases):
+    def describe(self) -> Iterator[MountOutcome]:
+        """Yield the outcome for each path, after all services have been resolved."""
+        requested = self._layout.requested
+        for path in sorted(requested):
+            outcome = self._contents.describe(path, self.files.describe)
             # An implied mount has no outcome of its own.
-            if outcome.path == next(
-                (at for at in lineage(path) if at in self._layout.requested), ""
-            ):
-                warning = f"{display(path)} {describe_wal_database(is_deployed=True)}"
-                outcome = replace(
-                    outcome, warning="; ".join(filter(None, (warning, outcome.warning)))
-                )
-        return self._read_only.warn_of_hidden(self._read_only.annotate(outcome))
-
-    def list_deliveries(self) -> dict[tuple[str, str], Delivery]:
-        """Return the files to ship, after all services have been resolved."""
-        return {
-            (selection.root.source, locate(selection.root, path)): selection.delivery
-            for path, selection in self._files.selections.items()
-        }
+            warnings = [
+                f"{display(database)} {describe_wal_database(is_deployed=True)}"
+                for database in sorted(self._wal_databases)
+                if path == next((at for at in lineage(database) if at in requested), "")
+            ]
+            warnings += (*self._read_only.list_warnings(outcome), outcome.warning)
+            selection = self.files.selections.get(path)
+            yield replace(
+                outcome,
+                summary=outcome.summary + self._read_only.describe(outcome),
+                warning="; ".join(filter(None, warnings)),
+                has_restored_files=bool(selection and selection.report.restored),
+            )
 
 
 def check_read_only_paths(
@@ -337,13 +329,13 @@ class _ReadOnlyPaths:
 
     def __init__(self, view: View, spec: StackSpec, layout: Layout, survey: PathSurvey) -> None:
         self._layout = layout
-        self._found: dict[str, tuple[Root, Report]] = {}
+        self._reports: dict[str, Report] = {}
         for local in (local for local in spec.local_paths if local.path in layout.requested):
             root = layout.find_root(path := local.path)
             can_ship = local.state is LocalPathState.CONTENT and not local.problem
             if root is not None and root.kind is MountKind.VOLUME and can_ship:
                 report = read_report(view, survey, root.source, locate(root, path), path)
-                self._found[path] = root, report
+                self._reports[path] = report
         self._enclosed = {
             root: read_report(view, survey, root.source, locate(root, root.path), root.path)
             for root in layout.list_enclosed()
@@ -366,8 +358,7 @@ class _ReadOnlyPaths:
 
     def list_copies(self) -> set[str]:
         """Return the paths that leave their volumes."""
-        reports = {path: report for path, (_, report) in self._found.items()}
-        copies = self._select_unused(reports)
+        copies = self._select_unused(self._reports)
         # The volume of `./conf/app.yml` would hide the local file in a copy of `./conf`.
         parents = {p for p in self._has_content if p in copies or not self._layout.find_root(p)}
         return copies | self._select_unused(
@@ -382,36 +373,30 @@ class _ReadOnlyPaths:
         unchanged = (path for path, report in reports.items() if is_as_shipped(report))
         return {path for path in unchanged if not self._is_in_use(path)}
 
-    def warn_of_hidden(self, outcome: MountOutcome) -> MountOutcome:
-        """Add to an outcome the volumes below its path that hide local files."""
-        warnings = [
-            f"{display(root.path)} stays in its volume, so local edits to it are not "
-            "deployed; to deploy them, also mount it by itself"
-            for root, report in self._enclosed.items()
-            if root.path not in self._layout.released and contains(outcome.path, root.path)
-            if outcome.path in self._has_content and _has_shipped_files(report)
-        ]
-        return replace(outcome, warning="; ".join(filter(None, (outcome.warning, *warnings))))
-
-    def annotate(self, outcome: MountOutcome) -> MountOutcome:
-        """Add to an outcome what `:ro` has done for its path, or would do."""
-        if (path := outcome.path) not in self._found:
-            return outcome
-        (_, report), summary = self._found[path], outcome.summary
-        if outcome.kind is MountKind.TMPFS:
-            summary += ", instead of the unchanged files in its volume, which is kept"
-        elif self._layout.is_writable(path) and is_as_shipped(report):
-            summary += "; if it is never written to, add ':ro' so that tasks can run on any node"
-        elif outcome.kind is MountKind.VOLUME and not self._is_in_use(path):
+    def list_warnings(self, outcome: MountOutcome) -> Iterator[str]:
+        """Name the volumes at or below a path that stay in place of local files."""
+        path, report = outcome.path, self._reports.get(outcome.path)
+        written = (m.project for m in self._layout.deployed if m.project and not m.is_read_only)
+        is_kept = outcome.kind is MountKind.VOLUME and not self._is_in_use(path)
+        if report and is_kept and any(project.path == path for project in written):
             reason = report.unknown or "it has data that was not shipped"
-            if self._was_writable(path):
-                warning = f"{display(path)} stays in its volume, because {reason}"
-                return replace(outcome, warning="; ".join(filter(None, (warning, outcome.warning))))
-        return replace(outcome, summary=summary)
+            yield f"{display(path)} stays in its volume, because {reason}"
+        for root, report in self._enclosed.items() if path in self._has_content else ():
+            is_mounted = root.path not in self._layout.released and contains(path, root.path)
+            if is_mounted and _has_shipped_files(report):
+                yield (
+                    f"{display(root.path)} stays in its volume, so local edits to it are not "
+                    "deployed; to deploy them, also mount it by itself"
+                )
 
-    def _was_writable(self, path: str) -> bool:
-        mounts = (mount for old in self._layout.services.values() for mount in old.task.run.mounts)
-        return any(m.project and m.project.path == path and not m.is_read_only for m in mounts)
+    def describe(self, outcome: MountOutcome) -> str:
+        """Return what `:ro` has done for a path, or would do, as the end of its summary."""
+        report = self._reports.get(outcome.path)
+        if report and outcome.kind is MountKind.TMPFS:
+            return ", instead of the unchanged files in its volume, which is kept"
+        if report and self._layout.is_writable(outcome.path) and is_as_shipped(report):
+            return "; if it is never written to, add ':ro' so that tasks can run on any node"
+        return ""
 
 
 def _has_shipped_files(report: Report) -> bool:
