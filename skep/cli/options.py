@@ -11,6 +11,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import dataclass_transform
 
+    from skep.domain.rows.shipments import FileChoices
+
     @dataclass_transform(kw_only_default=True)
     class Options:
         """Base class of the typed options that command handlers receive.
@@ -116,6 +118,20 @@ class RolloutOptions(WaitOptions):
     quiet: bool
     ignore_budget: bool = False
     accept_new_storage: bool = False
+
+
+class ChoiceOptions(Options):
+    """Options that choose between a project's files and the files on a node."""
+
+    use_local: Sequence[str] = ()
+    use_node: Sequence[str] = ()
+
+    @property
+    def choices(self) -> FileChoices:
+        """The options in their form in a request."""
+        from skep.domain.rows.shipments import FileChoices
+
+        return FileChoices(use_local=tuple(self.use_local), use_node=tuple(self.use_node))
 
 
 class InspectOptions(ClusterOptions):

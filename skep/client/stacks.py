@@ -100,6 +100,14 @@ def build_release(
     return select_services(released, names, no_deps=True) if partial else released
 
 
+def _log_notes(response: DeployStackResponse) -> None:
+    notes = [f"preview: {note}" for note in response.preview_notes]
+    notes += (*response.data_notes, *response.image_notes, *response.spec_notes)
+    notes += (outcome.warning for outcome in response.mounts if outcome.warning)
+    for note in notes:
+        log.warning("%s", note)
+
+
 class Stacks(StackLifecycle):
     """Operations on stacks, which are groups of services that are deployed together."""
 
@@ -342,13 +350,7 @@ class Stacks(StackLifecycle):
             )
         except ClientError as error:
             raise with_file_locations(error, stack) from None
-        for note in response.preview_notes:
-            log.warning("preview: %s", note)
-        for note in (*response.data_notes, *response.image_notes, *response.spec_notes):
-            log.warning("%s", note)
-        for outcome in response.mounts:
-            if outcome.warning:
-                log.warning("%s", outcome.warning)
+        _log_notes(response)
         return response
 
     async def plan_file(  # noqa: PLR0913 - the arguments of `deploy_file`

@@ -33,7 +33,6 @@ from skep.client.errors import (
     Unavailable,
     from_call,
 )
-from skep.client.execution import Execution
 from skep.client.operations import Operations
 from skep.domain import bundles, dumpfile
 from skep.domain.base import SECOND_NS, pairs, replace
@@ -62,6 +61,7 @@ from skep.domain.messages.files import (
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.project import part_name
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import EnableStorageRequest, GetStorageRequest, StorageView
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -408,8 +408,7 @@ class Volumes(ResourceClient):
         """
         volume = (await self.get(ref)).volume
         if volume.driver == SHARED:
-            async with self._operation(volume.id, VolumeAction.DELETE) as operation:
-                await _read_output(operation)
+            await self._run(volume.id, VolumeAction.DELETE)
         request_id = self._caller.ids.new_id()
         request = RemoveRequest(request_id=request_id, ref=volume.id, delete_data=True)
         return await self._caller.call("RemoveVolume", request, RemoveResponse)
@@ -581,27 +580,22 @@ class Volumes(ResourceClient):
             FailedPrecondition: No ready node has the files, `node` is required, or the volume is a
                 bind mount.
         """
-        async with self._operation(ref, VolumeAction.MEASURE, node) as operation:
-            return int(await _read_output(operation) or 0)
+        return int(await self._run(ref, VolumeAction.MEASURE, node) or 0)
 
-    @contextlib.asynccontextmanager
-    async def _operation(
-        self, ref: str, action: VolumeAction, node: str = ""
-    ) -> AsyncIterator[Execution]:
-        request = VolumeRequest(volume=ref, action=action, node=node)
-        operation = await execution.open_volume_stream(self._caller, request)
-        try:
-            yield operation
-        finally:
-            await operation.close()
+    async def _run(self, ref: str, action: VolumeAction, node: str = "") -> bytes:
+        """Run an action on a volume's files, and return its output."""
+        request, data = VolumeRequest(volume=ref, action=action, node=node), b""
+        opened = await execution.open_volume_stream(self._caller, request)
+        async with _closing(opened):
+            while (output := await opened.receive()) is not None:
+                data += output.data
+        return data
 
 
-async def _read_output(operation: Execution) -> bytes:
-    """Wait for a volume operation to finish, and return its output."""
-    data = b""
-    while (output := await operation.receive()) is not None:
-        data += output.data
-    return data
+async def measure_copies(volumes: Volumes, volume: Volume) -> int:
+    """Return the total size of a volume's copies in bytes. For errors, see `Volumes.measure`."""
+    nodes = dict.fromkeys(str(location.node_id) for location in volume.ledger.usable) or {"": None}
+    return sum([await volumes.measure(volume.id, node=node) for node in nodes])
 
 
 async def write_files(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from skep.client import ClientError, Cluster, FailedPrecondition, NotFound, PermissionDenied
-from skep.client.volume_data import measure_copies
+from skep.client.storage import measure_copies
 from skep.domain.base import replace
 from skep.domain.messages.catalog import ListBackupsResponse
 from skep.domain.messages.files import VolumeView
@@ -97,7 +97,7 @@ async def size(cluster: Cluster, params: Params) -> dict[str, object]:
     if reason := (await cluster.users.permissions(stack=row.stack)).denial_reason:
         return {"problem": reason}
     try:
-        return {"size": await measure_copies(cluster, row)}
+        return {"size": await measure_copies(cluster.volumes, row)}
     except ClientError as error:
         return {"problem": str(error)}
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 
 from skep.cli.cluster import selection, session, storage_notes
-from skep.cli.cluster.file_choices import read_choices
 from skep.cli.commands import preview, stack_errors
 from skep.cli.commands.stack import load_files
 from skep.cli.errors import Exit
@@ -103,7 +102,7 @@ def make_planner(
                 prune=options.prune,
                 partial=bool(options.services),
                 keep_images=options.keep_images,
-                choices=read_choices(options),
+                choices=options.choices,
                 resolve_image=ResolveImage(options.resolve_image),
                 lifetime_s=preview.lifetime_s(options),
                 preview=preview.identify(stack.spec.name, options),

@@ -7,7 +7,6 @@ from functools import partial
 
 from skep import stackfile
 from skep.cli.cluster import deletion, session
-from skep.cli.cluster.file_choices import read_choices
 from skep.cli.cluster.project import Scope
 from skep.cli.commands.service import roll_back
 from skep.cli.commands.stack import print_urls, report_and_wait
@@ -114,7 +113,7 @@ def rollback(options: RollbackOptions) -> None:
         targets = await scope.resolve(cluster, accepts_tasks=False)
         # A second rollback of the same service would undo the first.
         for service_id in dict.fromkeys(target.service.id for target in targets):
-            await roll_back(cluster, service_id, options.to, options, read_choices(options))
+            await roll_back(cluster, service_id, options.to, options, options.choices)
 
     session.run(options, script)
 
@@ -126,7 +125,7 @@ async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions
         options.to,
         force=options.force,
         message=options.message,
-        choices=read_choices(options),
+        choices=options.choices,
     )
     try:
         response = await deletion.send_confirmed(send, options)

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from skep.cli.cluster import deletion, session, short_names
-from skep.cli.cluster.file_choices import read_choices
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.options import RolloutOptions
 from skep.cli.parser.everyday import ScaleOptions
@@ -444,7 +443,7 @@ async def rollback(cluster: Cluster, options: ServiceRollbackOptions) -> None:
 
         await canary.abort(cluster, options)
         return
-    await roll_back(cluster, options.ref, options.to, options, read_choices(options))
+    await roll_back(cluster, options.ref, options.to, options, options.choices)
 
 
 async def roll_back(

@@ -15,7 +15,6 @@ from skep.cli.cluster import (
     stack_wait,
     storage_notes,
 )
-from skep.cli.cluster.file_choices import read_choices
 from skep.cli.commands import preview, stack_errors
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
@@ -159,7 +158,7 @@ async def deploy_and_wait(
         resolve_image=resolve_image,
         keep_on_failure=options.keep,
         keep_images=options.keep_images,
-        choices=read_choices(options),
+        choices=options.choices,
         promotion=promotion,
         partial=bool(options.services),
         all_errors=True,

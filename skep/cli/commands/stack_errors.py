@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
-from skep.cli.cluster.file_choices import read_choices
 from skep.cli.commands import preview
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.files.project import describe_override_usage
@@ -66,7 +65,7 @@ async def read_stack(
             stack,
             prune=options.prune,
             keep_images=options.keep_images,
-            choices=read_choices(options),
+            choices=options.choices,
             preview=preview.identify(stack.spec.name, options),
             lifetime_s=preview.lifetime_s(options),
             usage=describe_override_usage(sources, options),

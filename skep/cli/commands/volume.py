@@ -16,7 +16,7 @@ from skep.cli.parser.storage import (
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.client.volume_data import measure_copies
+from skep.client.storage import measure_copies
 from skep.domain.messages.files import VolumeView
 from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.objects import Volume
@@ -175,7 +175,7 @@ async def _size(cluster: Cluster, view: VolumeView) -> int | None:
     if view.volume.is_bind:
         return None
     try:
-        return await measure_copies(cluster, view.volume)
+        return await measure_copies(cluster.volumes, view.volume)
     except (client.FailedPrecondition, client.NotFound) as error:
         output.note(f"skep: note: cannot measure {view.volume.display_name}: {error}")
         return None

@@ -5,9 +5,8 @@ Compose's flags are either honored or rejected by name.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from skep.cli.options import (
+    ChoiceOptions,
     FilterOptions,
     ListOptions,
     LogOptions,
@@ -16,9 +15,9 @@ from skep.cli.options import (
     StaleOptions,
     TimedWaitOptions,
 )
-from skep.cli.parser.file_choices import add_file_choices
 from skep.cli.parser.options import (
     Parser,
+    add_file_choices,
     budget_override,
     count,
     filtered,
@@ -219,14 +218,12 @@ def history(command: Parser) -> None:
     project_flags(stale(listing(command)))
 
 
-class RollbackOptions(ProjectCommandOptions, RolloutOptions):
+class RollbackOptions(ProjectCommandOptions, RolloutOptions, ChoiceOptions):
     """Options for `skep rollback`."""
 
     force: bool
     to: int | None
     message: str = ""
-    use_local: Sequence[str] = ()
-    use_node: Sequence[str] = ()
 
 
 def rollback(command: Parser) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import posixpath
 import re
 from collections.abc import Callable
 
@@ -334,3 +335,18 @@ def size(text: str) -> int:
         return size_bytes(text)
     except BadValue as error:
         raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def add_file_choices(command: Parser) -> None:
+    """Add --use-local and --use-node."""
+    text = (
+        "write the project's version of this path in a writable mount, even if it has changed on "
+        "the node; untracked files are copied only if Git tracks nothing in PATH; can be repeated"
+    )
+    command.values("--use-local", "PATH", text, type=_normalize_path)
+    text = "keep the node's version of this path in a writable mount; can be repeated"
+    command.values("--use-node", "PATH", text, type=_normalize_path)
+
+
+def _normalize_path(text: str) -> str:
+    return posixpath.normpath(nonempty(text))

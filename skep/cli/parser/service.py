@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from skep.cli.options import (
+    ChoiceOptions,
     ClusterOptions,
     FilterOptions,
     InspectOptions,
@@ -18,10 +17,10 @@ from skep.cli.options import (
     TimedWaitOptions,
 )
 from skep.cli.parser.canary import add_approve_command
-from skep.cli.parser.file_choices import add_file_choices
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
+    add_file_choices,
     budget_override,
     command,
     count,
@@ -184,14 +183,12 @@ def _update(update: Parser) -> None:
     update.set_defaults(command=[], needs_command=False, is_rest_command=False)
 
 
-class ServiceRollbackOptions(ServiceRefOptions, RolloutOptions):
+class ServiceRollbackOptions(ServiceRefOptions, RolloutOptions, ChoiceOptions):
     """Options for `skep service rollback`."""
 
     ref: str
     to: int | None
     revision: int | None
-    use_local: Sequence[str] = ()
-    use_node: Sequence[str] = ()
 
 
 class ServiceStatsOptions(ServiceRefOptions, ListOptions, StaleOptions):

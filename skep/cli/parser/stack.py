@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Sequence
 
 from skep.cli.options import (
+    ChoiceOptions,
     ClusterOptions,
     FilterOptions,
     ListOptions,
@@ -15,11 +16,11 @@ from skep.cli.options import (
     StaleOptions,
     TimedWaitOptions,
 )
-from skep.cli.parser.file_choices import add_file_choices
 from skep.cli.parser.follow import add_follow_commands
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
+    add_file_choices,
     budget_override,
     command,
     listing,
@@ -34,7 +35,7 @@ from skep.cli.parser.options import (
 from skep.cli.parser.project import file_context_flags, project_flags
 
 
-class StackChangeOptions(ClusterOptions, ProjectOptions):
+class StackChangeOptions(ClusterOptions, ProjectOptions, ChoiceOptions):
     """Options shared by the commands that plan or apply stack files."""
 
     prune: bool = False
@@ -46,8 +47,6 @@ class StackChangeOptions(ClusterOptions, ProjectOptions):
     no_deps: bool = False
     no_build: bool = False
     keep_images: bool = False
-    use_local: Sequence[str] = ()
-    use_node: Sequence[str] = ()
 
 
 class StackPlanOptions(ListOptions, StackChangeOptions):
