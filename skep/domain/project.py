@@ -44,7 +44,8 @@ def lineage(path: str) -> Iterator[str]:
     """Yield a project path and then its ancestors, from the nearest to the farthest."""
     yield path
     while path != "." and posixpath.basename(path) != "..":
-        path = posixpath.dirname(path) or "."
+        # Unlike `dirname`, this also ends for an absolute path in a request that is invalid.
+        path = path.rpartition("/")[0] or "."
         yield path
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import stat
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from skep.domain.bundles import Entry
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.paths import HostPathState, PathStatus
 from skep.domain.messages.planning import PlanStackRequest
-from skep.domain.project import contains
+from skep.domain.project import contains, lineage
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.storage import BIND, MountKind
 from skep.errors import CallError
@@ -254,3 +255,8 @@ services:
     (tmp_path / "run").chmod(0o4700)
     configs = read_project(tmp_path)[0].spec.services[0].task.run.configs
     assert [use.mode for use in configs] == [0o555, 0o444, 0o555, 0o400]
+
+
+@pytest.mark.parametrize("path", ["/", "/a", "//a/"])
+def test_lineage_of_a_path_that_has_not_been_validated_is_finite(path: str) -> None:
+    assert "." in itertools.islice(lineage(path), len(path) + 1)
