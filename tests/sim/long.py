@@ -138,6 +138,7 @@ SCENARIOS = {
     "waking": "tests.sim.scenarios.sleep:waking",
     "restores": "tests.sim.scenarios.restores:restores",
     "retention": "tests.sim.scenarios.retention:retention_period",
+    "no-retain-restore": "tests.sim.scenarios.restores:no_retain_restore",
     "stranded-restore": "tests.sim.scenarios.restores:stranded_restore",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",

@@ -248,6 +248,7 @@ STEPS = (
     "false-report",
     "retention",
     "survivors",
+    "no-retain-restore",
     "stranded-restore",
     "handovers",
     "stable-addresses",

@@ -12,6 +12,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.restores import jobs
 from skep.manager.operations.restores.core import retention, steps
 from tests.sim.ablations.ablation import Ablation
+from tests.sim.scenarios.restores import DELETED_FIRST
 from tests.sim.scenarios.retention import LAST_COPY, NOT_RETAINED, STILL_LISTED, TOO_EARLY
 
 
@@ -30,7 +31,17 @@ def _expire_by_date(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(retention, "count_down", by_date)
 
 
+async def _always_discard(*_: object) -> bool:
+    return True
+
+
 RESTORES = {
+    "--no-retain deletes first only if that makes the restore fit": Ablation(
+        lambda patch: patch.setattr(jobs, "_must_discard", _always_discard),
+        "no-retain-restore",
+        range(1),
+        (DELETED_FIRST,),
+    ),
     "a restore retains the data that it replaces": Ablation(
         _never_retain, "retention", range(1), (NOT_RETAINED,)
     ),

@@ -37,6 +37,7 @@ from tests.support.restores import NODE_ATTRIBUTES, add_backup
 
 VOLUME, DB, WEB = "shop_data", "shop_db", "shop_web"
 CURRENT, SAVED, INCOMPLETE = "current", "saved", "incomplete"
+DELETED_FIRST = "a failed restore has deleted the previous data"
 WITHIN_S = 300.0
 POLL_S = 0.01
 # Longer than any outage, and than it takes to detect that a node is down.
@@ -97,6 +98,8 @@ class _Nodes:
         operation = job.operation_id
         match job.action:
             case BackupAction.STAGE:
+                if job.discard_previous:
+                    self._replace(node, INCOMPLETE)
                 self._staged[operation] = SAVED if job.snapshot_id else INCOMPLETE
             case BackupAction.SWAP if operation in self._staged:
                 self._previous[operation] = self.content.get(node, "")
@@ -115,6 +118,24 @@ class _Nodes:
         # For the data checker, a backup stands in for all earlier writes.
         for disk in disks.values() if content == SAVED else ():
             directory.generations |= disk.get(VOLUME, directory).generations
+
+
+async def no_retain_restore(world: World) -> None:
+    """Fail restores with --no-retain that fit next to the previous data, which must survive."""
+    cluster = SimCluster(world)
+    nodes = _Nodes(cluster)
+    with errors_are_problems(world), mock.patch.object(jobs, "run_job", nodes.run_job):
+        client = await deploy(cluster)
+        (home,) = nodes.find_databases()
+        nodes.content[home] = CURRENT
+        for nodes.failing in (BackupAction.STAGE, BackupAction.SWAP, BackupAction.LOAD_DUMP):
+            backup = "dump" if nodes.failing is BackupAction.LOAD_DUMP else "files"
+            restore = await client.restores.start(VOLUME, backup=backup, no_retain=True)
+            assert not await _succeeds(client, restore)
+            if nodes.content[home] != CURRENT:
+                world.problem(f"violation: {DELETED_FIRST}")
+                return
+            await wait_for_services(cluster)
 
 
 async def stranded_restore(world: World) -> None:
