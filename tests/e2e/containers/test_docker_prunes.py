@@ -12,8 +12,12 @@ from urllib.parse import quote
 import pytest
 
 from skep.domain.base import TaskId, replace
+from skep.domain.rows.copies import LocalCopy
+from skep.domain.spec.service import DOCKER
+from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import Mount, MountKind, ProjectMount
 from skep.errors import Rejected
+from skep.worker.storage.core.copies import find_foreign_use, find_foreign_writer
 from tests.e2e.dockerbench import NODE, Bench, assignment, eventually, on_bench
 from tests.support import podman
 from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
@@ -92,6 +96,47 @@ def test_volume_can_be_created_again_after_its_data_was_moved_away(
         )
         assert [path.name for path in (*saved.iterdir(), *data.iterdir())] == ["old", "new"]
         await bench.engine.remove_volume("data")
+
+    on_bench(tmp_path, docker, body)
+
+
+@pytest.mark.parametrize("subpath", ["", "sub"])
+def test_container_with_volumes_from_a_task_blocks_writers_and_jobs(
+    tmp_path: Path, docker: Dockerd, subpath: str
+) -> None:
+    async def body(bench: Bench) -> None:
+        volumes = bench.engine.volumes
+        await volumes.create(RELATIVE)
+        await volumes.protect((await volumes.find(("data",), is_complete=False))[0], ())
+        copy = LocalCopy(name="data", engine=DOCKER, directory=await volumes.locate("data"))
+        task_id = await bench.run(
+            "t1", "sleep", "1000", mounts=(replace(RELATIVE, subpath=subpath),)
+        )
+        (task,) = docker.get("/containers/json")
+
+        async def find_blockers() -> tuple[str, str]:
+            return (
+                find_foreign_writer(await volumes.list_foreign_mounts(("data",)), copy, "db.1"),
+                find_foreign_use(await volumes.list_foreign_mounts(()), "data", copy.directory),
+            )
+
+        try:
+            for mode in ("ro", "rw"):
+                assert (await find_blockers())[0] == ""
+                host = {"VolumesFrom": [f"{task['Id']}:{mode}"], "NetworkMode": "none"}
+                config = {"Image": task["Image"], "Cmd": ["sleep", "1000"], "HostConfig": host}
+                docker.call("POST", f"/containers/create?name={mode}", config)
+                docker.call("POST", f"/containers/{mode}/start")
+                assert "Skep does not manage" in (await find_blockers())[1]
+            await bench.engine.stop(task_id, StopPolicy(signal="SIGKILL", grace_ns=0))
+            await bench.engine.remove(task_id)
+            writer_id = docker.get("/containers/rw/json")["Id"]
+            assert f"'docker stop {writer_id[:12]}'" in (await find_blockers())[0]
+        finally:
+            for container in docker.get("/containers/json"):
+                docker.call("DELETE", f"/containers/{container['Id']}?force=1")
+            await bench.engine.remove_volume("data")
+        assert await find_blockers() == ("", "")
 
     on_bench(tmp_path, docker, body)
 

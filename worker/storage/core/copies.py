@@ -116,9 +116,11 @@ class ForeignMount(Struct, frozen=True, kw_only=True):
     directory: str = ""
     is_writable: bool = True
     pid: int = 0
-    """The main process of a *stray*: a container that the engine does not list, or a task that the
-    agent has no record of.
+    """The main process of a *stray*: a container that the engine does not list, a task that the
+    agent has no record of, or a container with a relative mount, which the engine cannot name.
     """
+    container_id: str = ""
+    """Set for the last kind of stray, which its engine can stop."""
     task_name: str = ""
     """The service and slot, if the container has another node's ID. That is either a former
     identity of this machine, or a node of a local cluster, which shares the engine.
@@ -333,10 +335,7 @@ def find_foreign_use(mounts: Iterable[ForeignMount], name: str, directory: str =
             if mount.pid:
                 return _describe_stray(mount, name)
             hint = f"see 'docker ps -f volume={name}'" if is_named else f"it mounts {directory}"
-            return (
-                f"{describe_name(name)} is in use by a container that Skep does not manage; stop "
-                f"that container ({hint})"
-            )
+            return _describe_unmanaged(name, hint)
     return ""
 
 
@@ -356,7 +355,16 @@ def _is_inside(mount: ForeignMount, directory: str) -> bool:
     return bool(directory) and f"{mount.directory}/".startswith(f"{directory}/")
 
 
+def _describe_unmanaged(name: str, hint: str) -> str:
+    return (
+        f"{describe_name(name)} is in use by a container that Skep does not manage; stop that "
+        f"container ({hint})"
+    )
+
+
 def _describe_stray(mount: ForeignMount, name: str) -> str:
+    if mount.container_id:
+        return _describe_unmanaged(name, f"run 'docker stop {mount.container_id[:12]}' on the node")
     return (
         f"{describe_name(name)} is in use by a container that Skep has no record of; on the node, "
         f"stop it with 'kill {mount.pid}', or with 'kill -KILL {mount.pid}' if it keeps running"

@@ -20,6 +20,7 @@ from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate
 from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_storage_volume
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL, TASK_LABEL, is_helper
+from skep.worker.storage.adapters.pins import PINS
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy
 
 COPY_LABEL = "io.skep.copy"
@@ -129,21 +130,27 @@ class DockerVolumes:
         ]
 
     async def _list_stray_mounts(self) -> list[ForeignMount]:
-        """Return the kernel's mounts of unlisted containers, and of tasks without a record."""
+        """Return the kernel's mounts of the containers that `ForeignMount.pid` describes."""
         containers = await self._work.in_thread(processes.list_containers)
         unknown = containers.keys() - self._known_ids()
         listing = await self._api.get(ApiPath("containers", "json"), all=1) if unknown else ()
-        task_names = {}
+        task_names, unmanaged_ids = {}, set()
         for listed in listing:
             labels = listed.get("Labels") or {}
-            if NODE_LABEL not in labels or is_helper(listed):
+            if NODE_LABEL not in labels and _has_relative_mount(listed):
+                unmanaged_ids.add(listed["Id"])
+            elif NODE_LABEL not in labels or is_helper(listed):
                 unknown.discard(listed["Id"])
             elif labels[NODE_LABEL] != self._node_id:
                 name = labels.get("com.docker.swarm.task.name", "")
                 task_names[listed["Id"]] = name.removesuffix(f".{labels.get(TASK_LABEL)}") or "?"
         return [
             ForeignMount(
-                directory=path, is_writable=is_writable, pid=pid, task_name=task_names.get(id_, "")
+                directory=path,
+                is_writable=is_writable,
+                pid=pid,
+                task_name=task_names.get(id_, ""),
+                container_id=id_ if id_ in unmanaged_ids else "",
             )
             for id_, pid in ((id_, containers[id_][0]) for id_ in sorted(unknown))
             for path, is_writable in await self._work.in_thread(processes.list_mounts, pid)
@@ -193,6 +200,15 @@ class DockerVolumes:
             for mount in container.get("Mounts") or ()
             if isinstance(mount, dict)
         ]
+
+
+def _has_relative_mount(listed: Mapping[str, Any]) -> bool:
+    """Return whether a container has a task's bind mount of a volume, as with `--volumes-from`."""
+    mounts = (mount for mount in listed.get("Mounts") or () if isinstance(mount, dict))
+    sources = (mount.get("Source") or "" for mount in mounts)
+    return any(
+        f"/{protected.DIRECTORY}/" in path or path.startswith(f"{PINS}/") for path in sources
+    )
 
 
 def _is_named(volume: Mapping[str, Any]) -> bool:
