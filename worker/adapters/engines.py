@@ -132,7 +132,7 @@ class Engines:
         driver = self.storage.driver(volume.driver, has_options=bool(volume.driver_options))
         is_in_engine = driver is None or (volume.driver in ("", LOCAL) and volume.engine != PROCESS)
         if self.docker is not None and is_in_engine:
-            await self.docker.check_volume(volume.name)
+            await self.docker.volumes.check_access(volume.name)
 
     async def _check_image(self, request: ImageRequest) -> ImageResponse:
         if self._images is None:

@@ -25,18 +25,14 @@ from skep.worker.storage.core.driver import (
 )
 from skep.worker.storage.core.entering import path_below
 
-# Docker's `local` driver with options: NFS, CIFS, or anything else that mount(2) can mount.
-#
-# As in Docker, the options are passed to the kernel unchanged.
-
 _ADDRESS = "addr="
 
 
 class MountDriver:
-    """A `StorageDriver` equivalent to Docker's `local` driver with mount options."""
+    """A `StorageDriver` equivalent to Docker's `local` driver with mount options, as for NFS.
 
-    def __init__(self, _places: DriverPlaces) -> None:
-        pass
+    As in Docker, the options are passed to the kernel unchanged.
+    """
 
     def ready(self) -> str:
         return ""
@@ -79,7 +75,7 @@ DriverFactory = Callable[[DriverPlaces], StorageDriver]
 _MOUNTED = "local with options"
 _BUILTIN_DRIVERS: Mapping[str, DriverFactory] = {
     LOCAL: local,
-    _MOUNTED: MountDriver,
+    _MOUNTED: lambda _: MountDriver(),
     SHARED: shared,
 }
 

@@ -75,12 +75,12 @@ class VolumeLocator:
         docker, name = self._docker, job.volume.name
         if docker is None:
             raise Rejected(f"volume {name}: the Docker engine is not available on this node")
-        if isinstance(job.action, MoveStep) and await docker.has_volume_options(name):
+        if isinstance(job.action, MoveStep) and await docker.volumes.has_options(name):
             raise Rejected(
                 f"volume {name} has a driver or driver options, so it is not a local directory"
             )
         # The engine mounts such a volume only while a container uses it.
-        is_external = not job.volume.is_local or await docker.is_admin_volume(name)
+        is_external = not job.volume.is_local or await docker.volumes.is_admin_only(name)
         if isinstance(job.action, Stage | CheckTarget | Receive):
             if is_external:
                 raise Rejected(

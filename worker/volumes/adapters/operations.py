@@ -171,7 +171,9 @@ class VolumeOperations:
             await self._work.in_thread(local_driver.remove, volume)
         elif self._docker is None:
             raise Retryable("the Docker engine is not available on this node")
-        elif not removed.principal.is_admin and await self._docker.is_admin_volume(removed.name):
+        elif not removed.principal.is_admin and await self._docker.volumes.is_admin_only(
+            removed.name
+        ):
             log.warning(
                 "volume=%s why=left in the engine because only admins can remove it", removed.name
             )

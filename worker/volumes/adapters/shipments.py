@@ -44,7 +44,7 @@ class DockerShipments:
             return FileComparison()
         if not (data := await self._docker.volumes.locate(query.volume)):
             return FileComparison(state=MountState.MISSING)
-        if await self._docker.has_volume_options(query.volume):
+        if await self._docker.volumes.has_options(query.volume):
             return FileComparison()
         return await self._reading.in_thread(shipped.compare, Path(data), query)
 

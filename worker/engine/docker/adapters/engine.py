@@ -23,7 +23,6 @@ from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
-from skep.domain.spec.storage import LOCAL
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine import supervision
@@ -38,7 +37,6 @@ from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.attach import ContainerAttachment
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.container import EngineContainer, TrackedTask
-from skep.worker.engine.docker.adapters.copies import DockerVolumes
 from skep.worker.engine.docker.adapters.devices import DeviceScanner
 from skep.worker.engine.docker.adapters.files import ContainerFiles, unmount_tmpfs
 from skep.worker.engine.docker.adapters.hooklog import open_merged_log
@@ -52,6 +50,7 @@ from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.probe import ContainerNetwork
 from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker
+from skep.worker.engine.docker.adapters.volumes import DockerVolumes
 from skep.worker.engine.docker.adapters.watch import ContainerWatcher
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.description import (
@@ -61,7 +60,6 @@ from skep.worker.engine.docker.core.description import (
 )
 from skep.worker.engine.docker.core.devices import read_support
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
-from skep.worker.engine.docker.core.mounts import find_node_access
 from skep.worker.engine.docker.core.namespaces import select_owners
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import (
@@ -219,24 +217,6 @@ class DockerEngine:
             raise Retryable("the Docker engine does not report its data directory")
         return self.leftovers.data_paths[0]
 
-    async def has_volume_options(self, name: str) -> bool:
-        """Return whether a volume exists with a driver or options. Raises Retryable on failure."""
-        existing = await volumes.inspect_volume(self._api, name)
-        return existing is not None and (existing.driver != LOCAL or bool(existing.driver_options))
-
-    async def is_admin_volume(self, name: str) -> bool:
-        """Return whether a volume exists and is restricted to admins.
-
-        Raises Retryable on failure.
-        """
-        existing = await volumes.inspect_volume(self._api, name)
-        return existing is not None and bool(find_node_access(existing))
-
-    async def check_volume(self, name: str) -> None:
-        """Raise Rejected if a volume exists and is restricted to admins, or Retryable."""
-        if (existing := await volumes.inspect_volume(self._api, name)) is not None:
-            volumes.check_volume(existing)
-
     async def check_task_volumes(self, task_id: TaskId) -> None:
         """Verify that a task uses no admin-only volume. Tasks of other engines are ignored.
 
@@ -287,7 +267,7 @@ class DockerEngine:
         self._tasks.preparing[task_id] = self._env.now()
         try:
             has_project = any(map(is_shipped, assignment.spec.task.run.mounts))
-            root = await self.volumes.protected.locate_root() if has_project else None
+            root = await self.volumes.locate_root() if has_project else None
             owners = self.groups.require_owners(assignment.task.owner_task_ids)
             joined = select_owners(assignment.spec.task.run.container, owners)
             attached = await self._preparer.attach(assignment)
@@ -303,7 +283,7 @@ class DockerEngine:
 
     async def _check_project_root(self, task: TrackedTask) -> None:
         """Raise Rejected if a container would write to a data root that the engine has left."""
-        if task.project_root and task.project_root != await self.volumes.protected.locate_root():
+        if task.project_root and task.project_root != await self.volumes.locate_root():
             raise Rejected("the engine's data root has moved since the container was created")
 
     async def start(self, task_id: TaskId) -> Started:
@@ -479,7 +459,7 @@ class DockerEngine:
             if background is not None:
                 background.cancel()
         await self.images.close()
-        await self.volumes.protected.close()
+        await self.volumes.close()
         await self._work.close(CLOSE_DEADLINE_S)
         await self._api.close()
 

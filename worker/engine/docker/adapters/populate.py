@@ -26,12 +26,13 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import trees
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.preflight import PROGRAM
+from skep.worker.engine.docker.adapters.volumes import inspect_volume
 from skep.worker.engine.docker.core.anonymous import generated_volumes
-from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
+from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX
 from skep.worker.storage.adapters.storage import MountDriver
-from skep.worker.storage.core.driver import DriverPlaces, MountSource, VolumeSpec
+from skep.worker.storage.core.driver import MountSource, VolumeSpec
 
 log = logging.getLogger(__name__)
 
@@ -125,11 +126,8 @@ class Populator:
         driver_name, options = driver.get("Name") or LOCAL, driver.get("Options", {})
         if not (name := mount.get("Source")):
             return {"Name": f"at {mount['Target']}", "Driver": driver_name, "Options": options}
-        try:
-            return dict(await self._api.get(ApiPath("volumes", name)))
-        except ApiError as error:
-            if error.status != NOT_FOUND:
-                raise
+        if volume := await inspect_volume(self._api, name):
+            return volume
         labels = _options(mount).get("Labels", {})
         request = {"Name": name, "Driver": driver_name, "DriverOpts": options, "Labels": labels}
         return dict(await self._api.post(ApiPath("volumes", "create"), request))
@@ -193,7 +191,7 @@ def _locate(volume: Body) -> MountSource | None:
         return None
     if not _is_plain(volume):
         spec = VolumeSpec(name=volume["Name"], options=pairs(volume["Options"]))
-        return MountDriver(DriverPlaces("", "")).mount(spec)
+        return MountDriver().mount(spec)
     directory = volume.get("Mountpoint", "")
     return MountSource(directory, "none", "bind") if os.path.isdir(directory) else None
 

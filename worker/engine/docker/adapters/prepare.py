@@ -31,7 +31,6 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.docker.adapters.api import DockerApi
-from skep.worker.engine.docker.adapters.copies import DockerVolumes
 from skep.worker.engine.docker.adapters.devices import DeviceScanner
 from skep.worker.engine.docker.adapters.dns_defaults import read_dns_defaults
 from skep.worker.engine.docker.adapters.files import ContainerFiles
@@ -42,7 +41,11 @@ from skep.worker.engine.docker.adapters.project import ProjectMounter
 from skep.worker.engine.docker.adapters.router import confine_router
 from skep.worker.engine.docker.adapters.start_check import can_check_start
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
-from skep.worker.engine.docker.adapters.volumes import check_definitions, ensure_volumes
+from skep.worker.engine.docker.adapters.volumes import (
+    DockerVolumes,
+    check_definitions,
+    ensure_volumes,
+)
 from skep.worker.engine.docker.core.anonymous import (
     anonymous_targets,
     generated_volumes,

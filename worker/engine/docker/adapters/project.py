@@ -1,7 +1,7 @@
 """Provides a container's mounts from its stack's project directory.
 
 Read-only copies are unpacked on a tmpfs. Volumes are seeded before their first use. The engine
-gets both as bind mounts, because it does not know the volumes that are `protected` from prunes.
+gets both as bind mounts, because it does not know the volumes that are protected from prunes.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import shipped, trees
 from skep.worker.engine.docker.adapters.api import DockerApi
-from skep.worker.engine.docker.adapters.copies import DockerVolumes
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.preflight import PROGRAM
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
+from skep.worker.engine.docker.adapters.volumes import DockerVolumes
 from skep.worker.engine.docker.core import project as rules
 from skep.worker.engine.docker.core.create import ContainerInputs, task_labels
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
@@ -65,7 +65,7 @@ class ProjectMounter:
         run, task_id = creation.run, creation.assignment.task.id
         # Any service can mount the volume of a relative mount by its name.
         is_named = any(mount.kind is MountKind.VOLUME and mount.source for mount in run.mounts)
-        protected = await self.volumes.protected.list() if is_named else {}
+        protected = await self.volumes.list_protected() if is_named else {}
         if not any(_is_provided(mount) or mount.source in protected for mount in run.mounts):
             return run
         targets = await self.work.in_thread(_list_targets, creation)
@@ -95,7 +95,7 @@ class ProjectMounter:
                     entry = (creation.assignment, mount, data, targets, uid or 0)
                     await self.work.in_thread(self._enter, *entry)
                 # A pin follows a volume that is protected only after the previous task has exited.
-                if mount.subpath or await self.volumes.protected.can_add(data):
+                if mount.subpath or await self.volumes.can_protect(data):
                     mounts.append(await self.work.in_thread(self._pin, mount, data, task_id))
                 else:
                     mounts.append(_bind(mount, str(data)) if mount.source in protected else mount)
