@@ -1,4 +1,4 @@
-"""Detection of the network file systems that a node has mounted.
+"""Parses mount tables, and detects the network file systems that a node has mounted.
 
 A bind mount on such a file system has the same files on every node that mounts it, so its task can
 fail over. Nodes report their mounts in an attribute of their description. Symbolic links are not
@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from skep.domain.base import lookup
 from skep.domain.rows.nodes import Node
@@ -34,6 +35,34 @@ class Filesystem(enum.Enum):
     """An automount point. Its file system type is unknown until first access."""
 
 
+class KernelMount(NamedTuple):
+    """A line of /proc/PID/mountinfo. `root` is the mounted path within its file system."""
+
+    device: str
+    root: str
+    point: str
+    is_writable: bool
+    type: str
+    options: tuple[str, ...]
+    """The options of the file system, rather than of this mount."""
+
+
+def parse_mounts(mountinfo: str) -> list[KernelMount]:
+    """Parse /proc/PID/mountinfo (proc(5)). A later mount hides an earlier one at the same point."""
+    mounts = []
+    for line in mountinfo.split("\n"):
+        fields, _, filesystem = (part.split(" ") for part in line.partition(" - "))
+        if len(fields) > 5:
+            root, point = (_OCTAL_ESCAPE.sub(_unescape, path) for path in fields[3:5])
+            is_writable, options = "rw" in fields[5].split(","), tuple(filesystem[-1].split(","))
+            mounts.append(KernelMount(fields[2], root, point, is_writable, filesystem[0], options))
+    return mounts
+
+
+def _unescape(match: re.Match[str]) -> str:
+    return chr(int(match[1], 8))
+
+
 def describe_mounts(mountinfo: str) -> str:
     """Return the value of `MOUNTS_ATTRIBUTE` for the content of /proc/self/mountinfo (proc(5)).
 
@@ -41,13 +70,11 @@ def describe_mounts(mountinfo: str) -> str:
     would exceed `ATTRIBUTE_LIMIT_BYTES`, because a partial list could make a local path look
     shared.
     """
-    mounts: dict[str, Filesystem] = {}
-    for line in mountinfo.splitlines():
-        fields, _, rest = line.partition(" - ")
-        path = _OCTAL_ESCAPE.sub(lambda digits: chr(int(digits[1], 8)), fields.split(" ")[4])
-        if path.isprintable() and not _TRANSIENT.search(path):
-            # A later mount hides an earlier one at the same path.
-            mounts[path] = _classify(rest.partition(" ")[0])
+    mounts = {
+        mount.point: _classify(mount.type)
+        for mount in parse_mounts(mountinfo)
+        if mount.point.isprintable() and not _TRANSIENT.search(mount.point)
+    }
     remote = [path for path, kind in mounts.items() if kind is not Filesystem.LOCAL]
     note = "\n".join(
         f"{kind.value} {path}"

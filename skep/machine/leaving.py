@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
+import os
 import subprocess
 import sys
 from collections.abc import Collection, Iterator
@@ -16,6 +16,7 @@ from skep.client.errors import ClientError
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout, NodeSettings
 from skep.domain.base import NodeId
+from skep.domain.filesystems import parse_mounts
 from skep.domain.messages.attach import router_directory
 from skep.domain.messages.joining import REMOVED, LeaveRequest, LeaveResponse
 from skep.domain.messages.session import MachineClaim
@@ -284,10 +285,7 @@ def delete_local_files(path: Path, kept: Collection[Path] = ()) -> None:
     """
     is_link = path.is_symlink()
     path = path.resolve() if path.is_dir() else path
-    mounts = {
-        Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), line.split()[4]))
-        for line in MOUNT_TABLE.read_text(errors="surrogateescape").splitlines()
-    }
+    mounts = {Path(mount.point) for mount in parse_mounts(os.fsdecode(MOUNT_TABLE.read_bytes()))}
     # The state directory itself may be a dedicated disk, or a link to one.
     is_retained = path.is_dir() and (is_link or path in mounts)
     mounts.discard(path)

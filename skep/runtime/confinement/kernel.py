@@ -50,6 +50,11 @@ def mount(source: str, target: str, flags: int, kind: str = "", options: str = "
     _check(result, f"mount {target}")
 
 
+def detach(target: str) -> None:
+    """Unmount `target` lazily, if that is possible. Never raises."""
+    _libc.umount2(os.fsencode(target), _MNT_DETACH)
+
+
 def bind(source: str, target: str, flags: int) -> None:
     """Mount a file or directory at `target`, which is created if it is missing."""
     if not os.path.exists(target):

@@ -18,6 +18,7 @@ from skep.domain.base import TaskId
 from skep.domain.options.templates import Secrets
 from skep.errors import Rejected
 from skep.worker.engine.dependencies import SecretStore
+from skep.worker.storage.adapters.directories import read_mounts
 
 # Only root can write to the first. The second is for local clusters and nodes in containers.
 PARENTS = (Path("/run"), Path("/dev/shm"))
@@ -29,11 +30,7 @@ def is_in_memory(directory: Path) -> bool:
     """Return whether a directory is on a file system that has no disk. Raises OSError."""
     device = os.stat(directory).st_dev
     device_id = f"{os.major(device)}:{os.minor(device)}"
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        head, _, tail = line.partition(" - ")
-        if head.split()[2] == device_id:
-            return tail.split()[0] in _MEMORY_FILESYSTEMS
-    return False
+    return any(m.device == device_id and m.type in _MEMORY_FILESYSTEMS for m in read_mounts())
 
 
 def read(directory: Path) -> Secrets:

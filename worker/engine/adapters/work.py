@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import threading
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
-from skep.errors import Rejected
+from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.protocol import Execution
 
@@ -64,6 +66,27 @@ class BackgroundWork:
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=deadline_s)
         self._executor.shutdown(wait=False)
+
+
+def in_daemon_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Run `work` in a daemon thread, which cannot block the agent's exit."""
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[T] = loop.create_future()
+
+    def finish(complete: Callable[[], None]) -> None:
+        if not future.done():
+            complete()
+
+    def run() -> None:
+        try:
+            complete = partial(future.set_result, work())
+        except (OSError, Rejected, Retryable) as error:
+            complete = partial(future.set_exception, error)
+        with contextlib.suppress(RuntimeError):  # The event loop has been closed.
+            loop.call_soon_threadsafe(finish, complete)
+
+    threading.Thread(target=run, name="disk-access", daemon=True).start()
+    return future
 
 
 async def _close(starting: asyncio.Task[E]) -> None:

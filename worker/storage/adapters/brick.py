@@ -11,6 +11,7 @@ from pathlib import Path
 from uuid import UUID
 
 from skep.domain.rows.pool import COPIES
+from skep.runtime import diskwork
 from skep.runtime.beneath import open_beneath, walk_beneath
 from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.core import gluster
@@ -80,14 +81,10 @@ def accuse_new_replicas(
     if replicas:
         with open_beneath(brick, "files") as files, open_beneath(files, _INDEX) as index:
             _add_accusations(index, files, replicas, gluster.accuse_of_all_names)
-            _sync(files)
-            _sync(index)
+            diskwork.sync_directory(Path(files))
+            diskwork.sync_directory(Path(index))
     if (current := list(node_ids) if is_applied else entries) != previous:
-        temporary = record.with_suffix(".new")
-        temporary.write_text(" ".join(current))
-        _sync(temporary)
-        temporary.rename(record)
-        _sync(record.parent)
+        diskwork.replace(record, " ".join(current).encode())
     return replicas
 
 
@@ -132,11 +129,3 @@ def _add_accusations(
     gfid = UUID(bytes=os.getxattr(path, "trusted.gfid", follow_symlinks=False))
     with contextlib.suppress(FileExistsError):
         os.mknod(f"{index}/{gfid}")
-
-
-def _sync(path: Path | str) -> None:
-    fd = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

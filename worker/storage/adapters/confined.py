@@ -17,7 +17,6 @@ Other nodes control the writable directories, so never follow symlinks or execut
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
 import math
 import os
@@ -36,6 +35,7 @@ from skep.domain.address import GLUSTER_BRICK_PORTS
 from skep.domain.rows.objects import TASK_UIDS
 from skep.errors import Retryable
 from skep.runtime.beneath import walk_beneath
+from skep.runtime.confinement import kernel
 from skep.worker.storage.adapters.directories import delete
 from skep.worker.storage.adapters.sandbox import Sandbox
 from skep.worker.storage.adapters.syscalls import FUSE_DEV_IOC_CLONE
@@ -167,10 +167,8 @@ class ConfinedGluster:
         # The client reads each caller's groups from /proc.
         sandbox = Sandbox({_LOGS: logs}, self._key_directories(), files, CLIENT_UID, True)
         with open("/dev/fuse", "r+b", buffering=0) as device:
-            libc = ctypes.CDLL(None, use_errno=True)
-            data = f"{_FUSE_OPTIONS},fd={device.fileno()}".encode()
-            if libc.mount(source.encode(), os.fsencode(mount), b"fuse.glusterfs", 0, data):
-                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(mount))
+            data = f"{_FUSE_OPTIONS},fd={device.fileno()}"
+            kernel.mount(source, str(mount), 0, "fuse.glusterfs", data)
             command = ("glusterfs", "--no-daemon", f"--log-file={_LOGS}/client.log", *options)
             self._start(CLIENT, sandbox, (*command, "/mnt"), device.fileno())
 

@@ -16,6 +16,7 @@ import os
 import subprocess
 from pathlib import Path
 
+from skep.domain.filesystems import KernelMount, parse_mounts
 from skep.domain.options.items import VOLUME_NAME
 from skep.errors import Rejected, Retryable
 from skep.runtime.beneath import open_beneath
@@ -130,6 +131,11 @@ def marker_name(name: str) -> str:
 def backup_state_directory(places: DriverPlaces, volume_name: str) -> Path:
     """Return the directory in which this node keeps its state for a volume's backup jobs."""
     return Path(places.own, "backup-jobs", volume_name).absolute()
+
+
+def read_mounts(mountinfo: Path = Path("/proc/self/mountinfo")) -> list[KernelMount]:
+    """Return a process's mounts without accessing them. Raises OSError on failure."""
+    return parse_mounts(os.fsdecode(mountinfo.read_bytes()))
 
 
 def delete(directory: Path, parent: str | None = None) -> None:

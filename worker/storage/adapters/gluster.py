@@ -39,7 +39,7 @@ from skep.worker.storage.adapters.confined import (
     ConfinedGluster,
     move_state,
 )
-from skep.worker.storage.adapters.directories import VOLUMES, delete
+from skep.worker.storage.adapters.directories import VOLUMES, delete, read_mounts
 from skep.worker.storage.adapters.keys import GlusterKeys, remove_keys, write_keys
 from skep.worker.storage.core import gluster
 
@@ -593,8 +593,7 @@ def _is_mounted(directory: Path) -> bool:
 
     The directory itself is not accessed, because that could hang.
     """
-    lines = Path("/proc/self/mountinfo").read_text().splitlines()
-    return any(line.split()[4] == str(directory) for line in lines)
+    return any(mount.point == str(directory) for mount in read_mounts())
 
 
 def _check_peers(peers: str) -> None:

@@ -14,7 +14,6 @@ Pins are in /run, because deleting the agent's directory would otherwise delete 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import hashlib
 import os
@@ -22,10 +21,9 @@ import tempfile
 import threading
 from pathlib import Path
 
-PINS = Path("/run/skep-volumes")
-_MS_BIND, _MNT_DETACH = 0x1000, 2
+from skep.runtime.confinement import kernel
 
-_libc = ctypes.CDLL(None, use_errno=True)
+PINS = Path("/run/skep-volumes")
 
 
 class Pins:
@@ -70,9 +68,7 @@ class Pins:
             else:
                 fd, target = tempfile.mkstemp(prefix="mount-", dir=volume)
                 os.close(fd)
-            if _libc.mount(os.fsencode(directory), os.fsencode(target), None, _MS_BIND, None):
-                number = ctypes.get_errno()
-                raise OSError(number, os.strerror(number))
+            kernel.mount(directory, target, kernel.BIND)
             link = volume / "next"
             link.unlink(missing_ok=True)
             link.symlink_to(target)
@@ -98,7 +94,7 @@ def _unpin(volume: Path) -> None:
     for link in ("current", "next"):
         (volume / link).unlink(missing_ok=True)
     for name in os.listdir(volume):
-        _libc.umount2(os.fsencode(volume / name), _MNT_DETACH)
+        kernel.detach(str(volume / name))
         try:
             (os.rmdir if (volume / name).is_dir() else os.unlink)(volume / name)
         except OSError as error:

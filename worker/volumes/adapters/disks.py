@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
@@ -16,6 +15,7 @@ from skep.domain.options.items import VOLUME_NAME
 from skep.domain.spec.storage import Mount
 from skep.errors import Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.adapters.work import in_daemon_thread
 from skep.worker.storage.adapters.directories import MARKER, marker_name
 from skep.worker.storage.core.copies import Boot, ForeignMount, FoundCopy, KnownCopy, Marker
 from skep.worker.volumes.adapters import markers, places
@@ -84,7 +84,7 @@ class DiskCopies:
 
     async def is_deleted(self, known: KnownCopy) -> bool:
         """See `CopyStore.is_deleted`."""
-        search = _in_thread(partial(places.is_deleted, known))
+        search = in_daemon_thread(partial(places.is_deleted, known))
         await asyncio.wait([search], timeout=READ_DEADLINE_S)
         return search.done() and search.result()
 
@@ -122,7 +122,7 @@ class DiskCopies:
     ) -> dict[str, FoundCopy]:
         """Inspect directories in one thread. If it hangs, use a thread for each of the rest."""
         results = {found.name: found for found in listed if found.is_external}
-        read_mounts = cache(places.MountTable)
+        read_table = cache(places.MountTable)
 
         def inspect(batch: Sequence[FoundCopy]) -> None:
             for found in batch:
@@ -131,7 +131,7 @@ class DiskCopies:
                 self._blocked.add(found.directory)
                 with contextlib.suppress(OSError, ValueError):
                     result = markers.inspect_directory(found, self._locate_marker(found))
-                    place, points = read_mounts().locate(found), read_mounts().points
+                    place, points = read_table().locate(found), read_table().points
                     result = replace(result, place=place, mount_points=points, boot=self._boot)
                     if is_deep:
                         result = replace(result, is_empty=not markers.has_files(found.directory))
@@ -139,36 +139,17 @@ class DiskCopies:
                 self._blocked.discard(found.directory)
 
         if len(results) < len(listed):
-            await asyncio.wait([_in_thread(partial(inspect, listed))], timeout=READ_DEADLINE_S)
+            await asyncio.wait(
+                [in_daemon_thread(partial(inspect, listed))], timeout=READ_DEADLINE_S
+            )
         rest = [f for f in listed if f.name not in results and f.directory not in self._blocked]
         if rest:
-            threads = [_in_thread(partial(inspect, (found,))) for found in rest]
+            threads = [in_daemon_thread(partial(inspect, (found,))) for found in rest]
             await asyncio.wait(threads, timeout=READ_DEADLINE_S)
         return {f.name: results.get(f.name) or replace(f, is_unreadable=True) for f in listed}
 
     async def _run(self, work: Callable[[], T], path: str) -> T:
         try:
-            return await self._env.clock.within(WRITE_DEADLINE_S, _in_thread(work))
+            return await self._env.clock.within(WRITE_DEADLINE_S, in_daemon_thread(work))
         except TimeoutError:
             raise Retryable(f"the file system of {path} does not respond") from None
-
-
-def _in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Run `work` in a daemon thread, which cannot block the agent's exit."""
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
-
-    def finish(complete: Callable[[], None]) -> None:
-        if not future.done():
-            complete()
-
-    def run() -> None:
-        try:
-            complete = partial(future.set_result, work())
-        except (OSError, Retryable) as error:
-            complete = partial(future.set_exception, error)
-        with contextlib.suppress(RuntimeError):  # The event loop has been closed.
-            loop.call_soon_threadsafe(finish, complete)
-
-    threading.Thread(target=run, name="copies", daemon=True).start()
-    return future

@@ -5,14 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
+from skep.worker.storage.adapters.directories import read_mounts
 from skep.worker.storage.core.copies import FoundCopy, KnownCopy, Place
 from skep.worker.volumes.adapters.markers import read_fingerprint
-
-_PROC = Path("/proc")
-_OCTAL_ESCAPE = re.compile(rb"\\([0-7]{3})")
 
 # File systems that hold no lasting data, or that come and go by design.
 _TRANSIENT_TYPE = re.compile(
@@ -30,12 +27,12 @@ class MountTable:
     """The agent's mounts at one time. The constructor raises OSError if it cannot read them."""
 
     def __init__(self) -> None:
-        mounts = list(_list_mounts(_PROC / "self"))
-        self._types = {point: kind for _, point, kind in mounts}
+        mounts = read_mounts()
+        self._types = {mount.point: mount.type for mount in mounts}
         self.points = frozenset(map(ascii, ("/", *self._types)))
         # Automounts expire, and so do the submounts of an NFS export.
-        automounts = {point for _, point, kind in mounts if kind == "autofs"}
-        exports = (point for _, point, kind in mounts if kind in ("nfs", "nfs4"))
+        automounts = {mount.point for mount in mounts if mount.type == "autofs"}
+        exports = (mount.point for mount in mounts if mount.type in ("nfs", "nfs4"))
         expiring = tuple(f"{point}/" for point in (*automounts, *exports))
         self._lasting = sorted(
             point
@@ -68,14 +65,14 @@ class MountTable:
 def is_deleted(known: KnownCopy) -> bool:
     """See `CopyStore.is_deleted`. The kernel flags the root of such a mount."""
     namespaces = set()
-    for process in _PROC.glob("[0-9]*"):
+    for process in Path("/proc").glob("[0-9]*"):
         # The process may have exited, or belong to another user.
         with contextlib.suppress(OSError):
             if (namespace := os.readlink(process / "ns/mnt")) in namespaces:
                 continue
-            for root, point, _ in _list_mounts(process):
-                path = f"{process}/root{point}"
-                if root.endswith("//deleted") and _is_directory_of(known, path):
+            for mount in read_mounts(process / "mountinfo"):
+                path = f"{process}/root{mount.point}"
+                if mount.root.endswith("//deleted") and _is_directory_of(known, path):
                     return True
             namespaces.add(namespace)
     return False
@@ -85,12 +82,3 @@ def _is_directory_of(known: KnownCopy, path: str) -> bool:
     # A deleted file keeps its content for as long as it is mounted.
     is_same = os.path.isdir(path) and os.stat(path).st_ino == known.place.inode
     return is_same and read_fingerprint(path) == known.marker.fingerprint
-
-
-def _list_mounts(process: Path) -> Iterator[tuple[str, str, str]]:
-    """Yield the root, the mount point and the file system type of each mount of a process."""
-    for line in (process / "mountinfo").read_bytes().split(b"\n")[:-1]:
-        fields = line.split(b" ")
-        point = _OCTAL_ESCAPE.sub(lambda digits: bytes((int(digits[1], 8),)), fields[4])
-        kind = fields[fields.index(b"-") + 1]
-        yield os.fsdecode(fields[3]), os.fsdecode(point), os.fsdecode(kind)

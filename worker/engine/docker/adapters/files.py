@@ -7,7 +7,6 @@ fsynced, because containers do not survive a power failure.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import functools
 import os
 import shutil
@@ -22,6 +21,7 @@ from skep.domain.fairness import ConcurrencyLimiter
 from skep.errors import Rejected, Retryable
 from skep.explain.text import data_size
 from skep.runtime import quarantine
+from skep.runtime.confinement import kernel
 from skep.worker.engine.adapters.secret_store import is_in_memory
 from skep.worker.engine.docker.core.mounts import FileMount, TaskFile, parse_owner
 from skep.worker.engine.docker.core.records import (
@@ -35,8 +35,6 @@ from skep.worker.engine.docker.runtime.create import AMBIENT, CGROUP_SUFFIX
 RUN_DIR = Path("/run/skep")
 # Skep's OCI runtime reads the links from this directory.
 LINKS_DIR = RUN_DIR / "containers"
-_MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
-_MNT_DETACH = 2
 _MOUNT_LOCK = threading.Lock()
 _PROJECT = "project"
 
@@ -188,13 +186,13 @@ class ContainerFiles:
         directory.parent.mkdir(exist_ok=True, mode=0o700)
         directory.mkdir(exist_ok=True, mode=0o700)
         if not directory.is_mount():
-            _mount_tmpfs(directory, _MS_NOSUID | _MS_NODEV)
+            _mount_tmpfs(directory, kernel.NOSUID | kernel.NODEV)
         return directory
 
     def remove_secrets(self, task_id: str) -> None:
         """Remove a task's secrets and its copies of project paths."""
         if os.path.ismount(project := self._paths.secrets / task_id / _PROJECT):
-            ctypes.CDLL(None).umount2(os.fsencode(project), _MNT_DETACH)
+            kernel.detach(str(project))
         shutil.rmtree(self._paths.secrets / task_id, ignore_errors=True)
         shutil.rmtree(self._paths.directory / task_id / _PROJECT, ignore_errors=True)
         self._ledger.release(task_id)
@@ -264,20 +262,20 @@ def _ensure_tmpfs(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True, mode=0o711)
     if is_in_memory(directory):
         return
-    _mount_tmpfs(directory, _MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
+    _mount_tmpfs(directory, kernel.INERT)
 
 
 def _mount_tmpfs(directory: Path, flags: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.mount(b"skep", os.fsencode(directory), b"tmpfs", flags, b"mode=0711") != 0:
-        reason = os.strerror(ctypes.get_errno())
-        raise Rejected(f"failed to mount a tmpfs for secrets at {directory}: {reason}")
+    try:
+        kernel.mount("skep", str(directory), flags, "tmpfs", "mode=0711")
+    except OSError as error:
+        raise Rejected(f"failed to mount a tmpfs for secrets: {error.strerror}") from error
 
 
 def unmount_tmpfs(directory: Path) -> None:
     """Unmount a tmpfs mounted by `ensure_tmpfs`."""
     if directory.is_dir() and directory.is_mount() and is_in_memory(directory):
-        ctypes.CDLL(None).umount2(os.fsencode(directory), _MNT_DETACH)
+        kernel.detach(str(directory))
         with contextlib.suppress(OSError):
             directory.rmdir()
             directory.parent.rmdir()

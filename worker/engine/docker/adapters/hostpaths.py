@@ -24,6 +24,7 @@ from skep.domain.storage import normalize_path
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.runtime.fileidentity import read_identity
+from skep.worker.engine.adapters.work import in_daemon_thread
 from skep.worker.storage.core.copies import is_volatile
 
 T = TypeVar("T")
@@ -121,35 +122,19 @@ class HostPaths:
         return replace(mount, creates_host_path=False)
 
     def _in_thread(self, work: Callable[[], T], fallback: T) -> asyncio.Future[T]:
-        """Run `work` in a daemon thread, which cannot block the agent's exit.
+        """Run `work`. The result is `fallback` on an OSError, or if too many threads hang."""
 
-        The result is `fallback` if `work` raises OSError or too many threads are blocked.
-        """
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[T] = loop.create_future()
-
-        def finish(result: T, error: Rejected | None) -> None:
-            if not future.done():
-                future.set_result(result) if error is None else future.set_exception(error)
-
-        def run() -> None:
-            result, error = fallback, None
+        def run() -> T:
+            if not self._threads.acquire(blocking=False):
+                return fallback
             try:
-                result = work()
-            except Rejected as rejection:
-                error = rejection
+                return work()
             except (OSError, ValueError):
-                pass
+                return fallback
             finally:
                 self._threads.release()
-                with contextlib.suppress(RuntimeError):  # The event loop has been closed.
-                    loop.call_soon_threadsafe(finish, result, error)
 
-        if self._threads.acquire(blocking=False):
-            threading.Thread(target=run, name="host-paths", daemon=True).start()
-        else:
-            future.set_result(fallback)
-        return future
+        return in_daemon_thread(run)
 
 
 def _is_behind_broken_link(path: str) -> bool:

@@ -19,6 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from skep.domain.filesystems import parse_mounts
 from skep.runtime.pidfd import open_process
 from skep.worker.engine.adapters import kernelfiles, procfs
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -113,8 +114,7 @@ def list_containers() -> dict[str, list[int]]:
 def list_mounts(pid: int) -> list[tuple[str, bool]]:
     """Return the node's paths that a process has mounted, and whether each is writable. Blocks."""
     node_mounts, mounts = (
-        membership.parse_mounts(kernelfiles.read(f"/proc/{name}/mountinfo") or "")
-        for name in ("self", pid)
+        parse_mounts(kernelfiles.read(f"/proc/{name}/mountinfo") or "") for name in ("self", pid)
     )
     return [
         (path, mount.is_writable)

@@ -34,7 +34,6 @@ from skep.worker.engine.docker.adapters import processes, trees
 from skep.worker.engine.docker.adapters.api import VERSION_DEADLINE_S, DockerApi
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
-from skep.worker.engine.docker.core.membership import parse_mounts
 from skep.worker.engine.docker.core.mounts import (
     as_mount,
     changes_access,
@@ -44,7 +43,7 @@ from skep.worker.engine.docker.core.mounts import (
 )
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL, TASK_LABEL, is_helper
-from skep.worker.storage.adapters.directories import delete
+from skep.worker.storage.adapters.directories import delete, read_mounts
 from skep.worker.storage.adapters.pins import PINS
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy
 
@@ -338,8 +337,7 @@ def _can_rename(root: Path, data: Path) -> bool:
     volume = root.parent.resolve() / data.parent.name
     if not data.is_dir() or data.resolve() != volume / _DATA:
         return False
-    mounts = parse_mounts(os.fsdecode(Path("/proc/self/mountinfo").read_bytes()))
-    return not any(f"{mount.point}/".startswith(f"{volume}/") for mount in mounts)
+    return not any(f"{mount.point}/".startswith(f"{volume}/") for mount in read_mounts())
 
 
 def _rename(root: Path, volume: Path) -> None:

@@ -8,20 +8,11 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Collection, Iterator
-from typing import NamedTuple
+
+from skep.domain.filesystems import KernelMount
 
 # With the systemd driver, Podman's monitor process has a cgroup with the same ID.
 _CONTAINER_ID = re.compile(r"(?<![0-9a-f])(?<!conmon-)[0-9a-f]{64}(?![0-9a-f])")
-_OCTAL_ESCAPE = re.compile(r"\\([0-7]{3})")
-
-
-class KernelMount(NamedTuple):
-    """A line of /proc/PID/mountinfo. `root` is the mounted path within its file system."""
-
-    device: str
-    root: str
-    point: str
-    is_writable: bool
 
 
 def list_container_ids(cgroups: str) -> list[str]:
@@ -34,23 +25,9 @@ def find_container_id(cgroups: str, enclosing: Collection[str]) -> str:
     return next((id_ for id_ in list_container_ids(cgroups) if id_ not in enclosing), "")
 
 
-def parse_mounts(mountinfo: str) -> list[KernelMount]:
-    """Parse /proc/PID/mountinfo."""
-    rows = (line.split(" ") for line in mountinfo.split("\n"))
-    return [
-        KernelMount(row[2], _unescape(row[3]), _unescape(row[4]), "rw" in row[5].split(","))
-        for row in rows
-        if len(row) > 5
-    ]
-
-
 def locate_mount(mount: KernelMount, node_mounts: Collection[KernelMount]) -> Iterator[str]:
     """Yield the paths at which the node sees the files of a container's mount."""
     for outer in node_mounts:
         prefix = outer.root.rstrip("/") + "/"
         if outer.device == mount.device and f"{mount.root}/".startswith(prefix):
             yield posixpath.normpath(posixpath.join(outer.point, mount.root[len(prefix) :]))
-
-
-def _unescape(path: str) -> str:
-    return _OCTAL_ESCAPE.sub(lambda match: chr(int(match[1], 8)), path)

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from skep.domain.filesystems import parse_mounts
 from skep.domain.messages.execution import TaskUsage
 
 MICROSECOND_NS = 1_000
@@ -47,16 +48,12 @@ def read_mounts(mountinfo: str) -> CgroupMounts:
     """Parse /proc/self/mountinfo. If several mounts share a mount point, the last one is used."""
     v1: dict[str, tuple[str, str]] = {}
     v2 = None
-    for line in mountinfo.splitlines():
-        before, _, after = line.partition(" - ")
-        fields, (kind, *rest) = before.split(), after.split() or [""]
-        if len(fields) < 5:
-            continue
-        mount = (fields[3], fields[4])
-        if kind == "cgroup2":
+    for entry in parse_mounts(mountinfo):
+        mount = entry.root, entry.point
+        if entry.type == "cgroup2":
             v2 = mount if v2 is None or v2[1] == mount[1] else v2
-        elif kind == "cgroup" and len(rest) > 1:
-            for controller in rest[1].split(","):
+        elif entry.type == "cgroup":
+            for controller in entry.options:
                 if v1.get(controller, mount)[1] == mount[1]:
                     v1[controller] = mount
     return CgroupMounts(v1, v2)

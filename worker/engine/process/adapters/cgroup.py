@@ -19,6 +19,7 @@ from skep.domain.base import TaskId
 from skep.domain.spec.service import Resources
 from skep.runtime.pidfd import open_process
 from skep.worker.engine.process.adapters.proc import kill_until_gone
+from skep.worker.storage.adapters.directories import read_mounts
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +124,7 @@ class Cgroups:
 
 def detect(name: str, mountinfo: Path = Path("/proc/self/mountinfo")) -> Cgroups | None:
     """Return the cgroups for the node `name`, or None if this process cannot create any."""
-    v1, v2 = _mounts(mountinfo.read_text())
+    v1, v2 = _mounts(mountinfo)
     if all(controller in v1 for controller in CONTROLLERS):
         tops = {controller: v1[controller] for controller in CONTROLLERS}
         version = 1
@@ -172,20 +173,15 @@ def _pids(directory: Path) -> list[int]:
         return []
 
 
-def _mounts(mountinfo: str) -> tuple[dict[str, Path], Path | None]:
+def _mounts(mountinfo: Path) -> tuple[dict[str, Path], Path | None]:
     """Return the mount points of the v1 controllers and the v2 hierarchy (see proc(5))."""
     v1: dict[str, Path] = {}
     v2 = None
-    for line in mountinfo.splitlines():
-        before, _, after = line.partition(" - ")
-        fields, kind = before.split(), after.split()
-        if len(fields) < 5 or len(kind) < 3:
-            continue
-        path = Path(fields[4])
-        if kind[0] == "cgroup":
-            v1.update((c, path) for c in kind[2].split(",") if c in CONTROLLERS)
-        elif kind[0] == "cgroup2":
-            v2 = path
+    for mount in read_mounts(mountinfo):
+        if mount.type == "cgroup":
+            v1.update((name, Path(mount.point)) for name in mount.options if name in CONTROLLERS)
+        elif mount.type == "cgroup2":
+            v2 = Path(mount.point)
     return v1, v2
 
 

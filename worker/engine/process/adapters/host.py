@@ -6,7 +6,6 @@ import contextlib
 import grp
 import os
 import pwd
-import re
 import shutil
 import signal
 import stat
@@ -25,6 +24,7 @@ from skep.worker.engine.process.adapters import impersonate
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.process.core.launch import DEFAULT_PATH, PROC, Tools
 from skep.worker.engine.process.core.records import HOSTS_FILE, RESOLV_FILE, UserIds
+from skep.worker.storage.adapters.directories import read_mounts
 
 # System directories, which provide a task's executables and the commands that run before it drops
 # privileges.
@@ -263,7 +263,7 @@ def check_confined_target(
     if what := find_unsafe_process_target(target):
         raise reject(f"only admins may use {what}")
     path = Path(os.path.normpath(f"/{target.lstrip('/')}"))
-    types = _read_mount_types(mountinfo)
+    types = {mount.point: mount.type for mount in read_mounts(mountinfo)}
     for directory in reversed(path.parents):
         # Containers can mount these too, and write to them as root.
         kind = types.get(str(directory), "") if directory.name else ""
@@ -274,16 +274,6 @@ def check_confined_target(
                 mode = directory.lstat().st_mode
             if stat.S_ISDIR(mode) and mode & 0o022:
                 raise reject(f"{directory} is writable by other users; choose another directory")
-
-
-def _read_mount_types(mountinfo: Path) -> dict[str, str]:
-    """Return the file system type of each mount point (see proc(5))."""
-    types = {}
-    for line in os.fsdecode(mountinfo.read_bytes()).split("\n")[:-1]:
-        fields, _, rest = line.partition(" - ")
-        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), fields.split(" ")[4])
-        types[point] = rest.partition(" ")[0]
-    return types
 
 
 def _exists(directory: Path, user: UserIds | None) -> bool:

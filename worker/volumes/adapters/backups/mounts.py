@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import re
 import stat
 from pathlib import Path
 
 from skep.errors import Rejected
 from skep.runtime.beneath import walk_beneath
 from skep.runtime.confinement import kernel
+from skep.worker.storage.adapters.directories import read_mounts
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -24,12 +24,7 @@ def enter_namespace() -> None:
 
 def list_mounts() -> dict[Path, str]:
     """Return the file system type of each mount point."""
-    types = {}
-    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
-        fields = line.split(b" ")
-        path = re.sub(rb"\\([0-7]{3})", lambda octal: bytes((int(octal[1], 8),)), fields[4])
-        types[Path(os.fsdecode(path))] = os.fsdecode(fields[fields.index(b"-") + 1])
-    return types
+    return {Path(mount.point): mount.type for mount in read_mounts()}
 
 
 def reject_nested_mounts(directory: Path) -> None:
@@ -67,12 +62,8 @@ def sync_filesystem(directory: str) -> None:
     """Write all modified data of the file system that contains `directory` to disk."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        _check(_libc.syncfs(fd), "syncfs")
+        if _libc.syncfs(fd) != 0:
+            number = ctypes.get_errno()
+            raise OSError(number, f"syncfs: {os.strerror(number)}")
     finally:
         os.close(fd)
-
-
-def _check(result: int, operation: str) -> None:
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{operation}: {os.strerror(number)}")

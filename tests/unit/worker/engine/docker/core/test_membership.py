@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.worker.engine.docker.core.membership import find_container_id, locate_mount, parse_mounts
+from skep.domain.filesystems import parse_mounts
+from skep.worker.engine.docker.core.membership import find_container_id, locate_mount
 
 ID, NODE, INNER = "a" * 64, "b" * 64, "c" * 64
 
