@@ -40,8 +40,8 @@ EXPECTED_ACCESS = Counter(
         "user's task": 20,
         "command in a task": 10,
         "volume export": 2,
-        "user's save-files": 2,
-        "user's stage": 2,
+        "user's SaveFiles": 2,
+        "user's Stage": 2,
         "notification": 1,
     }
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import re
 from collections import Counter
-from typing import Any, get_args
+from typing import Any
 
 import msgspec
 import pytest
@@ -14,7 +14,6 @@ from skep.api import descriptors
 from skep.domain.base import Struct
 from skep.domain.spec.order import Condition
 from skep.manager.database.store.core.tables import TABLES
-from skep.worker.volumes.core.jobs import Action
 from tests.support.external_names import list_modules, list_subclasses
 
 # These modules decode documents that Docker or a registry defines, or command-line flags.
@@ -46,8 +45,7 @@ def test_fields_are_encoded_by_name(structs: set[Any]) -> None:
 
 
 def test_tags_are_class_names(structs: set[Any]) -> None:
-    # The tag of a volume action is the enum value that the leader sends.
-    tags = {kind.__name__: kind.__struct_config__.tag for kind in structs - set(get_args(Action))}
+    tags = {kind.__name__: kind.__struct_config__.tag for kind in structs}
     # The classes of the web UI's documents have the suffix "Model".
     assert {
         name: tag

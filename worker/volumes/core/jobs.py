@@ -14,7 +14,7 @@ import msgspec
 
 from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.messages.backups import OPERATION_ID, BackupJob, Repository
-from skep.domain.messages.execution import VolumeJob
+from skep.domain.messages.execution import TransferStep, VolumeJob
 from skep.domain.messages.peers import PeerLink
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.spec.storage import LOCAL
@@ -40,39 +40,39 @@ class Access(enum.Enum):
 
 
 class _Action(msgspec.Struct, frozen=True, tag=True):
-    """The tag is the action's name in the leader's message. Fields have the message's names."""
+    """An action. Its fields have the same names as in the leader's message."""
 
     access: ClassVar[Access]
 
     def __str__(self) -> str:
-        return str(self.__struct_config__.tag)
+        return type(self).__name__
 
 
-class Export(_Action, frozen=True, tag="export"):
+class Export(_Action, frozen=True):
     """Send the files as a tar archive."""
 
     access = Access.READ
 
 
-class Measure(_Action, frozen=True, tag="measure"):
+class Measure(_Action, frozen=True):
     """Report the size of the files."""
 
     access = Access.READ
 
 
-class Delete(_Action, frozen=True, tag="delete"):
+class Delete(_Action, frozen=True):
     """Delete a shared volume."""
 
     access = Access.NONE
 
 
-class CheckSource(_Action, frozen=True, tag="move-measure"):
+class CheckSource(_Action, frozen=True):
     """Verify that the files can be moved, and report their size."""
 
     access = Access.READ
 
 
-class CheckTarget(_Action, frozen=True, tag="move-check"):
+class CheckTarget(_Action, frozen=True):
     """Verify that the files of a move fit, and report the size of the files in their way."""
 
     access = Access.STAGE
@@ -81,7 +81,7 @@ class CheckTarget(_Action, frozen=True, tag="move-check"):
     no_retain: bool
 
 
-class Send(_Action, frozen=True, tag="move-send"):
+class Send(_Action, frozen=True):
     """Send one pass of a move."""
 
     access = Access.READ
@@ -89,7 +89,7 @@ class Send(_Action, frozen=True, tag="move-send"):
     is_final: bool
 
 
-class Receive(_Action, frozen=True, tag="move-receive"):
+class Receive(_Action, frozen=True):
     """Receive one pass of a move."""
 
     access = Access.REPLACE
@@ -97,7 +97,7 @@ class Receive(_Action, frozen=True, tag="move-receive"):
     is_final: bool
 
 
-class SaveFiles(_Action, frozen=True, tag="save-files"):
+class SaveFiles(_Action, frozen=True):
     """Save the files as a snapshot."""
 
     access = Access.READ
@@ -107,7 +107,7 @@ class SaveFiles(_Action, frozen=True, tag="save-files"):
     expects_files: bool
 
 
-class SaveDump(_Action, frozen=True, tag="save-dump"):
+class SaveDump(_Action, frozen=True):
     """Save the output of a command as a snapshot."""
 
     access = Access.DUMP
@@ -115,7 +115,7 @@ class SaveDump(_Action, frozen=True, tag="save-dump"):
     command: str
 
 
-class ExportDump(_Action, frozen=True, tag="export-dump"):
+class ExportDump(_Action, frozen=True):
     """Send the output of a command."""
 
     access = Access.DUMP
@@ -123,7 +123,7 @@ class ExportDump(_Action, frozen=True, tag="export-dump"):
     command: str
 
 
-class LoadDump(_Action, frozen=True, tag="load-dump"):
+class LoadDump(_Action, frozen=True):
     """Run a command with a snapshot as its input."""
 
     access = Access.LOAD
@@ -132,7 +132,7 @@ class LoadDump(_Action, frozen=True, tag="load-dump"):
     snapshot_id: str
 
 
-class ImportDump(_Action, frozen=True, tag="import-dump"):
+class ImportDump(_Action, frozen=True):
     """Run a command with the job's input."""
 
     access = Access.LOAD
@@ -140,7 +140,7 @@ class ImportDump(_Action, frozen=True, tag="import-dump"):
     command: str
 
 
-class Stage(_Action, frozen=True, tag="stage"):
+class Stage(_Action, frozen=True):
     """Stage a snapshot, a retained copy or an empty directory."""
 
     access = Access.STAGE
@@ -155,15 +155,15 @@ class Stage(_Action, frozen=True, tag="stage"):
     replaces_unknown: bool
 
 
-class StageArchive(Stage, frozen=True, tag="stage-archive"):
+class StageArchive(Stage, frozen=True):
     """Stage the tar archive in the job's input."""
 
 
-class CheckSpace(Stage, frozen=True, tag="check-space"):
+class CheckSpace(Stage, frozen=True):
     """Report whether staging needs `discard_previous`."""
 
 
-class Swap(_Action, frozen=True, tag="swap"):
+class Swap(_Action, frozen=True):
     """Put the staged files in place."""
 
     access = Access.REPLACE
@@ -173,7 +173,7 @@ class Swap(_Action, frozen=True, tag="swap"):
     replaces_unknown: bool
 
 
-class CheckLoad(_Action, frozen=True, tag="check-load"):
+class CheckLoad(_Action, frozen=True):
     """Verify that loading a dump has written data."""
 
     access = Access.NONE
@@ -181,35 +181,35 @@ class CheckLoad(_Action, frozen=True, tag="check-load"):
     mounted_paths: tuple[str, ...]
 
 
-class Commit(_Action, frozen=True, tag="commit"):
+class Commit(_Action, frozen=True):
     """Retain or delete the previous files."""
 
     access = Access.NONE
     retain: bool
 
 
-class Revert(_Action, frozen=True, tag="revert"):
+class Revert(_Action, frozen=True):
     """Put the previous files back."""
 
     access = Access.REVERT
     retain: bool
 
 
-class ListRetained(_Action, frozen=True, tag="list-retained"):
+class ListRetained(_Action, frozen=True):
     """Report the retained copies."""
 
     access = Access.NONE
     measured_ids: tuple[str, ...]
 
 
-class ExportRetained(_Action, frozen=True, tag="export-retained"):
+class ExportRetained(_Action, frozen=True):
     """Send a retained copy as a tar archive."""
 
     access = Access.NONE
     retained_id: str
 
 
-class DeleteRetained(_Action, frozen=True, tag="delete-retained"):
+class DeleteRetained(_Action, frozen=True):
     """Delete a retained copy."""
 
     access = Access.NONE
@@ -224,6 +224,12 @@ ReportedAction = SaveFiles | SaveDump | RestoreStep | ListRetained | DeleteRetai
 """These send heartbeats, and then a `BackupResult`."""
 RelayedAction = ExportDump | ImportDump | ExportRetained
 Action = Export | Measure | Delete | MoveStep | ReportedAction | RelayedAction
+_MOVE_STEPS = {
+    TransferStep.MEASURE: CheckSource,
+    TransferStep.CHECK: CheckTarget,
+    TransferStep.SEND: Send,
+    TransferStep.RECEIVE: Receive,
+}
 
 
 class VolumeRef(msgspec.Struct, frozen=True):
@@ -270,15 +276,19 @@ def decode(message: BackupJob | VolumeJob) -> Job:
     volume = VolumeRef(name, message.driver, message.driver_options, message.engine)
     if isinstance(message, VolumeJob):
         transfer = message.transfer
-        tag = message.action.value if transfer is None else f"move-{transfer.step.value}"
+        tag = _to_tag(message.action) if transfer is None else _MOVE_STEPS[transfer.step].__name__
         return Job(volume, _decode_action(tag, transfer or message), message.copy)
     for id_ in filter(None, (message.operation_id, message.retained_id)):
         if not OPERATION_ID.fullmatch(id_):
             raise Rejected(f"invalid operation ID {id_[:80]!r}")
-    action = _decode_action(message.action.value, message)
+    action = _decode_action(_to_tag(message.action), message)
     if isinstance(action, ReportedAction) and not message.operation_id:
         raise Rejected("an operation ID is required")
     return Job(volume, action, message.copy, message.operation_id, message.repository, message.link)
+
+
+def _to_tag(action: enum.Enum) -> str:
+    return action.name.title().replace("_", "")
 
 
 def _decode_action(tag: str, message: msgspec.Struct) -> Action:
