@@ -52,7 +52,6 @@ from skep.runtime.memlock import lock_code
 from skep.runtime.pressure import DEFAULT_DISK_PERCENT
 from skep.runtime.processlog import configure_logging
 from skep.runtime.shutdown import run_daemon, stop_on_signals
-from skep.worker.adapters.backups import create_lazy_store
 from skep.worker.adapters.description import NodeDescriber, StorageMonitor
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.adapters.fingerprint import read_fingerprint
@@ -94,6 +93,7 @@ from skep.worker.session import manager_addresses
 from skep.worker.session.actor import NodeRemoved
 from skep.worker.storage.adapters.confined import ConfinedGluster
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
+from skep.worker.volumes.adapters.backups.store_jobs import StoreJobs
 from skep.worker.volumes.adapters.operations import VolumeOperations
 from skep.worker.volumes.adapters.removals import VolumeRemovals
 
@@ -248,7 +248,7 @@ async def _run(
         on_directive=on_directive,
         install=partial(start_installation, Path(config.data_dir, "upgrade")),
         volumes=volumes.start,
-        store=create_lazy_store(env, images.streams, storage_dir.with_name("backups")),
+        store=StoreJobs(env, images.streams, storage_dir.with_name("backups")).start,
         tasks=operations.start,
         queues=operations.read_queue,
         images=images.receive_push,

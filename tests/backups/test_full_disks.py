@@ -20,8 +20,7 @@ from skep.runtime.space import NoSpace, read_disk
 from skep.worker.storage.core.driver import MountSource
 from skep.worker.volumes.adapters.backups import incoming, workspaces
 from skep.worker.volumes.adapters.backups.protocol import HelperRequest
-from skep.worker.volumes.adapters.location import Location
-from skep.worker.volumes.core.jobs import Stage
+from skep.worker.volumes.core.jobs import Location, Stage
 from tests.backups.node import mounted
 from tests.unit.worker.volume_jobs import backup_job
 

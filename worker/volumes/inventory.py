@@ -243,9 +243,8 @@ class Inventory:
     async def _inspect_live_directory(self, name: str) -> None:
         """Find out whether anything is left where a diverged copy was last written."""
         copy = self._describe(name, self._found.get(name))
-        if copy is None or copy.live_directory in ("", copy.directory):
-            self._emptied.discard(name)
-        elif (await self.store.inspect(name, copy.live_directory)).is_empty:
+        directory = copy.live_directory if copy and copy.live_directory != copy.directory else ""
+        if directory and (await self.store.inspect(name, directory)).is_empty:
             self._emptied.add(name)
         else:
             self._emptied.discard(name)

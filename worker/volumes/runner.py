@@ -21,7 +21,6 @@ from skep.domain.principal import Principal
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import PROCESS
-from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import is_directory_volume
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.protocol import Execution
@@ -81,29 +80,33 @@ class JobRunner:
 
     async def _verify(self, job: Job, principal: Principal) -> tuple[Job, Finish]:
         """Return a job that may start, and the function that records its success."""
-        await self._authorize(job, principal)
+        if not principal.is_admin and self._check_volume is not None:
+            await self._check_volume(job.volume)
         is_admin_volume, is_admin_task = await self._find_admin_sources(job)
-        job = await self._select_engine(job)
-        inventory, name = await self._find_copy(job, principal), job.volume.name
+        job, inventory = await self._find_copy(job, principal)
         await self._check_exclusive(job, inventory is not None)
         if isinstance(job.action, jobs.Stage):
             self._staged[job.volume.name] = job.operation_id, job.action.snapshot_id
         operation_id, snapshot_id = self._staged.get(job.volume.name, ("", ""))
         staged_id = snapshot_id if operation_id == job.operation_id else ""
-        copy = None
+        verified_id = ""
         if inventory is not None:
             async with inventory.lock:
-                await inventory.scan((name,))
-                copy = _Copy(inventory, name, await _begin(inventory, name, job, principal))
+                await inventory.scan((job.volume.name,))
+                verified_id = await _begin(inventory, job, principal)
 
         async def finish(output: ExecOutput) -> ExecOutput:
             has_result = isinstance(job.action, jobs.ReportedAction)
             result = codec.decode(BackupResult, output.data) if has_result else BackupResult()
-            if copy and (problem := await _record(copy, job, result.snapshot_id, staged_id)):
+            copy_id: str | None = ""
+            if inventory is not None:
+                copy_id = await _record(inventory, verified_id, job, result.snapshot_id, staged_id)
+            if copy_id is None:
+                problem = f"volume {job.volume.name} was replaced while it was being read"
                 return ExecOutput(problem=problem)
             result = replace(
                 result,
-                copy_id=copy.id if copy else "",
+                copy_id=copy_id,
                 is_admin_volume=is_admin_volume,
                 is_admin_task=is_admin_task,
             )
@@ -151,10 +154,6 @@ class JobRunner:
             if volume.spares_retained and (found := inventory.find(volume.name)):
                 await inventory.renew(found)
 
-    async def _authorize(self, job: Job, principal: Principal) -> None:
-        if not principal.is_admin and self._check_volume is not None:
-            await self._check_volume(job.volume)
-
     async def _find_admin_sources(self, job: Job) -> tuple[bool, bool]:
         """Return whether a backup's volume, and any volume of its task, is only for admins."""
         volume, mounts, action = self._check_volume, self._check_mounts, job.action
@@ -164,16 +163,6 @@ class JobRunner:
         if mounts is None or not isinstance(action, jobs.SaveDump):
             return is_admin_volume, False
         return is_admin_volume, await _is_rejected(mounts(action.task_id))
-
-    async def _select_engine(self, job: Job) -> Job:
-        """Return a job with the engine that has its volume, if the leader has named none."""
-        volume = job.volume
-        if volume.engine or not is_directory_volume(_as_mount(volume)):
-            return job
-        inventory = await self._select("", volume.name)
-        if inventory is None or inventory.find(volume.name) is None:
-            return job
-        return structs.replace(job, volume=structs.replace(volume, engine=inventory.engine))
 
     async def _select(self, engine: str, name: str) -> Inventory | None:
         """Return the inventory of an engine, or else of the engine that has a volume."""
@@ -187,14 +176,17 @@ class JobRunner:
                 break
         return inventory
 
-    async def _find_copy(self, job: Job, principal: Principal) -> Inventory | None:
-        """Return the inventory with the copy to verify, if there is one."""
+    async def _find_copy(self, job: Job, principal: Principal) -> tuple[Job, Inventory | None]:
+        """Return a job with the engine that has its volume, and the inventory to verify, if any."""
+        volume = job.volume
+        if not is_directory_volume(volume.mount):
+            return job, None
+        inventory = await self._select(volume.engine, volume.name)
+        if not volume.engine and inventory is not None and inventory.find(volume.name):
+            job = structs.replace(job, volume=structs.replace(volume, engine=inventory.engine))
         # Other files may have taken the name of an old copy, which has no ID.
         is_restricted = job.action == jobs.ExportRetained("") and not principal.is_admin
-        is_verified = job.access is not Access.NONE or is_restricted
-        if is_verified and is_directory_volume(_as_mount(job.volume)):
-            return await self._select(job.volume.engine, job.volume.name)
-        return None
+        return job, inventory if job.access is not Access.NONE or is_restricted else None
 
     async def _check_exclusive(self, job: Job, has_copy: bool) -> None:
         """Raise Rejected if a stray task, or a container that `_begin` misses, is in the way."""
@@ -209,15 +201,6 @@ class JobRunner:
                     raise Rejected(reason)
 
 
-@dataclass
-class _Copy:
-    """A verified copy. `id` is empty until it has a marker."""
-
-    inventory: Inventory
-    name: str
-    id: str
-
-
 async def _is_rejected(check: Awaitable[None]) -> bool:
     try:
         await check
@@ -226,9 +209,9 @@ async def _is_rejected(check: Awaitable[None]) -> bool:
     return False
 
 
-async def _begin(inventory: Inventory, name: str, job: Job, principal: Principal) -> str:
+async def _begin(inventory: Inventory, job: Job, principal: Principal) -> str:
     """Verify and prepare a job's copy, and return its ID, if it has one."""
-    access, recorded = job.access, job.expected
+    name, access, recorded = job.volume.name, job.access, job.expected
     found, copy = inventory.find(name), inventory.copies.get(name)
     # A revert changes only a copy that its own operation has changed.
     expected = recorded or (copy and ExpectedCopy(name=name))
@@ -241,7 +224,7 @@ async def _begin(inventory: Inventory, name: str, job: Job, principal: Principal
         await _check_files(inventory, job, found, principal)
     is_created = copy is None and job.volume.engine and access in (Access.STAGE, Access.REPLACE)
     if is_created:
-        await inventory.store.create(_as_mount(job.volume))
+        await inventory.store.create(job.volume.mount)
         await inventory.scan((name,))
     is_adopted = recorded is not None and found is not None and copy and not copy.id
     if is_created or access is Access.REPLACE or (is_adopted and access is not Access.REVERT):
@@ -290,39 +273,29 @@ async def _find_foreign_use(inventory: Inventory, name: str, directory: str) -> 
     return rules.find_foreign_use(await inventory.store.list_foreign_mounts(), name, directory)
 
 
-async def _record(verified: _Copy, job: Job, saved_id: str, staged_id: str) -> str:
-    """Record a job's success in the marker. Return why the job has failed after all, or ""."""
-    inventory, name = verified.inventory, verified.name
+async def _record(
+    inventory: Inventory, copy_id: str, job: Job, saved_id: str, staged_id: str
+) -> str | None:
+    """Record a job's success. Return the copy's ID, or None if it was replaced during a read."""
+    name = job.volume.name
     # The job has had its effect, and a marker that is out of date only claims less.
     with contextlib.suppress(Retryable, OSError):
         async with inventory.lock:
             await inventory.scan((name,))
-            if job.access is Access.REPLACE and not verified.id:
+            if job.access is Access.REPLACE and not copy_id:
                 claimed = await inventory.claim(name)
-                verified.id = claimed.id if claimed else ""
+                copy_id = claimed.id if claimed else ""
             marker, found = inventory.identify(name), inventory.find(name)
             copy = inventory.copies.get(name)
             is_read = job.access in (Access.READ, Access.NONE)
-            if verified.id and is_read and (copy is None or copy.id != verified.id):
-                return f"volume {name} was replaced while it was being read"
-            if marker and found and copy and marker.id == verified.id and not copy.live_directory:
+            if copy_id and is_read and (copy is None or copy.id != copy_id):
+                return None
+            if marker and found and copy and marker.id == copy_id and not copy.live_directory:
                 changed = mark_after(marker, job, saved_id, staged_id)
                 if changed != marker:
-                    is_settled = not changed.is_replacing
-                    await inventory.write(
-                        name, rules.bind(changed, found) if is_settled else changed
-                    )
-    return ""
-
-
-def _as_mount(volume: VolumeRef) -> Mount:
-    return Mount(
-        kind=MountKind.VOLUME,
-        source=volume.name,
-        target="/",
-        driver=volume.driver,
-        driver_options=volume.driver_options,
-    )
+                    changed = changed if changed.is_replacing else rules.bind(changed, found)
+                    await inventory.write(name, changed)
+    return copy_id
 
 
 @dataclass(frozen=True)

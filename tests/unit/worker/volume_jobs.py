@@ -54,7 +54,7 @@ def backup_job(action: BackupAction, retained_id: str = "", **fields: Any) -> Jo
 
 async def run_job(jobs: VolumeOperations, job: Job) -> BackupResult:
     """Run a backup job, and raise its error rather than encode it."""
-    return await jobs._backups.run(job, await jobs._locator.locate(job))
+    return await jobs._backups.run(job, await jobs._locate(job))
 
 
 async def import_archive(directory: Path, archive: bytes, launcher: str = "") -> None:

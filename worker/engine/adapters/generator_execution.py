@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import AsyncExitStack
 
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 
@@ -17,12 +18,18 @@ class GeneratorExecution:
     """An `Execution` backed by an async generator.
 
     `generate` receives the input stream. The last output it yields must carry an exit code.
+    `cleanup` is closed with the execution, even if the generator has never started.
     """
 
-    def __init__(self, generate: Callable[[AsyncIterator[bytes]], Outputs]) -> None:
+    def __init__(
+        self,
+        generate: Callable[[AsyncIterator[bytes]], Outputs],
+        cleanup: AsyncExitStack | None = None,
+    ) -> None:
         self._input: asyncio.Queue[bytes | None] = asyncio.Queue(INPUT_LIMIT)
         self._outputs = generate(self._read_input())
         self._is_finished = False
+        self._cleanup = cleanup or AsyncExitStack()
 
     async def _read_input(self) -> AsyncIterator[bytes]:
         while (data := await self._input.get()) is not None:
@@ -56,4 +63,5 @@ class GeneratorExecution:
 
     async def close(self) -> None:
         self._is_finished = True
-        await self._outputs.aclose()
+        async with self._cleanup:
+            await self._outputs.aclose()

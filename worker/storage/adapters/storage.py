@@ -187,10 +187,9 @@ class Storage:
         except OSError as error:
             raise Retryable(f"cannot unmount the task's shared volumes: {error}") from error
 
-    def why_not_ready(self, name: str = SHARED) -> str:
-        """Return the reason a driver is not ready, or "" if it is ready."""
-        driver = self.driver(name)
-        return f"storage driver '{name}' not found" if driver is None else driver.ready()
+    def why_not_ready(self) -> str:
+        """Return the reason the shared driver is not ready, or "" if it is ready."""
+        return shared(self.places).ready()
 
 
 def _name_pin(key: str) -> str:

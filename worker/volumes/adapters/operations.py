@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import os
 from collections.abc import AsyncIterator, Mapping
@@ -15,7 +16,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
-from skep.domain.spec.storage import LOCAL
+from skep.domain.spec.storage import LOCAL, SHARED
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.confinement.grant import Grant, confine
@@ -36,18 +37,11 @@ from skep.worker.storage.adapters.directories import (
     restore_workspace,
 )
 from skep.worker.storage.adapters.storage import Storage
-from skep.worker.storage.core.driver import VolumeSpec
+from skep.worker.storage.core.driver import MountSource, VolumeSpec
 from skep.worker.storage.core.entering import enter_command, path_below
-from skep.worker.volumes.adapters.location import Location, VolumeLocator
 from skep.worker.volumes.adapters.processes import Processes
-from skep.worker.volumes.core.jobs import (
-    Delete,
-    Export,
-    Job,
-    Measure,
-    MoveStep,
-    VolumeRef,
-)
+from skep.worker.volumes.core import jobs
+from skep.worker.volumes.core.jobs import Job, Location, VolumeRef
 
 if TYPE_CHECKING:
     from skep.rpc.peers import PeerStreams
@@ -87,18 +81,18 @@ class VolumeOperations:
         self._engines = engines
         self._docker = cast("DockerEngine | None", engines.get(DOCKER))
         self._peers = peers
-        self._locator = VolumeLocator(env, storage, self._docker)
+        self._locating = BackgroundWork(env, "volume-locations", 4)
         self._processes = Processes(env, launcher)
         self._work = BackgroundWork(env, "volumes", 1)
 
     async def start(self, job: Job) -> Execution:
         """Start a job. Closing the execution stops it. Raises Rejected or Retryable on failure."""
-        if isinstance(job.action, Delete):
+        if isinstance(job.action, jobs.Delete):
             return GeneratorExecution(partial(_report_errors, self._delete(job.volume)))
-        location = await self._locator.locate(job)
-        if isinstance(job.action, Export | Measure):
+        location = await self._locate(job)
+        if isinstance(job.action, jobs.Export | jobs.Measure):
             return await self._read(job, location)
-        if isinstance(job.action, MoveStep):
+        if isinstance(job.action, jobs.MoveStep):
             return self._transfers.start(job.volume.name, job.action, location.source.device)
         return self._backups.start(job, location)
 
@@ -115,6 +109,56 @@ class VolumeOperations:
         from skep.worker.volumes.adapters.backups.jobs import BackupJobs
 
         return BackupJobs(self._env, self._engines, self._processes, self._peers)
+
+    async def _locate(self, job: Job) -> Location:
+        """Return the location of a job's volume, which may not exist.
+
+        Raises Rejected or Retryable if the job cannot use the volume.
+        """
+        volume = job.volume
+        driver = self._storage.driver(volume.driver, has_options=bool(volume.driver_options))
+        if driver is None or (volume.is_local and volume.engine not in ("", PROCESS)):
+            return await self._locate_in_engine(job)
+        if volume.driver == SHARED and not self._storage.places.shared:
+            raise Rejected(f"volume {volume.name}: {driver.ready()}")
+        spec = VolumeSpec(name=volume.name, options=volume.driver_options)
+        is_external = not volume.is_local and volume.driver != SHARED
+        # A restore puts a directory in place itself.
+        if isinstance(job.action, jobs.Stage if is_external else jobs.CheckTarget | jobs.Receive):
+            await self._locating.in_thread(driver.create, spec)
+        source = await self._locating.in_thread(driver.mount, spec)
+        return self._describe(volume.name, source, is_external=is_external)
+
+    async def _locate_in_engine(self, job: Job) -> Location:
+        docker, name = self._docker, job.volume.name
+        if docker is None:
+            raise Rejected(f"volume {name}: the Docker engine is not available on this node")
+        if isinstance(job.action, jobs.MoveStep) and await docker.volumes.has_options(name):
+            raise Rejected(
+                f"volume {name} has a driver or driver options, so it is not a local directory"
+            )
+        # The engine mounts such a volume only while a container uses it.
+        is_external = not job.volume.is_local or await docker.volumes.is_admin_only(name)
+        if isinstance(job.action, jobs.Stage | jobs.CheckTarget | jobs.Receive):
+            if is_external:
+                raise Rejected(
+                    f"cannot restore volume {name} in place: only the Docker engine can mount it; "
+                    "restore into a new volume instead"
+                )
+            await docker.volumes.create(job.volume.mount)
+        source = MountSource(await docker.volumes.locate(name))
+        location = self._describe(name, source, is_external=is_external)
+        return dataclasses.replace(location, engine_root=await docker.get_data_root())
+
+    def _describe(self, name: str, source: MountSource, *, is_external: bool) -> Location:
+        places = self._storage.places
+        return Location(
+            source=source,
+            shared_directory=places.shared,
+            state_directory=str(backup_state_directory(places, name)),
+            reservations_directory=os.path.abspath(f"{places.own}/space-reservations"),
+            is_external=is_external,
+        )
 
     async def _delete(self, volume: VolumeRef) -> Outputs:
         driver = self._storage.driver(volume.driver)
@@ -152,7 +196,7 @@ class VolumeOperations:
                 "agent cannot do; use a node whose agent runs as root"
             )
         names = (source.type, source.options, source.device)
-        if isinstance(job.action, Export):
+        if isinstance(job.action, jobs.Export):
             tool, warning_code = confine(CREATE_GRANT, "sh", "-c", _EXPORT), TAR_FILE_CHANGED
         else:
             tool, warning_code = confine(Grant(reads_volume=True), "sh", "-c", _MEASURE), 0
@@ -202,10 +246,7 @@ class VolumeOperations:
             await self.remove_retained(removed)
             return
         directory = await docker.volumes.locate(removed.name)
-        must_stay = (
-            await self._work.in_thread(has_workspace, Path(directory)) if directory else False
-        )
-        if must_stay:
+        if directory and await self._work.in_thread(has_workspace, Path(directory)):
             # The engine would delete the workspace with the volume.
             await self._work.in_thread(delete_files, Path(directory), True)
         else:

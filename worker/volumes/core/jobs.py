@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import typing
+from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
@@ -17,10 +18,11 @@ from skep.domain.messages.backups import OPERATION_ID, BackupJob, Repository
 from skep.domain.messages.execution import TransferStep, VolumeJob
 from skep.domain.messages.peers import PeerLink
 from skep.domain.rows.copies import ExpectedCopy
-from skep.domain.spec.storage import LOCAL
+from skep.domain.spec.storage import LOCAL, Mount, MountKind
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected
 from skep.worker.storage.core.copies import BACKUP_IDS_LIMIT, Marker, ReplacedFiles
+from skep.worker.storage.core.driver import MountSource
 
 
 class Access(enum.Enum):
@@ -245,6 +247,12 @@ class VolumeRef(msgspec.Struct, frozen=True):
         """Whether it has the default driver and no options."""
         return self.driver in ("", LOCAL) and not self.driver_options
 
+    @property
+    def mount(self) -> Mount:
+        """A mount of the volume."""
+        mount = Mount(kind=MountKind.VOLUME, source=self.name, target="/")
+        return replace(mount, driver=self.driver, driver_options=self.driver_options)
+
 
 class Job(msgspec.Struct, frozen=True):
     """An action on a volume. Its names are safe to use in paths."""
@@ -266,6 +274,29 @@ class Job(msgspec.Struct, frozen=True):
     def is_exclusive(self) -> bool:
         """Whether the job is a step toward replacing, moving or deleting the files."""
         return isinstance(self.action, Stage | Swap | MoveStep | Delete)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Location:
+    """Where a volume's files are on this node."""
+
+    source: MountSource
+    shared_directory: str
+    """The node's shared storage, below which symbolic links must not be followed."""
+    state_directory: str
+    """A private directory on the node for this volume."""
+    reservations_directory: str
+    """The node's ledger for `SpaceGuard.reserve`."""
+    engine_root: str = ""
+    """The data root of the volume's engine. `source.device` is empty if the volume is gone."""
+    is_external: bool = False
+    """Whether options or a plugin define the volume, so that it may depend on a mount."""
+
+    @property
+    def needs_mount(self) -> bool:
+        """Whether the volume is a file system, rather than a directory of the node."""
+        is_bound = bool({"bind", "rbind"} & set(self.source.options.split(",")))
+        return self.source.type != "none" and not is_bound
 
 
 def decode(message: BackupJob | VolumeJob) -> Job:

@@ -48,10 +48,9 @@ from skep.worker.volumes.adapters.backups.protocol import (
     HelperResponse,
     encode_frame,
 )
-from skep.worker.volumes.adapters.location import Location
 from skep.worker.volumes.adapters.processes import Process, Processes
 from skep.worker.volumes.core import jobs
-from skep.worker.volumes.core.jobs import Job
+from skep.worker.volumes.core.jobs import Job, Location
 
 log = logging.getLogger(__name__)
 
@@ -200,7 +199,7 @@ class BackupJobs:
     @contextlib.asynccontextmanager
     async def _guard_load(self, task_id: TaskId, location: Location) -> AsyncIterator[None]:
         """Stop loading a dump when the volume's disk reaches its reserve."""
-        if not location.source.device or workspaces.needs_mount(location):
+        if not location.source.device or location.needs_mount:
             yield
             return
         try:
@@ -231,7 +230,7 @@ class BackupJobs:
                 return BackupResult()
             raise Rejected(f"volume {job.volume.name} does not exist on this node")
         request = _create_request(job, location)
-        if isinstance(job.action, jobs.ListRetained) and not workspaces.needs_mount(location):
+        if isinstance(job.action, jobs.ListRetained) and not location.needs_mount:
             # This job is too frequent to start a process for.
             return await self._reads.in_thread(workspaces.list_retained, request, job.action)
         async with self._open_helper(request) as helper, contextlib.AsyncExitStack() as stack:

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from skep.domain.messages.backups import BackupResult
 from skep.restic.errors import Failure
-from skep.worker.volumes.adapters.location import Location
 from skep.worker.volumes.core.jobs import (
     Job,
+    Location,
 )
 
 FRAME_HEADER = struct.Struct("!I")

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import msgspec
 
-from skep.domain.messages.execution import ExecOutput, TerminalSize
+from skep.domain.messages.execution import ExecOutput
 from skep.domain.messages.peers import StoreJob
 from skep.rpc.peers import PeerStreams
 from skep.runtime.env import Env
+from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.protocol import Execution
 from skep.worker.volumes.adapters.backups.store import RepositoryStore, parent_of
@@ -40,39 +41,21 @@ class StoreJobs:
                 freed_bytes = await self._work.in_thread(store.delete, job.path)
                 store.used_bytes[parent_of(job.path)] -= freed_bytes
             usage = msgspec.json.encode((*store.get_limits(job), dict(+store.used_bytes)))
-            execution = _StoreExecution(usage)
+            problems, cleanup = asyncio.Queue[str](), contextlib.AsyncExitStack()
             if job.link is not None:
+                # Imported lazily, so that aiohttp costs other nodes no memory.
                 from skep.worker.volumes.adapters.backups.rest import RestServer
 
                 server = RestServer(self._env, store, self._work, job)
+                problems = server.problems
                 self._served.append(job.path)
-                execution.problems = server.problems
-                execution.cleanup.callback(self._served.remove, job.path)
-                execution.cleanup.push_async_callback(server.close)
-                execution.cleanup.enter_context(self._streams.accept(job.link, server.serve))
-            return execution
+                cleanup.callback(self._served.remove, job.path)
+                cleanup.push_async_callback(server.close)
+                cleanup.enter_context(self._streams.accept(job.link, server.serve))
+            return GeneratorExecution(lambda _: _report(usage, problems), cleanup)
 
 
-class _StoreExecution:
-    """A running job, as an `Execution` without input."""
-
-    def __init__(self, usage: bytes) -> None:
-        self._usage = usage
-        self.problems = asyncio.Queue[str]()
-        self.cleanup = contextlib.AsyncExitStack()
-
-    async def send(self, data: bytes) -> None:
-        pass
-
-    async def end_input(self) -> None:
-        pass
-
-    async def resize(self, size: TerminalSize) -> None:
-        pass
-
-    async def receive(self) -> ExecOutput:
-        usage, self._usage = self._usage, b""
-        return ExecOutput(data=usage) if usage else ExecOutput(problem=await self.problems.get())
-
-    async def close(self) -> None:
-        await self.cleanup.aclose()
+async def _report(usage: bytes, problems: asyncio.Queue[str]) -> Outputs:
+    yield ExecOutput(data=usage)
+    while True:
+        yield ExecOutput(problem=await problems.get())

@@ -19,20 +19,14 @@ from skep.worker.volumes.adapters.backups import mounts, retained
 from skep.worker.volumes.adapters.backups.protocol import HelperRequest
 from skep.worker.volumes.adapters.backups.retained import Entry, RetainedCopies
 from skep.worker.volumes.adapters.backups.staging import Workspace
-from skep.worker.volumes.adapters.location import Location
 from skep.worker.volumes.core.jobs import (
     ListRetained,
+    Location,
     SaveFiles,
     Stage,
 )
 
 MOUNT_TIMEOUT_S = 120.0
-
-
-def needs_mount(location: Location) -> bool:
-    """Return whether a volume is a file system, rather than a directory of the node."""
-    source = location.source
-    return source.type != "none" and {"bind", "rbind"}.isdisjoint(source.options.split(","))
 
 
 def find_retained(stack: contextlib.ExitStack, request: HelperRequest) -> dict[str, Entry]:
@@ -74,7 +68,7 @@ def open_workspace(stack: contextlib.ExitStack, request: HelperRequest) -> Works
         root = Path(location.shared_directory).resolve()
         path = root / relative
     else:
-        path = Path(_mount(location) if needs_mount(location) else source.device).resolve()
+        path = Path(_mount(location) if location.needs_mount else source.device).resolve()
         root = path.parent
     if location.is_external and isinstance(request.job.action, Stage) and not path.exists():
         raise Rejected(f"{path} does not exist; mount its file system, or create the directory")

@@ -15,8 +15,8 @@ from skep.worker.storage.core.driver import MountSource
 from skep.worker.volumes.adapters.backups import incoming, retained
 from skep.worker.volumes.adapters.backups.protocol import HelperRequest
 from skep.worker.volumes.adapters.backups.staging import Workspace
-from skep.worker.volumes.adapters.location import Location
 from skep.worker.volumes.core.jobs import (
+    Location,
     Stage,
 )
 from tests.unit.worker.volume_jobs import backup_job, create_archive
