@@ -1,4 +1,8 @@
-"""Runs the leader's backup jobs; see `skep.manager.operations.backups.jobs` for the outputs."""
+"""Runs the leader's backup jobs; see `skep.manager.operations.backups.jobs` for the outputs.
+
+Dumps are streamed between a command in a task and restic or a client, bypassing the disk. Work on
+a volume's files runs in the `helper` process.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from functools import partial
@@ -25,7 +30,7 @@ from skep.domain.messages.backups import (
 from skep.domain.messages.execution import ExecOutput, ExecSpec
 from skep.domain.messages.logs import LogStream
 from skep.domain.spec.stopping import StopPolicy
-from skep.domain.tasktext import quote, reveal
+from skep.domain.tasktext import Text, quote, reveal
 from skep.errors import CallError, Fatal, Rejected, Retryable
 from skep.restic.backend import SYSTEM_PATH
 from skep.restic.errors import Failure, ResticError
@@ -39,8 +44,7 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.protocol import Engine, Execution
 from skep.worker.requests.running import call_owning_engine
-from skep.worker.volumes.adapters.backups import dumps, workspaces
-from skep.worker.volumes.adapters.backups.dumps import CommandFailed
+from skep.worker.volumes.adapters.backups import workspaces
 from skep.worker.volumes.adapters.backups.files import create_restic
 from skep.worker.volumes.adapters.backups.protocol import (
     FRAME_HEADER,
@@ -50,13 +54,43 @@ from skep.worker.volumes.adapters.backups.protocol import (
 )
 from skep.worker.volumes.adapters.processes import Process, Processes
 from skep.worker.volumes.core import jobs
-from skep.worker.volumes.core.jobs import Job, Location
+from skep.worker.volumes.core.jobs import (
+    Job,
+    Location,
+)
 
 log = logging.getLogger(__name__)
 
 _HELPER = (sys.executable, "-P", "-m", "skep.worker.volumes.adapters.backups.helper")
 
 Chunks = AsyncGenerator[bytes, None]
+
+_DUMP_FILENAME = "dump"
+# A dump command may wait for a lock or prepare a file before it writes anything.
+DUMP_SILENCE_S = 3600.0
+# A database can spend hours on building indexes.
+LOAD_LIMIT_S = 24 * 3600.0
+TAIL_BYTES = 1000
+# Archive readers may leave padding at the end of their input.
+UNREAD_LIMIT_BYTES = 16 * 1024
+
+
+# The arguments are the command and a marker. Without pipefail, `pg_dump | gzip` always succeeds.
+_CHOOSE_SHELL = """
+if (set -o pipefail) 2>/dev/null; then shell='sh -e -o pipefail'
+elif command -v bash >/dev/null; then shell='bash --norc -e -o pipefail'
+else
+  shell='sh -e'
+  case $1 in *[!\\|]\\|[!\\|]*)
+    echo "a pipeline needs a shell with pipefail; install bash or remove the pipeline" >&2
+    exit 2
+  esac
+fi
+"""
+# An engine may discard unread output soon after a command exits. The marker proves that the dump
+# is complete, and the shell does not exit until the agent has seen it and closed the input.
+_SAVE = _CHOOSE_SHELL + '$shell -c "$1" </dev/null || exit\nprintf %s "$2"\nread -r line || true'
+_LOAD = _CHOOSE_SHELL + '$shell -c "$1" || exit\necho "$2 $(wc -c)"'
 
 
 @runtime_checkable
@@ -98,12 +132,14 @@ class BackupJobs:
             match action := job.action:
                 case jobs.SaveDump():
                     restic = create_restic(connected)
-                    return await dumps.save(self._env, restic, self._exec, action, job.operation_id)
+                    async with self._exec(_SAVE, action.task_id, action.command) as command:
+                        dump, tags = _read_dump(command), (job.operation_id,)
+                        return await restic.save_stream(dump, _DUMP_FILENAME, tags=tags)
                 case jobs.LoadDump():
-                    async with self._guard_load(action.task_id, location):
-                        return await dumps.load(
-                            self._env, create_restic(connected), self._exec, action
-                        )
+                    saved = create_restic(connected).dump(action.snapshot_id, _DUMP_FILENAME)
+                    async with self._guard_load(action.task_id, location), saved as chunks:
+                        await self._load_dump(action, chunks)
+                    return BackupResult()
                 case _:
                     return await self._run_helper(connected, location, archive)
 
@@ -157,16 +193,16 @@ class BackupJobs:
         try:
             if isinstance(action := job.action, jobs.ImportDump):
                 async with self._guard_load(action.task_id, location):
-                    await dumps.load_chunks(self._env, dumpfile.decode(stdin), self._exec, action)
+                    await self._load_dump(action, dumpfile.decode(stdin))
             else:
                 if isinstance(action, jobs.ExportDump):
-                    chunks = dumps.export(self._env, self._exec, action)
+                    chunks = self._export_dump(action)
                 else:
                     chunks = self._export_retained(job, location)
                 async with contextlib.aclosing(chunks):
                     async for chunk in chunks:
                         yield ExecOutput(data=chunk)
-        except dumps.CommandFailed as error:
+        except CommandFailed as error:
             yield ExecOutput(stream=LogStream.STDERR, data=reveal(error.output).encode())
             last = ExecOutput(problem=error.summary)
         except (Rejected, Retryable, Fatal, CallError, OSError) as error:
@@ -212,15 +248,50 @@ class BackupJobs:
                 self._work.spawn("backups/stop", engine.stop(task_id, policy))
             raise NoSpace(f"{error}, so loading the dump was stopped; free some space") from None
 
+    async def _export_dump(self, action: jobs.ExportDump) -> Chunks:
+        """Yield the output of the action's command as a dump file. Raises CommandFailed."""
+        async with self._exec(_SAVE, action.task_id, action.command) as command:
+            async for chunk in dumpfile.encode(_read_dump(command)):
+                yield chunk
+
+    async def _load_dump(
+        self, action: jobs.LoadDump | jobs.ImportDump, chunks: AsyncIterator[bytes]
+    ) -> None:
+        """Run the action's command with a dump as its input. It is killed if `chunks` raises."""
+        async with self._exec(_LOAD, action.task_id, action.command) as command:
+            sending = self._env.spawn("backups/load/in", _send_dump(command.execution, chunks))
+            receiving = self._env.spawn("backups/load/out", _count_unread(command))
+            tasks = (sending, receiving)
+            try:
+                done, pending = await asyncio.wait(
+                    tasks, timeout=LOAD_LIMIT_S, return_when=asyncio.FIRST_EXCEPTION
+                )
+                for task in done:
+                    task.result()
+                if pending:
+                    raise command.error("timed out")
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
+            size_bytes, unread_bytes = sending.result(), receiving.result()
+            if unread_bytes >= min(size_bytes, UNREAD_LIMIT_BYTES):
+                raise command.error(
+                    f"read only {size_bytes - unread_bytes} of {size_bytes} bytes from its stdin"
+                )
+
     @contextlib.asynccontextmanager
-    async def _exec(self, task_id: TaskId, spec: ExecSpec) -> AsyncIterator[Execution]:
-        command = await call_owning_engine(self._engines, lambda engine: engine.exec(task_id, spec))
+    async def _exec(self, script: str, task_id: TaskId, command: str) -> AsyncIterator[_Command]:
+        """Run a command in a task, and kill it and its children when the context exits."""
+        marker = self._env.ids.new_id()
+        spec = ExecSpec(argv=("sh", "-c", script, "sh", command, marker), has_input=True)
+        running = await call_owning_engine(self._engines, lambda engine: engine.exec(task_id, spec))
         async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback(command.close)
+            stack.push_async_callback(running.close)
             # Otherwise, a restore command would take a truncated dump for a complete one.
-            if isinstance(command, _LeavesChildren):
-                stack.push_async_callback(command.kill_with_children, self._work)
-            yield command
+            if isinstance(running, _LeavesChildren):
+                stack.push_async_callback(running.kill_with_children, self._work)
+            yield _Command(self._env, running, "dump" if script == _SAVE else "restore", marker)
 
     async def _run_helper(
         self, job: Job, location: Location, archive: AsyncIterator[bytes] | None
@@ -277,3 +348,84 @@ async def _read_result(job: Job, helper: Process) -> BackupResult:
     if response.result is None:
         raise Rejected(f"volume {job.volume.name}: " + quote(response.problem, "the job failed"))
     return response.result
+
+
+class CommandFailed(Rejected):
+    """A dump or restore command failed. `output` is the end of its stderr."""
+
+    def __init__(self, summary: Text, output: Text) -> None:
+        super().__init__(summary + "\n" + output if output else summary)
+        self.summary = summary
+        self.output = output
+
+
+class _Command:
+    """A running dump or restore command."""
+
+    def __init__(self, env: Env, execution: Execution, name: str, marker: str) -> None:
+        self.execution = execution
+        self.marker = marker.encode()
+        self._env = env
+        self._name = name
+        self._stderr = b""
+
+    async def read(self, silence_s: float) -> bytes | None:
+        """Return the next part of stdout, or None on success. Raises Rejected on failure."""
+        try:
+            return await self._env.clock.within(silence_s, self._read())
+        except TimeoutError:
+            raise self.error(f"wrote nothing for {silence_s:g} s") from None
+
+    def error(self, problem: Text) -> CommandFailed:
+        """Return an error that includes the end of the command's stderr."""
+        stderr = self._stderr.decode(errors="replace").strip()
+        return CommandFailed(f"the {self._name} command " + problem, quote(stderr))
+
+    async def _read(self) -> bytes | None:
+        while True:
+            output = await self.execution.receive()
+            if output.problem:
+                raise self.error("failed: " + quote(output.problem))
+            if output.exit_code:
+                raise self.error(f"exited with code {output.exit_code}")
+            if output.exit_code == 0:
+                return None
+            if output.stream is not LogStream.STDERR:
+                return output.data
+            self._stderr = (self._stderr + output.data)[-TAIL_BYTES:]
+
+
+async def _read_dump(command: _Command) -> AsyncIterator[bytes]:
+    """Yield the output that precedes the marker."""
+    tail, length = b"", len(command.marker)
+    while tail != command.marker:
+        data = await command.read(DUMP_SILENCE_S)
+        if data is None:
+            raise command.error("exited before all of its output was received")
+        data = tail + data
+        tail = data[-length:]
+        yield data[:-length]
+    await command.execution.end_input()
+    while (data := await command.read(DUMP_SILENCE_S)) is not None:
+        if data:
+            raise command.error("left a background process that is still writing")
+
+
+async def _send_dump(execution: Execution, chunks: AsyncIterator[bytes]) -> int:
+    size_bytes = 0
+    async for chunk in chunks:
+        size_bytes += len(chunk)
+        await execution.send(chunk)
+    await execution.end_input()
+    return size_bytes
+
+
+async def _count_unread(command: _Command) -> int:
+    """Wait for a restore command, and return the number of input bytes that it did not read."""
+    tail = b""
+    while (data := await command.read(LOAD_LIMIT_S)) is not None:
+        tail = (tail + data)[-TAIL_BYTES:]
+    if count := re.search(re.escape(command.marker) + rb" +(\d*)", tail):
+        # The count is missing if the image has no `wc`.
+        return int(count[1] or 0)
+    raise command.error("exited before all of its output was received")

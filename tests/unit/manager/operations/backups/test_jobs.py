@@ -15,8 +15,7 @@ from skep.errors import CallError, Code
 from skep.manager.operations.backups.jobs import JobFailed, run_job
 from skep.restic.errors import Failure, ResticError
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
-from skep.worker.volumes.adapters.backups.dumps import CommandFailed
-from skep.worker.volumes.adapters.backups.jobs import BackupJobs
+from skep.worker.volumes.adapters.backups.jobs import BackupJobs, CommandFailed
 from skep.worker.volumes.core.jobs import (
     Job,
     decode,
