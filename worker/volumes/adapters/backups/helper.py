@@ -30,9 +30,7 @@ from skep.worker.storage.adapters.directories import delete
 from skep.worker.volumes.adapters.backups import (
     files,
     incoming,
-    mounts,
     retained,
-    tarballs,
     workspaces,
 )
 from skep.worker.volumes.adapters.backups.protocol import (
@@ -77,7 +75,9 @@ def main() -> None:
 def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
     job, state = request.job, Path(request.location.state_directory)
     if os.geteuid() == 0:
-        mounts.enter_namespace()
+        # This must precede the first thread.
+        kernel.unshare(kernel.NEW_MOUNTS)
+        kernel.mount("none", "/", kernel.SLAVE_RECURSIVE)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     threading.Thread(target=_supervise, args=(threading.get_ident(),), daemon=True).start()
     if isinstance(job.action, jobs.RetainedAction):
@@ -92,7 +92,7 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
     match action := job.action:
         case jobs.SaveFiles():
-            return asyncio.run(files.save(request, action, workspace))
+            return asyncio.run(files.save(job, request.location, action, workspace))
         case jobs.CheckSpace():
             return BackupResult(must_discard=incoming.must_discard(request, action, workspace))
         case jobs.Stage():
@@ -147,7 +147,7 @@ def _access_retained(
     if entry is None or not retained.has_files(entry):
         raise retained.describe_missing()
     directory = stack.enter_context(open_beneath(*entry))
-    tarballs.create(directory, lambda chunk: _write(encode_frame(chunk)))
+    files.create_archive(directory, lambda chunk: _write(encode_frame(chunk)))
     return BackupResult()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from skep.errors import Rejected
 from skep.runtime.space import NoSpace, SpaceGuard
-from skep.worker.volumes.adapters.backups import files, omissions, tarballs
+from skep.worker.volumes.adapters.backups import files
 from skep.worker.volumes.adapters.backups.protocol import HelperRequest
 from skep.worker.volumes.adapters.backups.retained import KEPT
 from skep.worker.volumes.adapters.backups.staging import Workspace
@@ -73,7 +73,7 @@ def check_load(action: CheckLoad, workspace: Workspace) -> None:
     # The files of a rootless container may belong to other users.
     with contextlib.suppress(PermissionError):
         with contextlib.suppress(FileNotFoundError):
-            if omissions.has_data(workspace.open_volume(), path, action.mounted_paths):
+            if files.has_data(workspace.open_volume(), path, action.mounted_paths):
                 return
         raise Rejected(
             f"the restore command wrote no data to {repr(path) if path else 'it'}; mount a named "
@@ -97,7 +97,7 @@ def _inspect(
     """Return the snapshot to stage, if any, and the bytes and inodes that it is known to need."""
     if not action.snapshot_id:
         return None, (action.size_bytes, 0)
-    snapshot = asyncio.run(files.inspect(request, action, directory))
+    snapshot = asyncio.run(files.inspect(request.job, action, directory))
     return snapshot, (snapshot.size_bytes, snapshot.inodes)
 
 
@@ -134,7 +134,9 @@ def _write(
         if snapshot is not None:
             with guard.reserve(Path(request.location.reservations_directory), *need):
                 asyncio.run(files.extract(action, snapshot, guard))
-        elif isinstance(action, StageArchive) and not tarballs.extract(archive, directory, guard):
+        elif isinstance(action, StageArchive) and not files.extract_archive(
+            archive, directory, guard
+        ):
             workspace.copy_attributes(directory, "data")
 
 

@@ -10,16 +10,9 @@ from pathlib import Path
 
 from skep.errors import Rejected
 from skep.runtime.beneath import walk_beneath
-from skep.runtime.confinement import kernel
 from skep.worker.storage.adapters.directories import read_mounts
 
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-def enter_namespace() -> None:
-    """Move this process into a new mount namespace. It must not have started any threads."""
-    kernel.unshare(kernel.NEW_MOUNTS)
-    kernel.mount("none", "/", kernel.SLAVE_RECURSIVE)
 
 
 def list_mounts() -> dict[Path, str]:

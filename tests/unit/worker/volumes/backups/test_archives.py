@@ -16,7 +16,7 @@ from skep.domain.messages.backups import BackupAction
 from skep.domain.tasktext import reveal
 from skep.errors import Rejected
 from skep.runtime.space import SpaceGuard
-from skep.worker.volumes.adapters.backups import tarballs
+from skep.worker.volumes.adapters.backups import files
 from tests.unit.worker.engine.process.adapters.harness import eventually
 from tests.unit.worker.volume_jobs import (
     LARGE,
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.process
 
 def extract(directory: Path, chunks: Iterable[bytes]) -> Path:
     (parent := directory / str(len(os.listdir(directory)))).mkdir()
-    tarballs.extract(chunks, str(parent), SpaceGuard(str(parent)))
+    files.extract_archive(chunks, str(parent), SpaceGuard(str(parent)))
     return parent / "data"
 
 
@@ -83,7 +83,7 @@ def test_incomplete_archives_are_rejected(tmp_path: Path) -> None:
     (volume / "a").write_bytes(b"x" * 512 + bytes(7168))
     (volume / "b").write_bytes(b"b" * 9000)
     foreign, buffer = create_archive(volume, "--format=gnu", "a", "b"), io.BytesIO()
-    tarballs.create(str(volume), buffer.write)
+    files.create_archive(str(volume), buffer.write)
     own = buffer.getvalue()
     cut = own.index(b"b" * 9000) + 4500
     for archive, reason in (
