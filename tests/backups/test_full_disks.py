@@ -18,8 +18,8 @@ from skep.domain.messages.backups import BackupAction
 from skep.errors import Rejected
 from skep.runtime.space import NoSpace, read_disk
 from skep.worker.storage.core.driver import MountSource
-from skep.worker.volumes.adapters.backups import incoming, workspaces
-from skep.worker.volumes.adapters.backups.protocol import HelperRequest
+from skep.worker.volumes.adapters.backups import helper
+from skep.worker.volumes.adapters.backups.helper import HelperRequest
 from skep.worker.volumes.core.jobs import Location, Stage
 from tests.backups.node import mounted
 from tests.unit.worker.volume_jobs import backup_job
@@ -69,11 +69,11 @@ def restore(volume: Path, *, no_retain: bool = False, fails: bool = False, **fie
 
     with contextlib.ExitStack() as stack:
         request, check = build(BackupAction.CHECK_SPACE)
-        workspace = workspaces.open_workspace(stack, request)
+        workspace = helper.open_workspace(stack, request)
         if no_retain:
-            fields["discard_previous"] = incoming.must_discard(request, check, workspace)
+            fields["discard_previous"] = helper.must_discard(request, check, workspace)
         chunks = [archive.getvalue()[: 515 if fails else None]]
-        incoming.stage(*build(BackupAction.STAGE_ARCHIVE), workspace, chunks)
+        helper.stage(*build(BackupAction.STAGE_ARCHIVE), workspace, chunks)
         workspace.swap("op")
         workspace.commit("op", retain=not no_retain)
 

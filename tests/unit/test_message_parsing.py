@@ -24,7 +24,7 @@ THIRD_PARTY = {
     "skep/client/task_files.py:_check_exit",
     "skep/domain/log_patterns.py:_compile",
     "skep/runtime/fastloop.py:_handle_loop_exception",
-    "worker/volumes/adapters/backups/workspaces.py:_mount",
+    "worker/volumes/adapters/backups/helper.py:_mount",
     "worker/engine/docker/adapters/engine.py:_start",
     "worker/engine/docker/adapters/images.py:_inspect",
     "worker/engine/docker/adapters/logs.py:_request",

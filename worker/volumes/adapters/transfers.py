@@ -31,8 +31,7 @@ from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.docker.adapters import trees
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.protocol import Execution
-from skep.worker.volumes.adapters.backups.mounts import reject_nested_mounts
-from skep.worker.volumes.adapters.backups.retained import has_files
+from skep.worker.volumes.adapters.backups.staging import has_files, reject_nested_mounts
 from skep.worker.volumes.adapters.processes import Process, Processes
 from skep.worker.volumes.core.jobs import (
     CheckSource,

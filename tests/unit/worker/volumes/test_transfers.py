@@ -26,7 +26,7 @@ def test_volume_that_contains_a_mount_is_not_moved(
     volume = tmp_path.resolve() / "volumes/data"
     (volume / "wal").mkdir(parents=True)
     mounts = {Path("/"): "ext4", volume: "xfs", volume / "wal": "xfs"}
-    monkeypatch.setattr("skep.worker.volumes.adapters.backups.mounts.list_mounts", lambda: mounts)
+    monkeypatch.setattr("skep.worker.volumes.adapters.backups.staging.list_mounts", lambda: mounts)
     monkeypatch.setattr(transfers, "can_mount", lambda: True)
     monkeypatch.setattr("shutil.which", mock.Mock())
 

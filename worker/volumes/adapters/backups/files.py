@@ -39,7 +39,7 @@ from skep.worker.core.archives import (
     ArchiveChecker,
 )
 from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
-from skep.worker.volumes.adapters.backups import attributes, mounts
+from skep.worker.volumes.adapters.backups import attributes, staging
 from skep.worker.volumes.adapters.backups.staging import Workspace
 from skep.worker.volumes.core.jobs import (
     Job,
@@ -149,7 +149,7 @@ async def extract(action: Stage, snapshot: Snapshot, guard: SpaceGuard) -> None:
     try:
         # Writing to disk during the download shortens the final sync.
         while not (await asyncio.wait((restoring,), timeout=_SYNC_PERIOD_S))[0]:
-            await asyncio.to_thread(mounts.sync_filesystem, directory)
+            await asyncio.to_thread(staging.sync_filesystem, directory)
         restoring.result()
     finally:
         restoring.cancel()
@@ -179,8 +179,8 @@ def _check_not_removed(workspace: Workspace, directory: str, before: attributes.
 
 def _prepare_change_detection(period_file: Path, parent_id: str, directory: str) -> range:
     """Return when the volume's parent snapshot was saved, if that can be relied on."""
-    if mounts.find_filesystem(directory) in _RELIABLE_FILESYSTEMS:
-        mounts.sync_filesystem(directory)
+    if staging.find_filesystem(directory) in _RELIABLE_FILESYSTEMS:
+        staging.sync_filesystem(directory)
         with contextlib.suppress(OSError, ValueError):
             start, end, snapshot_id = period_file.read_text().split()
             if snapshot_id == parent_id:

@@ -44,13 +44,13 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.protocol import Engine, Execution
 from skep.worker.requests.running import call_owning_engine
-from skep.worker.volumes.adapters.backups import workspaces
 from skep.worker.volumes.adapters.backups.files import create_restic
-from skep.worker.volumes.adapters.backups.protocol import (
+from skep.worker.volumes.adapters.backups.helper import (
     FRAME_HEADER,
     HelperRequest,
     HelperResponse,
     encode_frame,
+    list_retained,
 )
 from skep.worker.volumes.adapters.processes import Process, Processes
 from skep.worker.volumes.core import jobs
@@ -303,7 +303,7 @@ class BackupJobs:
         request = _create_request(job, location)
         if isinstance(job.action, jobs.ListRetained) and not location.needs_mount:
             # This job is too frequent to start a process for.
-            return await self._reads.in_thread(workspaces.list_retained, request, job.action)
+            return await self._reads.in_thread(list_retained, request, job.action)
         async with self._open_helper(request) as helper, contextlib.AsyncExitStack() as stack:
             if archive is not None:
                 sending = self._env.spawn("backups/archive", _send_archive(helper, archive))

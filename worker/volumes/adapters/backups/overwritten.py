@@ -18,8 +18,13 @@ from skep.runtime.space import BLOCK_BYTES, SpaceGuard
 from skep.worker.engine.docker.adapters.mount_tree import walk_with_paths
 from skep.worker.storage.adapters.directories import ENGINE_RETENTION
 from skep.worker.volumes.adapters.backups.attributes import apply_attributes, read_xattrs
-from skep.worker.volumes.adapters.backups.mounts import sync_tree
-from skep.worker.volumes.adapters.backups.retained import KEPT, PREVIOUS, delete_tree, sync
+from skep.worker.volumes.adapters.backups.staging import (
+    KEPT,
+    PREVIOUS,
+    delete_tree,
+    sync,
+    sync_tree,
+)
 
 _COPYING = "_copying"
 

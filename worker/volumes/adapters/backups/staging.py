@@ -7,7 +7,7 @@ Each restore has a directory in the volume's workspace, with these entries:
     old            the volume's previous files
     reverted       the restored files, after a revert
 
-In the end, the directory is deleted or becomes a retained copy; see `retained`.
+In the end, the directory is deleted or becomes a retained copy; see `RetainedCopies`.
 
 Without a phase, the directory holds nothing of value. The workspace is next to the volume, where
 tasks cannot see it. A volume that is a mount point has to contain its workspace, and its entries
@@ -18,28 +18,35 @@ accessed through descriptors, and symbolic links are never followed.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import enum
+import errno
 import os
-from collections.abc import Sequence
+import stat
+import subprocess
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from skep.errors import Rejected
-from skep.runtime.beneath import open_beneath
-from skep.worker.storage.adapters.directories import MODE, RESTORE_WORKSPACE, restore_workspace
-from skep.worker.volumes.adapters.backups import retained
-from skep.worker.volumes.adapters.backups.attributes import apply_attributes, read_xattrs
-from skep.worker.volumes.adapters.backups.mounts import sync_tree
-from skep.worker.volumes.adapters.backups.retained import (
-    KEPT,
-    PREVIOUS,
-    REVERTED,
-    Entry,
-    RetainedCopies,
-    delete_tree,
-    exists,
-    has_files,
-    sync,
+from skep.runtime.beneath import open_beneath, walk_beneath
+from skep.runtime.diskwork import sync_directory
+from skep.worker.storage.adapters.directories import (
+    MODE,
+    RESTORE_WORKSPACE,
+    delete,
+    read_mounts,
+    restore_workspace,
 )
+from skep.worker.volumes.adapters.backups.attributes import apply_attributes, read_xattrs
+
+# An operation ID cannot start with these prefixes.
+KEPT, _DELETED = "_kept-", "_deleted-"
+PREVIOUS, REVERTED = "old", "reverted"
+
+Entry = tuple[str, str]
+"""A directory that tasks cannot replace, and a relative path below it."""
+
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Phase(enum.Enum):
@@ -80,11 +87,11 @@ class Workspace:
 
     def measure(self) -> tuple[int, int]:
         """Return the bytes and inodes that `clear` would free."""
-        return retained.measure(self._volume)
+        return measure(self._volume)
 
     def clear(self) -> None:
         """Delete the volume's files. No task may be using the volume."""
-        if exists(self._volume):
+        if _exists(self._volume):
             directory = self._open(*self._volume)
             for name in set(os.listdir(directory)) - {self._name}:
                 delete_tree(directory, name)
@@ -92,7 +99,7 @@ class Workspace:
     def copy_attributes(self, directory: str, name: str) -> None:
         """Give an entry of an open directory the owner and mode of the volume."""
         target = self._open(directory, name)
-        if exists(self._volume):
+        if _exists(self._volume):
             volume = self._open(*self._volume)
             apply_attributes(target, os.stat(volume), read_xattrs(volume))
         else:
@@ -100,7 +107,7 @@ class Workspace:
 
     def list_retained(self) -> dict[str, Entry]:
         """Return the files of the retained copies by ID, and the volume's own files under ""."""
-        entries = {"": self._volume} if exists(self._volume) else {}
+        entries = {"": self._volume} if _exists(self._volume) else {}
         for operation_id in self._list_operations():
             # The leader may have given up on a restore that had replaced the files.
             if self._read_phase(operation_id)[0] is Phase.SWAPPED:
@@ -159,7 +166,7 @@ class Workspace:
                 sync_tree(self._open(directory, "new"))
             except NotADirectoryError:
                 raise Rejected("the snapshot is not a backup of a volume's files") from None
-        elif exists(self._volume):
+        elif _exists(self._volume):
             # A missing volume stays missing, so that its first task creates it with its own owner.
             self._create_like(self._open(*self._volume), directory, "new")
         Path(directory, f"{Phase.STAGED.value}.{source}").touch(exist_ok=False)
@@ -217,29 +224,29 @@ class Workspace:
         if not source.startswith(KEPT):
             return self._open_operation(operation_id), "new"
         if (entry := self._retained.list().get(source.removeprefix(KEPT))) is None:
-            raise retained.describe_missing()
+            raise describe_missing()
         return entry
 
     def _check_staged(self, operation_id: str, source: str) -> None:
         entry = self._locate_staged(operation_id, source)
         if source.startswith(KEPT) and not has_files(entry):
-            raise retained.describe_missing()
+            raise describe_missing()
         if source:
             self._open(*entry)
 
     def _move_out(self, directory: str, name: str) -> None:
-        if self.is_in_volume and not exists((directory, name)):
+        if self.is_in_volume and not _exists((directory, name)):
             self._create_like(self._parent, directory, name)
-        if self.is_in_volume or not exists((directory, name)):
+        if self.is_in_volume or not _exists((directory, name)):
             self._move(self._volume, (directory, name))
 
     def _move(self, source: Entry, target: Entry) -> None:
         """Move a tree if it exists. Each argument is an open directory and a name in it."""
         if not self.is_in_volume:
-            if exists(source):
+            if _exists(source):
                 os.rename("/".join(source), "/".join(target))
             sync(source[0], target[0])
-        elif exists(source):
+        elif _exists(source):
             origin, destination = self._open(*source), self._open(*target)
             status = os.stat(origin)
             for name in set(os.listdir(origin)) - {self._name}:
@@ -272,7 +279,7 @@ class Workspace:
         self._retained.remove_empty_places()
 
     def _list_operations(self) -> list[str]:
-        if not exists((self._parent, self._name)):
+        if not _exists((self._parent, self._name)):
             return []
         names = os.listdir(self._open(self._parent, self._name))
         return [name for name in names if not name.startswith("_")]
@@ -300,3 +307,182 @@ class Workspace:
 
     def _open(self, directory: str, relative_path: str) -> str:
         return self._stack.enter_context(open_beneath(directory, relative_path))
+
+
+class RetainedCopies:
+    """The retained copies in `places`. A new copy goes to the first place that can take it.
+
+    A retained copy is the directory of the operation that replaced it, renamed to `_kept-ID`. Tasks
+    cannot see it, unless the volume is a mount point. Copies of an engine's volume are outside that
+    volume's directory, so that `docker volume prune` does not delete them.
+
+    Directories stay open until `stack` is closed. Methods block, and raise OSError on failure.
+    """
+
+    def __init__(self, stack: contextlib.ExitStack, places: Sequence[Entry]) -> None:
+        self._stack = stack
+        self._places = places
+
+    def list(self) -> dict[str, Entry]:
+        """Return where the files of each copy belong, by ID. They may be missing."""
+        entries = {}
+        for place in self._open_places():
+            for name in os.listdir(place):
+                with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                    if name.startswith(KEPT) and name != KEPT:
+                        directory = self._open(place, name)
+                        files = REVERTED if _exists((directory, REVERTED)) else PREVIOUS
+                        entries[name.removeprefix(KEPT)] = directory, files
+        return entries
+
+    def add(self, workspace: str, copy_id: str) -> None:
+        """Atomically turn the operation's directory `copy_id` in `workspace` into a copy."""
+        for number, (root, relative) in enumerate(self._places, 1):
+            try:
+                place = self._create(root, relative)
+                os.rename(f"{workspace}/{copy_id}", f"{place}/{KEPT}{copy_id}")
+            except OSError as error:
+                is_unsuitable = error.errno in (errno.EXDEV, errno.EACCES, errno.ENOSPC)
+                if number == len(self._places) or not is_unsuitable:
+                    raise
+            else:
+                sync(place, workspace)
+                return
+
+    def delete(self, copy_id: str) -> None:
+        """Delete a copy if it exists. An interruption never leaves a part of it listed."""
+        for place in self._open_places():
+            if _exists((place, KEPT + copy_id)):
+                os.rename(f"{place}/{KEPT}{copy_id}", f"{place}/{_DELETED}{copy_id}")
+                sync(place)
+            delete_tree(place, _DELETED + copy_id)
+        self.remove_empty_places()
+
+    def remove_empty_places(self) -> None:
+        """Leave nothing behind once the last copy and operation are gone."""
+        for root, relative in self._places:
+            with contextlib.suppress(OSError):
+                os.rmdir(f"{root}/{relative}")
+
+    def _create(self, directory: str, relative_path: str) -> str:
+        for name in Path(relative_path).parts:
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(f"{directory}/{name}", 0o700)
+                sync(directory)
+            directory = self._open(directory, name)
+        return directory
+
+    def _open_places(self) -> Iterator[str]:
+        for place in self._places:
+            with contextlib.suppress(FileNotFoundError):
+                yield self._open(*place)
+
+    def _open(self, directory: str, relative_path: str) -> str:
+        return self._stack.enter_context(open_beneath(directory, relative_path))
+
+
+def describe_missing() -> Rejected:
+    """Return the error for a retained copy that is not on the disk."""
+    return Rejected("the retained copy no longer exists on this node; see 'skep volume ls'")
+
+
+def _exists(entry: Entry) -> bool:
+    """Return whether an entry exists. Unlike `os.path.lexists`, this does not hide I/O errors."""
+    try:
+        os.lstat("/".join(entry))
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def has_files(entry: Entry) -> bool:
+    """Return whether a directory exists, and contains anything but a workspace."""
+    with (
+        contextlib.suppress(FileNotFoundError),
+        open_beneath(*entry) as directory,
+        os.scandir(directory) as entries,
+    ):
+        return any(child.name != RESTORE_WORKSPACE for child in entries)
+    return False
+
+
+def measure(entry: Entry) -> tuple[int, int]:
+    """Return the bytes and inodes that deleting a directory's files would free."""
+    if not has_files(entry):
+        return 0, 0
+    size_bytes, inodes = _walk(entry)
+    if _exists(workspace := (entry[0], f"{entry[1]}/{RESTORE_WORKSPACE}")):
+        other_bytes, other_inodes = _walk(workspace)
+        size_bytes, inodes = size_bytes - other_bytes, inodes - other_inodes
+    # A size of 0 means that there are no files.
+    return max(size_bytes, 1), inodes
+
+
+def _walk(entry: Entry) -> tuple[int, int]:
+    size_bytes, inodes = 0, 0
+    with open_beneath(*entry) as directory:
+        for child in walk_beneath(directory):
+            links = 1 if stat.S_ISDIR(child.status.st_mode) else child.status.st_nlink
+            size_bytes += child.status.st_blocks * 512 // max(links, 1)
+            inodes += 1
+    return size_bytes, inodes
+
+
+def delete_tree(directory: str, name: str) -> None:
+    """Delete an entry of an open directory if it exists, even if it has read-only directories."""
+    if os.geteuid() != 0 and not os.path.islink(f"{directory}/{name}"):
+        subprocess.run(("chmod", "-Rf", "u+rwX", "--", name), cwd=directory)
+    delete(Path(name), directory)
+
+
+def sync(*directories: str) -> None:
+    """Make the entries of directories durable."""
+    for directory in directories:
+        sync_directory(Path(directory))
+
+
+def list_mounts() -> dict[Path, str]:
+    """Return the file system type of each mount point."""
+    return {Path(mount.point): mount.type for mount in read_mounts()}
+
+
+def reject_nested_mounts(directory: Path) -> None:
+    """Raise Rejected if a file system is mounted below `directory`, because a copy would omit it.
+
+    The path must not contain symbolic links.
+    """
+    if nested := next((point for point in list_mounts() if directory in point.parents), None):
+        raise Rejected(f"a file system is mounted at {str(nested)!r}; make it a separate volume")
+
+
+def find_filesystem(directory: str) -> str:
+    """Return the type of the file system that contains `directory`."""
+    path, types = Path(directory).resolve(), list_mounts()
+    return next(filter(None, map(types.get, (path, *path.parents))), "")
+
+
+def sync_tree(directory: str) -> None:
+    """Make everything in `directory` durable."""
+    sync_filesystem(directory)
+    if not find_filesystem(directory).startswith("fuse"):
+        return
+    # The kernel does not pass syncfs on to FUSE servers such as GlusterFS.
+    for entry in walk_beneath(directory):
+        with contextlib.ExitStack() as stack:
+            handle = os.open(entry.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=entry.parent_fd)
+            stack.callback(os.close, handle)
+            if stat.S_IFMT(os.fstat(handle).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
+                fd = os.open(f"/proc/self/fd/{handle}", os.O_RDONLY)
+                stack.callback(os.close, fd)
+                os.fsync(fd)
+
+
+def sync_filesystem(directory: str) -> None:
+    """Write all modified data of the file system that contains `directory` to disk."""
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        if _libc.syncfs(fd) != 0:
+            number = ctypes.get_errno()
+            raise OSError(number, f"syncfs: {os.strerror(number)}")
+    finally:
+        os.close(fd)

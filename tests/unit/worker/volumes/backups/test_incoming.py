@@ -12,8 +12,8 @@ from skep.domain.messages.backups import BackupAction
 from skep.errors import Rejected
 from skep.runtime.beneath import open_beneath
 from skep.worker.storage.core.driver import MountSource
-from skep.worker.volumes.adapters.backups import incoming, retained
-from skep.worker.volumes.adapters.backups.protocol import HelperRequest
+from skep.worker.volumes.adapters.backups import helper, staging
+from skep.worker.volumes.adapters.backups.helper import HelperRequest
 from skep.worker.volumes.adapters.backups.staging import Workspace
 from skep.worker.volumes.core.jobs import (
     Location,
@@ -37,7 +37,7 @@ def stage(volume: Path, archive: Iterator[bytes]) -> None:
     with contextlib.ExitStack() as stack:
         parent = stack.enter_context(open_beneath(volume.parent, ""))
         assert isinstance(request.job.action, Stage)
-        incoming.stage(request, request.job.action, Workspace(stack, parent, volume.name), archive)
+        helper.stage(request, request.job.action, Workspace(stack, parent, volume.name), archive)
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["before-deletion", "after-deletion"])
@@ -48,7 +48,7 @@ def test_interrupt_during_the_cleanup_of_a_canceled_upload_leaves_nothing_behind
     (volume := tmp_path / "volumes/data").mkdir(parents=True)
     (volume / "old").touch()
     (tmp_path / "new").touch()
-    interrupts = [KeyboardInterrupt()]
+    interrupts, delete = [KeyboardInterrupt()], staging.delete_tree
 
     def upload() -> Iterator[bytes]:
         yield create_archive(tmp_path, "new")
@@ -56,7 +56,7 @@ def test_interrupt_during_the_cleanup_of_a_canceled_upload_leaves_nothing_behind
 
     def delete_tree(directory: str, name: str) -> None:
         if is_deleted or not interrupts:
-            retained.delete_tree(directory, name)
+            delete(directory, name)
         if interrupts:
             raise interrupts.pop()
 

@@ -20,8 +20,7 @@ from skep.worker.storage.adapters.directories import (
 )
 from skep.worker.storage.core.driver import VolumeSpec
 from skep.worker.volumes.adapters.backups import staging
-from skep.worker.volumes.adapters.backups.retained import RetainedCopies, has_files
-from skep.worker.volumes.adapters.backups.staging import Workspace
+from skep.worker.volumes.adapters.backups.staging import RetainedCopies, Workspace, has_files
 
 Tree = tuple[int, dict[str, str]]
 OLD: Tree = (0o750, {"both": "old", "old": "old"})
