@@ -95,7 +95,7 @@ from skep.worker.storage.adapters.confined import ConfinedGluster
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 from skep.worker.volumes.adapters.backups.store_jobs import StoreJobs
 from skep.worker.volumes.adapters.operations import VolumeOperations
-from skep.worker.volumes.adapters.removals import VolumeRemovals
+from skep.worker.volumes.runner import VolumeRemovals
 
 log = logging.getLogger("skep.worker")
 

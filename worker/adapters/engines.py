@@ -30,9 +30,8 @@ from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.copies import Boot, CopyStore
 from skep.worker.storage.core.driver import DriverPlaces
-from skep.worker.volumes.adapters.disks import DiskCopies
+from skep.worker.volumes.adapters.disks import DiskCopies, read_fingerprint
 from skep.worker.volumes.adapters.filling import ConfinedFiller
-from skep.worker.volumes.adapters.markers import read_fingerprint
 from skep.worker.volumes.core.jobs import (
     VolumeRef,
 )

@@ -71,8 +71,7 @@ from skep.worker.session.leader_contact import LeaderContact
 from skep.worker.storage.core.copies import CopyStore
 from skep.worker.volumes.runner import CheckJobVolume, CheckMounts, StartJob
 from skep.worker.volumes.shipper import ShippedFiles, Shipper
-from skep.worker.volumes.strays import ListRunning
-from skep.worker.volumes.tracker import CopyTracker
+from skep.worker.volumes.tracker import CopyTracker, ListRunning
 
 log = logging.getLogger(__name__)
 

@@ -61,8 +61,7 @@ from skep.worker.session.actor import (
 from skep.worker.session.leader_contact import LeaderContact
 from skep.worker.volumes.runner import JobRunner
 from skep.worker.volumes.shipper import Shipper
-from skep.worker.volumes.strays import StrayTasks
-from skep.worker.volumes.tracker import CopyTracker
+from skep.worker.volumes.tracker import CopyTracker, StrayTasks
 
 
 class Agent:

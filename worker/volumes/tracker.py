@@ -5,9 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from dataclasses import dataclass
 
 from skep.domain.base import Pairs, TaskId, replace
+from skep.domain.devices import are_in_conflict
 from skep.domain.hostpaths import PATH_ADVICE, find_path_uses
 from skep.domain.messages.paths import PathProblem
 from skep.domain.messages.session import Assignment, NodeDirective
@@ -21,21 +31,23 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import Mount
 from skep.domain.storage import (
     StorageKind,
+    are_nested,
+    forbids_overlap,
     is_directory_volume,
     list_copies,
     normalize_path,
     storage_of,
+    writable_storage_of,
 )
 from skep.domain.volumes import slot_name_of
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env, Timer
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.held_tasks import describe_task
-from skep.worker.engine.protocol import ExistingState
+from skep.worker.engine.protocol import ExistingState, RunningTask
 from skep.worker.storage.core import copies as rules
 from skep.worker.storage.core.copies import CopyStore
 from skep.worker.volumes.inventory import Inventory, Unreadable
-from skep.worker.volumes.strays import StrayTasks
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +60,62 @@ INTERVAL_PER_COPY_S = 0.002
 # The leader waits 2.5 s for a probe. A task's exit is not held up for longer either.
 DEADLINE_S = 2.0
 _IMAGE_LIMIT = 255
+
+ListRunning = Callable[[], Awaitable[Sequence[RunningTask]]]
+
+
+@dataclass(frozen=True)
+class StrayTasks:
+    """Finds the tasks that still use storage or devices although nobody waits for them to stop.
+
+    The managers and `skep.worker.core.start_blockers` order the tasks that they know. That leaves
+    tasks that the managers have deleted, tasks that the agent has lost from its state, and
+    containers that a user has started again. The agent stops all of these, but that takes time.
+
+    Methods return what to wait for, or "". `list_running` is None on a node without containers.
+    """
+
+    list_running: ListRunning | None = None
+    core: Callable[[], AgentCore | None] = lambda: None
+
+    async def find_before_start(self, assignment: Assignment) -> str:
+        """Check the storage that a task writes to, unless it may overlap with its predecessor."""
+        spec, task = assignment.spec, assignment.task
+        writable, anonymous = writable_storage_of(spec), dict(task.volumes).values()
+        if not (writable or anonymous) or not forbids_overlap(spec, (task,)):
+            return ""
+        return await self._find(
+            lambda name: name in anonymous or any(storage.may_reach(name) for storage in writable)
+        )
+
+    async def find_device_holder(self, assignment: Assignment) -> str:
+        """Check the devices that a task holds."""
+        grants = assignment.task.devices
+        for running in await self._list_strays() if grants else ():
+            if are_in_conflict(grants, running.devices):
+                return f"task {running.task_id[:12]} is still using the same device"
+        return ""
+
+    async def find_before_job(self, volume: str, device: str = "") -> str:
+        """Check a volume that is about to be replaced, moved or deleted, and its host path."""
+        return await self._find(
+            lambda name: are_nested(name, device) if device and name[0] == "/" else name == volume
+        )
+
+    async def _find(self, is_needed: Callable[[str], bool]) -> str:
+        for running in await self._list_strays():
+            if running.storage is None or any(map(is_needed, running.storage)):
+                return f"task {running.task_id[:12]} is still writing to the same storage"
+        return ""
+
+    async def _list_strays(self) -> list[RunningTask]:
+        strays = []
+        for running in await self.list_running() if self.list_running else ():
+            core = self.core()
+            machine = None if core is None else core.task(running.task_id)
+            if machine is None or machine.is_finished or machine.is_dropped:
+                strays.append(running)
+        return strays
 
 
 class CopyBlocked(Retryable):

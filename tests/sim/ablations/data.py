@@ -30,8 +30,7 @@ from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.worker.core import agent, start_blockers
 from skep.worker.storage.core import copies as copy_rules
-from skep.worker.volumes.strays import StrayTasks
-from skep.worker.volumes.tracker import CopyTracker
+from skep.worker.volumes.tracker import CopyTracker, StrayTasks
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.data import EMPTY_STORAGE, LAST_COPY, SECOND_WRITER
 from tests.sim.scenarios.outside import State, survive_event

@@ -16,7 +16,7 @@ from skep.manager.orchestration.scheduler.core import devices
 from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.worker.core import start_blockers
-from skep.worker.volumes.strays import StrayTasks
+from skep.worker.volumes.tracker import StrayTasks
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.devices import (
     ASSIGNED_TWICE,

@@ -8,7 +8,7 @@ from skep.manager.orchestration.orchestrator.core import snapshot
 from skep.worker.core import task
 from skep.worker.engine import supervision
 from skep.worker.storage.core import copies
-from skep.worker.volumes.strays import StrayTasks
+from skep.worker.volumes.tracker import StrayTasks
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.processes import (
     ALIVE_BUT_FINISHED,

@@ -29,7 +29,7 @@ from skep.worker.agent.actor import AgentActor
 from skep.worker.core.events import AgentEffect, UpdateDependencies
 from skep.worker.engine.dependencies import Dependencies as WorkerDependencies
 from skep.worker.engine.dependencies import SecretStore
-from skep.worker.volumes.adapters.removals import VolumeRemovals
+from skep.worker.volumes.runner import VolumeRemovals
 
 
 def mutate_configs(patch: pytest.MonkeyPatch) -> None:

@@ -54,8 +54,7 @@ from skep.worker.logs.lazy import LazyLogStore
 from skep.worker.requests.exec import Install, ReadQueue
 from skep.worker.requests.metrics import MetricsReader
 from skep.worker.session.actor import NodeRemoved
-from skep.worker.volumes.adapters.removals import VolumeRemovals
-from skep.worker.volumes.runner import StartJob
+from skep.worker.volumes.runner import StartJob, VolumeRemovals
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
 from tests.sim.cluster.copies import SimCopyStore

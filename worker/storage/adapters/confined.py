@@ -9,7 +9,7 @@ and see only these parts of the node's storage directory:
     run/          daemon sockets                      daemon, CLI
     logs/                                             daemon, CLI
     client-logs/                                      client
-    keys/         see `keys`                          read-only for all
+    keys/         see `GlusterKeys`                   read-only for all
 
 Other nodes control the writable directories, so never follow symlinks or execute files in them.
 """
@@ -32,13 +32,15 @@ from pathlib import Path
 from typing import Protocol
 
 from skep.domain.address import GLUSTER_BRICK_PORTS
+from skep.domain.identity import IssuedIdentity
 from skep.domain.rows.objects import TASK_UIDS
 from skep.errors import Retryable
+from skep.identity import certificates
+from skep.identity.adapters.credentials import replace_file
 from skep.runtime.beneath import walk_beneath
 from skep.runtime.confinement import kernel
 from skep.worker.storage.adapters.directories import delete
-from skep.worker.storage.adapters.sandbox import Sandbox
-from skep.worker.storage.adapters.syscalls import FUSE_DEV_IOC_CLONE
+from skep.worker.storage.adapters.sandbox import FUSE_DEV_IOC_CLONE, Sandbox
 from skep.worker.storage.core import gluster
 
 DAEMON, CLIENT = "daemon", "client"
@@ -87,6 +89,10 @@ ioctl($device, {FUSE_DEV_IOC_CLONE}, $mounted) or die "$!";
 _FUSE_OPTIONS = (
     "default_permissions,allow_other,max_read=131072,rootmode=40000,user_id=0,group_id=0"
 )
+
+# Roots are written first, because the new certificate may be signed by the latest root.
+EXTENSIONS = ("ca", "key", "pem")
+_END = b"-----END CERTIFICATE-----\n"
 
 
 class Process(Protocol):
@@ -389,3 +395,99 @@ def _truncate(name: str, parent_fd: int) -> None:
             os.truncate(f"/proc/self/fd/{fd}", 0)
     finally:
         os.close(fd)
+
+
+class GlusterKeys:
+    """The TLS files of a confined GlusterFS, stored in `directory` and owned by user `uid`.
+
+    GlusterFS reads these files for each new connection and keeps existing connections open, so
+    rotating a certificate or root does not interrupt any mount.
+
+    Other nodes can read any file that GlusterFS can access, so a sandboxed GlusterFS gets a
+    dedicated key that Skep does not accept for anything else. Without the sandbox, GlusterFS uses
+    the node's key.
+
+    `identity` is the node's identity directory. Methods block and raise OSError on failure.
+    """
+
+    def __init__(self, identity: Path, directory: Path, uid: int) -> None:
+        self._identity = identity
+        self._directory = directory
+        self._uid = uid
+        self._key = directory.with_name("key.pem")
+
+    @property
+    def exist(self) -> bool:
+        """Whether GlusterFS has a key and a certificate."""
+        return (self._directory / "glusterfs.pem").exists()
+
+    def key_to_certify(self) -> bytes:
+        """Return the public key (PEM) if it needs a new certificate, or b"" otherwise."""
+        has_roots = _read_if_exists(self._directory / "glusterfs.ca") == _read_if_exists(
+            self._identity / "ca.pem"
+        )
+        if self.exist and has_roots:
+            return b""
+        if not self._key.exists():
+            replace_file(self._key, certificates.new_key())
+        return certificates.public_key(self._key.read_bytes())
+
+    def accept(self, issued: IssuedIdentity) -> None:
+        """Install the certificate issued by the managers."""
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        os.chown(self._directory, self._uid, self._uid)
+        # Write the roots first, with an extra newline that the last step removes, so that an
+        # interrupted update is detected.
+        roots = self._directory / "glusterfs.ca"
+        replace_file(roots, issued.roots + b"\n")
+        replace_file(self._directory / "glusterfs.key", self._key.read_bytes())
+        replace_file(self._directory / "glusterfs.pem", issued.storage)
+        replace_file(roots, issued.roots)
+
+
+def _read_if_exists(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""
+
+
+def write_keys(identity: Path, directory: Path) -> None:
+    """Copy the node's key and certificates from `identity` to `directory`.
+
+    Raises OSError on failure.
+    """
+    contents = (
+        (identity / "ca.pem").read_bytes(),
+        (identity / "key.pem").read_bytes(),
+        _certificate_chain(identity),
+    )
+    for extension, data in zip(EXTENSIONS, contents, strict=True):
+        path = directory / f"glusterfs.{extension}"
+        if not path.exists() or path.read_bytes() != data:
+            replace_file(path, data)
+
+
+def remove_keys(identity: Path, directory: Path) -> bool:
+    """Delete the files that `write_keys` copied, and return whether there were any.
+
+    Raises OSError on failure.
+    """
+    node_key, copied_key = identity / "key.pem", directory / "glusterfs.key"
+    if (
+        not node_key.exists()
+        or not copied_key.exists()
+        or node_key.read_bytes() != copied_key.read_bytes()
+    ):
+        return False
+    for extension in EXTENSIONS:
+        (directory / f"glusterfs.{extension}").unlink(missing_ok=True)
+    return True
+
+
+def _certificate_chain(identity: Path) -> bytes:
+    """Return the node's long-lived certificate chain for GlusterFS.
+
+    The certificate expires together with the root, so GlusterFS needs no renewals. During a root
+    rotation, the chain includes the intermediates from cert.pem, for nodes that trust only the old
+    root.
+    """
+    _, _, intermediates = (identity / "cert.pem").read_bytes().partition(_END)
+    return (identity / "renewal.pem").read_bytes() + intermediates

@@ -37,10 +37,12 @@ from skep.worker.storage.adapters.confined import (
     CLIENT_UID,
     DAEMON,
     ConfinedGluster,
+    GlusterKeys,
     move_state,
+    remove_keys,
+    write_keys,
 )
 from skep.worker.storage.adapters.directories import VOLUMES, delete, read_mounts
-from skep.worker.storage.adapters.keys import GlusterKeys, remove_keys, write_keys
 from skep.worker.storage.core import gluster
 
 log = logging.getLogger(__name__)

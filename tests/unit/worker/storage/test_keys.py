@@ -17,7 +17,7 @@ from skep.errors import Rejected
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import write_identity
 from skep.runtime.env import RandomIds
-from skep.worker.storage.adapters.keys import GlusterKeys, write_keys
+from skep.worker.storage.adapters.confined import GlusterKeys, write_keys
 
 CLUSTER = ClusterId("c1")
 

@@ -28,8 +28,7 @@ from skep.worker.engine.adapters.generator_execution import GeneratorExecution, 
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.core.copies import Boot, ForeignMount, FoundCopy
 from skep.worker.volumes import runner as jobs
-from skep.worker.volumes.adapters import disks as stores
-from skep.worker.volumes.adapters import markers
+from skep.worker.volumes.adapters import disks
 from skep.worker.volumes.inventory import Inventory
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
@@ -57,7 +56,7 @@ class Node:
         return self.root / "data/_data"
 
     def restart(self, boot_id: str = "first", disk: str = "original") -> None:
-        store = stores.DiskCopies(self._env, self, Boot(id=boot_id, disk=disk))
+        store = disks.DiskCopies(self._env, self, Boot(id=boot_id, disk=disk))
         self.inventory = Inventory(self._env, DOCKER, store, lambda: self.running, lambda _: None)
         self.jobs = jobs.JobRunner({DOCKER: self.inventory})
 
@@ -134,7 +133,7 @@ def replace_directory(path: Path) -> None:
     """Put an empty directory in place, however coarse the file system's clock is."""
     new = path.with_name("new")
     new.mkdir()
-    while markers.read_fingerprint(str(new)) == markers.read_fingerprint(str(path)):
+    while disks.read_fingerprint(str(new)) == disks.read_fingerprint(str(path)):
         new.rmdir()
         new.mkdir()
     shutil.rmtree(path)

@@ -16,8 +16,7 @@ from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
 from skep.worker.storage.core.copies import FoundCopy, Marker
-from skep.worker.volumes.adapters import disks as stores
-from skep.worker.volumes.adapters import markers
+from skep.worker.volumes.adapters import disks
 from skep.worker.volumes.inventory import Unreadable
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.worker.volumes.inventory import TASK, Node, node, replace_directory, run
@@ -75,8 +74,8 @@ def test_only_a_copy_of_the_whole_machine_may_list_writers(
     node: Node, boot_id: str, disk: str, has_same_path: bool, is_stale: bool
 ) -> None:
     def copy_data_root() -> None:
-        copied, born = node.copy_root("cp", "-a"), markers.read_fingerprint(str(node.data))
-        while markers.read_fingerprint(str(copied / "data")) == born:  # The clock is coarse.
+        copied, born = node.copy_root("cp", "-a"), disks.read_fingerprint(str(node.data))
+        while disks.read_fingerprint(str(copied / "data")) == born:  # The clock is coarse.
             shutil.rmtree(copied)
             node.copy_root("cp", "-a")
         shutil.rmtree(node.root)
@@ -184,7 +183,7 @@ def test_a_volume_without_access_must_never_be_missing(node: Node) -> None:
 
 
 def test_a_hung_disk_is_not_a_loss(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    released, inspect = threading.Event(), markers.inspect_directory
+    released, inspect = threading.Event(), disks.inspect_directory
 
     def hang(found: FoundCopy, marker_path: Path | None) -> FoundCopy:
         if found.name == "data":
@@ -193,8 +192,8 @@ def test_a_hung_disk_is_not_a_loss(node: Node, monkeypatch: pytest.MonkeyPatch) 
 
     async def check() -> None:
         copy_id = await node.claim()
-        monkeypatch.setattr(markers, "inspect_directory", hang)
-        monkeypatch.setattr(stores, "READ_DEADLINE_S", 0.01)
+        monkeypatch.setattr(disks, "inspect_directory", hang)
+        monkeypatch.setattr(disks, "READ_DEADLINE_S", 0.01)
         node.restart()
         assert (await node.look()).id == copy_id
         with pytest.raises(Unreadable):
@@ -209,11 +208,11 @@ def test_a_hung_disk_is_not_a_loss(node: Node, monkeypatch: pytest.MonkeyPatch) 
 def test_a_marker_survives_a_torn_write_and_detects_other_writers(tmp_path: Path) -> None:
     path, found = tmp_path / "marker", FoundCopy(name="data", directory=str(tmp_path))
     first, second, third = (Marker(id="id", generation=number) for number in range(3))
-    markers.write_marker(path, None, first)
+    disks.write_marker(path, None, first)
     with pytest.raises(Retryable):
-        markers.write_marker(path, None, second)
-    markers.write_marker(path, first, second)
-    markers.write_marker(path, second, third)
-    assert markers.inspect_directory(found, path).marker == third
+        disks.write_marker(path, None, second)
+    disks.write_marker(path, first, second)
+    disks.write_marker(path, second, third)
+    assert disks.inspect_directory(found, path).marker == third
     path.write_bytes(path.read_bytes().replace(b'"generation":2', b'"generation":9'))
-    assert markers.inspect_directory(found, path).marker == second
+    assert disks.inspect_directory(found, path).marker == second

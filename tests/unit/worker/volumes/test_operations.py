@@ -27,7 +27,7 @@ from skep.worker.storage.adapters.directories import restore_workspace
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from skep.worker.volumes.adapters.operations import VolumeOperations
-from skep.worker.volumes.adapters.removals import VolumeRemovals
+from skep.worker.volumes.runner import VolumeRemovals
 from tests.unit.worker.engine.process.adapters.harness import new_env
 from tests.unit.worker.volume_jobs import LARGE, read_until_exit, volume_job
 

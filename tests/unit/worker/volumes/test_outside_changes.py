@@ -15,8 +15,7 @@ import pytest
 from skep.domain.rows.copies import LocalCopy
 from skep.explain import volume_recovery as explain
 from skep.worker.engine.process.adapters import proc
-from skep.worker.volumes.adapters import disks as stores
-from skep.worker.volumes.adapters import markers
+from skep.worker.volumes.adapters import disks
 from tests.support.ledger import copy_on
 from tests.unit.worker.volumes.inventory import TASK, Node, node, replace_directory, run
 
@@ -104,7 +103,7 @@ def test_a_task_is_kept_for_a_renamed_directory_but_not_a_deleted_one(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = "data"
-    monkeypatch.setattr(stores, "READ_DEADLINE_S", 30.0)
+    monkeypatch.setattr(disks, "READ_DEADLINE_S", 30.0)
 
     async def check() -> None:
         await node.claim(name, TASK)
@@ -210,7 +209,7 @@ def test_transient_mounts_are_not_part_of_a_copy(node: Node, tmp_path: Path) -> 
 def test_a_tmpfs_differs_from_a_mount_point_of_the_same_age(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(markers, "_read_birth_time", lambda _: "born 1.000000000")
+    monkeypatch.setattr(disks, "_read_birth_time", lambda _: "born 1.000000000")
     with mounted(tmp_path, "-t", "tmpfs", "disk"):
-        disk = markers.read_fingerprint(str(tmp_path))
-    assert markers.read_fingerprint(str(tmp_path)) != disk
+        disk = disks.read_fingerprint(str(tmp_path))
+    assert disks.read_fingerprint(str(tmp_path)) != disk

@@ -17,7 +17,7 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.protocol import RunningTask
 from skep.worker.storage.core.copies import ForeignMount, find_foreign_writer
 from skep.worker.volumes.runner import JobRunner
-from skep.worker.volumes.strays import StrayTasks
+from skep.worker.volumes.tracker import StrayTasks
 from tests.unit.worker.fakes import assignment
 from tests.unit.worker.volumes.inventory import REMOVED, Node, node, run
 

@@ -48,9 +48,12 @@ from skep.worker.engine.docker.adapters.populate import Populator
 from skep.worker.engine.docker.adapters.preflight import PreflightChecker
 from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.probe import ContainerNetwork
-from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker
-from skep.worker.engine.docker.adapters.volumes import DockerVolumes
+from skep.worker.engine.docker.adapters.volumes import (
+    DockerVolumes,
+    remove_container,
+    remove_scratch_volumes,
+)
 from skep.worker.engine.docker.adapters.watch import ContainerWatcher
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.description import (

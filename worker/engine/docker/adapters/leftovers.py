@@ -20,8 +20,8 @@ from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
-from skep.worker.engine.docker.adapters.removal import remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import TaskTracker
+from skep.worker.engine.docker.adapters.volumes import remove_scratch_volumes
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord

@@ -32,8 +32,9 @@ from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import processes, trees
 from skep.worker.engine.docker.adapters.api import VERSION_DEADLINE_S, DockerApi
+from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
-from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
+from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.mounts import (
     as_mount,
     changes_access,
@@ -42,9 +43,15 @@ from skep.worker.engine.docker.core.mounts import (
     is_storage_volume,
 )
 from skep.worker.engine.docker.core.paths import ApiPath
-from skep.worker.engine.docker.core.records import NODE_LABEL, TASK_LABEL, is_helper
+from skep.worker.engine.docker.core.records import (
+    NODE_LABEL,
+    TASK_LABEL,
+    ContainerRecord,
+    is_helper,
+    record_from_listing,
+)
 from skep.worker.storage.adapters.directories import delete, read_mounts
-from skep.worker.storage.adapters.pins import PINS
+from skep.worker.storage.adapters.storage import PINS
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy
 
 COPY_LABEL = "io.skep.copy"
@@ -469,3 +476,34 @@ async def check_container(api: DockerApi, container_id: str) -> None:
             raise Retryable(f"container volume {mount['Name']} not found")
         if not is_storage_volume(existing):
             _check_access(existing)
+
+
+async def remove_container(
+    api: DockerApi, listed: Mapping[str, Any], record: ContainerRecord | None
+) -> None:
+    """Remove a listed container, preserving any anonymous volume that may hold data.
+
+    `record` is the task's record, or None for an unknown task. Raises ApiError or Retryable on
+    failure.
+    """
+    has_run = record is None and listed["State"] != "created" and bool(generated_volumes(listed))
+    record = record or record_from_listing(listed)
+    keep = has_run or (record is not None and record.may_hold_data)
+    await api.remove(listed["Id"], keep_volumes=keep)
+
+
+async def remove_scratch_volumes(
+    api: DockerApi, record: ContainerRecord, retained: Collection[str]
+) -> None:
+    """Delete a removed container's anonymous volumes, except those named in `retained`.
+
+    Raises ApiError or Retryable on failure.
+    """
+    for _, name in () if record.retains_volumes else record.volumes:
+        try:
+            if name not in retained:
+                await api.delete(ApiPath("volumes", name))
+        except ApiError as error:
+            # As with `docker rm --volumes`, skip volumes that another container uses.
+            if error.status not in (NOT_FOUND, CONFLICT):
+                raise
