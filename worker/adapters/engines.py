@@ -32,9 +32,7 @@ from skep.worker.storage.core.copies import Boot, CopyStore
 from skep.worker.storage.core.driver import DriverPlaces
 from skep.worker.volumes.adapters.disks import DiskCopies, read_fingerprint
 from skep.worker.volumes.adapters.filling import ConfinedFiller
-from skep.worker.volumes.core.jobs import (
-    VolumeRef,
-)
+from skep.worker.volumes.core.jobs import VolumeRef
 from skep.worker.volumes.shipper import ShippedFiles
 
 if TYPE_CHECKING:

@@ -58,7 +58,7 @@ class Inventory:
         self._env = env
         self._running = running
         self._on_change = on_change
-        self._found: dict[str, FoundCopy] = {}
+        self._on_disk: dict[str, FoundCopy] = {}
         self._emptied: set[str] = set()
         """The copies whose latest writes were in another directory, which has no files now."""
         self._directory = f"copies/{engine}"
@@ -77,11 +77,11 @@ class Inventory:
         names = {*names, *self.known} if is_complete else set(names)
         scanned = await self.store.scan(names, is_complete=is_complete)
         for name in sorted({*names, *scanned, *(self.copies if is_complete else ())}):
-            found, previous = scanned.get(name), self._found.pop(name, None)
-            if found is not None and not is_complete and previous is not None:
-                found = replace(found, foreign_user=previous.foreign_user)
-            if found is not None:
-                self._found[name] = found
+            on_disk, previous = scanned.get(name), self._on_disk.pop(name, None)
+            if on_disk is not None and not is_complete and previous is not None:
+                on_disk = replace(on_disk, foreign_user=previous.foreign_user)
+            if on_disk is not None:
+                self._on_disk[name] = on_disk
             elif (known := self.known.get(name)) and not known.marker.fingerprint:
                 # Nothing would tell this copy from a new volume with its name.
                 self.forget(name)
@@ -94,8 +94,8 @@ class Inventory:
             # Nothing can be said about an unreadable volume that the agent has never seen.
             self.is_complete = all(
                 name in self.copies or rules.is_path(name)
-                for name, found in scanned.items()
-                if found.is_unreadable
+                for name, on_disk in scanned.items()
+                if on_disk.is_unreadable
             )
             self._on_change(self.engine)
 
@@ -107,37 +107,37 @@ class Inventory:
 
     def find(self, name: str) -> FoundCopy | None:
         """Return the result of the last scan, or None if the directory did not exist."""
-        found = self._found.get(name)
-        if found is not None and found.is_unreadable:
-            raise Unreadable(f"cannot read {rules.describe_name(name)} in {found.directory}")
-        return None if found is None or found.fingerprint is None else found
+        on_disk = self._on_disk.get(name)
+        if on_disk is not None and on_disk.is_unreadable:
+            raise Unreadable(f"cannot read {rules.describe_name(name)} in {on_disk.directory}")
+        return None if on_disk is None or on_disk.fingerprint is None else on_disk
 
     def identify(self, name: str) -> Marker | None:
         """Return the marker that applied to a copy in the last scan."""
-        return rules.identify(self._found.get(name), self.known.get(name))
+        return rules.identify(self._on_disk.get(name), self.known.get(name))
 
     def find_path_problem(self, name: str) -> str:
         """Return why tasks must wait for a host path, according to the last scan, or ""."""
-        found, known = self._found.get(name), self.known.get(name)
-        if found is None or known is None or found.is_unreadable or not rules.is_path(name):
+        on_disk, known = self._on_disk.get(name), self.known.get(name)
+        if on_disk is None or known is None or on_disk.is_unreadable or not rules.is_path(name):
             return ""
-        return rules.find_path_problem(found, known)
+        return rules.find_path_problem(on_disk, known)
 
     def awaits_disk(self, name: str) -> bool:
         """Return whether a disk of a copy is not mounted, which a new ID would give up."""
-        unmounted = rules.list_unmounted(self._found.get(name), self.known.get(name))
+        unmounted = rules.list_unmounted(self._on_disk.get(name), self.known.get(name))
         return bool(unmounted or self.find_path_problem(name))
 
     async def claim(self, name: str) -> Marker | None:
         """Give a copy an ID if it has none. Return its marker, or None if it does not exist."""
-        marker, found = self.identify(name), self.find(name)
-        return marker if found is None or marker is not None else await self.renew(found)
+        marker, on_disk = self.identify(name), self.find(name)
+        return marker if on_disk is None or marker is not None else await self.renew(on_disk)
 
-    async def renew(self, found: FoundCopy) -> Marker:
+    async def renew(self, on_disk: FoundCopy) -> Marker:
         """Give a directory a new ID, and no history."""
-        marker = rules.bind(Marker(id=self._env.ids.new_id()), found)
-        await self.write(found.name, marker, writers=())
-        log.info("copy=%s id=%s directory=%s", found.name, marker.id, found.directory)
+        marker = rules.bind(Marker(id=self._env.ids.new_id()), on_disk)
+        await self.write(on_disk.name, marker, writers=())
+        log.info("copy=%s id=%s directory=%s", on_disk.name, marker.id, on_disk.directory)
         return marker
 
     async def write(
@@ -149,8 +149,8 @@ class Inventory:
         last_task: HeldTask | None = None,
     ) -> None:
         """Store a copy's marker, and remember its directory as the one with the latest writes."""
-        found, previous = self._found[name], self.known.get(name)
-        place = found.place
+        on_disk, previous = self._on_disk[name], self.known.get(name)
+        place = on_disk.place
         if previous is not None and previous.marker.id == marker.id:
             if writers is None:
                 mounts = (point for point in place.mounts if point in previous.place.mounts)
@@ -163,22 +163,22 @@ class Inventory:
                 )
             writers = previous.writers if writers is None else writers
             last_task = last_task or previous.last_task
-        if found.can_mark and marker != found.marker:
-            await self.store.mark(found, marker)
-            self._found[name] = replace(found, marker=marker)
+        if on_disk.can_mark and marker != on_disk.marker:
+            await self.store.mark(on_disk, marker)
+            self._on_disk[name] = replace(on_disk, marker=marker)
         known = KnownCopy(
             engine=self.engine,
             name=name,
-            directory=found.directory,
+            directory=on_disk.directory,
             place=place,
             marker=marker,
-            is_marked=found.can_mark,
+            is_marked=on_disk.can_mark,
             generation=marker.generation,
             writers=writers or (),
             last_task=last_task,
-            boot=found.boot,
+            boot=on_disk.boot,
         )
-        await self._remember(known, is_required=not found.can_mark or bool(writers))
+        await self._remember(known, is_required=not on_disk.can_mark or bool(writers))
 
     async def release(self, name: str, task_ids: Collection[TaskId]) -> None:
         """Record that tasks have stopped writing, in the directory that they wrote to."""
@@ -188,13 +188,15 @@ class Inventory:
         generation, marker = known.generation + 1, known.marker
         if known.is_marked:
             with contextlib.suppress(Retryable, OSError):
-                found = await self.store.inspect(name, known.directory)
-                if found.marker is not None and found.fingerprint == marker.fingerprint:
-                    marker = replace(found.marker, generation=generation)
-                    await self.store.mark(found, marker)
-                    if (current := self._found.get(name)) and current.marker == found.marker:
-                        is_same = current.fingerprint == found.fingerprint
-                        self._found[name] = replace(current, marker=marker) if is_same else current
+                on_disk = await self.store.inspect(name, known.directory)
+                if on_disk.marker is not None and on_disk.fingerprint == marker.fingerprint:
+                    marker = replace(on_disk.marker, generation=generation)
+                    await self.store.mark(on_disk, marker)
+                    if (current := self._on_disk.get(name)) and current.marker == on_disk.marker:
+                        is_same = current.fingerprint == on_disk.fingerprint
+                        self._on_disk[name] = (
+                            replace(current, marker=marker) if is_same else current
+                        )
         elif (copy := self.copies.get(name)) and not copy.live_directory:
             marker = replace(marker, generation=generation)
         writers = tuple(task_id for task_id in known.writers if task_id not in task_ids)
@@ -203,11 +205,11 @@ class Inventory:
 
     async def protect(self, name: str, waiting: Collection[TaskId] = ()) -> None:
         """Apply `CopyStore.protect` to an intact copy that no job is using."""
-        found, copy = self._found.get(name), self.copies.get(name)
-        if not (found and found.is_listed and found.can_mark) or name in self.job_volumes:
+        on_disk, copy = self._on_disk.get(name), self.copies.get(name)
+        if not (on_disk and on_disk.is_listed and on_disk.can_mark) or name in self.job_volumes:
             return
         if copy and copy.id and not copy.live_directory:
-            await self.store.protect(found, waiting)
+            await self.store.protect(on_disk, waiting)
             await self.scan((name,))
 
     def forget(self, name: str) -> None:
@@ -217,32 +219,35 @@ class Inventory:
 
     async def _follow_move(self, name: str) -> None:
         """Accept the new directory of a copy that was moved after its last writes."""
-        found, known = self._found.get(name), self.known.get(name)
-        if found is None or known is None or found.is_unreadable or found.fingerprint is None:
+        on_disk, known = self._on_disk.get(name), self.known.get(name)
+        if on_disk is None or known is None or on_disk.is_unreadable or on_disk.fingerprint is None:
             return
-        marker = rules.identify(found, known)
+        marker = rules.identify(on_disk, known)
         if marker is None or marker.is_replacing or marker.id != known.marker.id:
             return
-        bound = rules.bind(marker, found)
-        is_moved = bound != marker or (found.directory, found.boot) != (known.directory, known.boot)
+        bound = rules.bind(marker, on_disk)
+        is_moved = bound != marker or (on_disk.directory, on_disk.boot) != (
+            known.directory,
+            known.boot,
+        )
         # The marker is behind if its disk was not mounted when the last writer was released.
         if (is_moved or marker.generation < known.generation) and not rules.is_stale(
-            found, marker, known
+            on_disk, marker, known
         ):
             with contextlib.suppress(Retryable, OSError):
                 await self.write(name, bound)
 
     async def _follow_deletion(self, name: str) -> None:
         """Give up a deleted directory, which keeping its tasks running would not protect."""
-        found, known = self._found.get(name), self.known.get(name)
-        if known is None or (found and found.is_unreadable) or self.identify(name) is not None:
+        on_disk, known = self._on_disk.get(name), self.known.get(name)
+        if known is None or (on_disk and on_disk.is_unreadable) or self.identify(name) is not None:
             return
         if known.writers and await self.store.is_deleted(known):
             await self.release(name, known.writers)
 
     async def _inspect_live_directory(self, name: str) -> None:
         """Find out whether anything is left where a diverged copy was last written."""
-        copy = self._describe(name, self._found.get(name))
+        copy = self._describe(name, self._on_disk.get(name))
         directory = copy.live_directory if copy and copy.live_directory != copy.directory else ""
         if directory and (await self.store.inspect(name, directory)).is_empty:
             self._emptied.add(name)
@@ -261,11 +266,11 @@ class Inventory:
             self.known[known.name] = known
         self._update(known.name)
 
-    def _describe(self, name: str, found: FoundCopy | None) -> LocalCopy | None:
+    def _describe(self, name: str, on_disk: FoundCopy | None) -> LocalCopy | None:
         known = self.known.get(name)
-        if found is None or not found.is_unreadable:
+        if on_disk is None or not on_disk.is_unreadable:
             running = self._running() if known and known.writers else ()
-            copy = rules.describe(self.engine, found, known, running)
+            copy = rules.describe(self.engine, on_disk, known, running)
             if copy and copy.live_directory and name in self._emptied:
                 return replace(copy, is_live_empty=True)
             return copy
@@ -274,7 +279,7 @@ class Inventory:
         return LocalCopy(name=name, engine=self.engine, id=known.marker.id)
 
     def _update(self, name: str) -> None:
-        copy = self._describe(name, self._found.get(name))
+        copy = self._describe(name, self._on_disk.get(name))
         if copy != self.copies.get(name):
             if copy is None:
                 del self.copies[name]

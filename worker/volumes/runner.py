@@ -14,11 +14,7 @@ from skep.api import codec
 from skep.domain.base import TaskId, lookup, replace
 from skep.domain.members import SLOT
 from skep.domain.messages.backups import BackupJob, BackupResult
-from skep.domain.messages.execution import (
-    ExecOutput,
-    TerminalSize,
-    VolumeJob,
-)
+from skep.domain.messages.execution import ExecOutput, TerminalSize, VolumeJob
 from skep.domain.messages.session import NodeDirective, VolumeDeleted
 from skep.domain.options.templates import may_expand_to
 from skep.domain.principal import Principal
@@ -144,12 +140,12 @@ class JobRunner:
             return
         async with inventory.lock:
             await inventory.scan((volume.name,))
-            found, marker = inventory.find(volume.name), inventory.identify(volume.name)
-        if volume.requires_empty and not (found and found.is_empty and marker):
+            on_disk, marker = inventory.find(volume.name), inventory.identify(volume.name)
+        if volume.requires_empty and not (on_disk and on_disk.is_empty and marker):
             return
-        if found is not None and not found.is_empty:
+        if on_disk is not None and not on_disk.is_empty:
             if volume.copy is None:
-                is_recorded = marker is not None or found.is_external
+                is_recorded = marker is not None or on_disk.is_external
             else:
                 is_recorded = volume.copy.id in ("", marker and marker.id)
             if not is_recorded:
@@ -157,7 +153,9 @@ class JobRunner:
                 if delete_retained is not None and not volume.spares_retained:
                     await delete_retained(replace(volume, engine=inventory.engine))
                 return
-        if found and (reason := await _find_foreign_use(inventory, volume.name, found.directory)):
+        if on_disk and (
+            reason := await _find_foreign_use(inventory, volume.name, on_disk.directory)
+        ):
             if volume.requires_empty:
                 return
             raise Retryable(reason)
@@ -166,8 +164,8 @@ class JobRunner:
             inventory.forget(volume.name)
             await inventory.scan((volume.name,))
             # An empty directory remains if there are retained copies next to it.
-            if volume.spares_retained and (found := inventory.find(volume.name)):
-                await inventory.renew(found)
+            if volume.spares_retained and (on_disk := inventory.find(volume.name)):
+                await inventory.renew(on_disk)
 
     async def _find_admin_sources(self, job: Job) -> tuple[bool, bool]:
         """Return whether a backup's volume, and any volume of its task, is only for admins."""
@@ -227,7 +225,7 @@ async def _is_rejected(check: Awaitable[None]) -> bool:
 async def _begin(inventory: Inventory, job: Job, principal: Principal) -> str:
     """Verify and prepare a job's copy, and return its ID, if it has one."""
     name, access, recorded = job.volume.name, job.access, job.expected
-    found, copy = inventory.find(name), inventory.copies.get(name)
+    on_disk, copy = inventory.find(name), inventory.copies.get(name)
     # A revert changes only a copy that its own operation has changed.
     expected = recorded or (copy and ExpectedCopy(name=name))
     reason = expected and rules.find_mismatch(expected, copy, allows_stale=access is Access.DUMP)
@@ -235,13 +233,13 @@ async def _begin(inventory: Inventory, job: Job, principal: Principal) -> str:
         return ""
     if reason:
         raise Rejected(reason)
-    if found is not None:
-        await _check_files(inventory, job, found, principal)
+    if on_disk is not None:
+        await _check_files(inventory, job, on_disk, principal)
     is_created = copy is None and job.volume.engine and access in (Access.STAGE, Access.REPLACE)
     if is_created:
         await inventory.store.create(job.volume.mount)
         await inventory.scan((name,))
-    is_adopted = recorded is not None and found is not None and copy and not copy.id
+    is_adopted = recorded is not None and on_disk is not None and copy and not copy.id
     if is_created or access is Access.REPLACE or (is_adopted and access is not Access.REVERT):
         await inventory.claim(name)
     marker = inventory.identify(name)
@@ -257,22 +255,22 @@ async def _begin(inventory: Inventory, job: Job, principal: Principal) -> str:
 
 
 async def _check_files(
-    inventory: Inventory, job: Job, found: rules.FoundCopy, principal: Principal
+    inventory: Inventory, job: Job, on_disk: rules.FoundCopy, principal: Principal
 ) -> None:
     """Raise Rejected if a job would use or replace files that are not the cluster's."""
-    name, marker = found.name, inventory.identify(found.name)
+    name, marker = on_disk.name, inventory.identify(on_disk.name)
     replaced = None if marker is None else marker.replaced
     is_repeated = replaced is not None and replaced.operation_id == job.operation_id
     if job.access is Access.REVERT and not is_repeated:
         return  # It deletes only what its operation has staged.
     is_unknown = job.expected is None and marker is None
-    is_unknown = is_unknown and not (found.is_empty or found.is_external)
+    is_unknown = is_unknown and not (on_disk.is_empty or on_disk.is_external)
     if is_unknown and not principal.is_admin:
         raise Rejected(
             f"volume {name} has files that Skep does not know, which only admins may use"
         )
     if isinstance(action := job.action, jobs.Stage | jobs.Swap) and (
-        (action.requires_empty and not (found.is_empty or is_repeated))
+        (action.requires_empty and not (on_disk.is_empty or is_repeated))
         or (is_unknown and not action.replaces_unknown)
     ):
         raise Rejected(
@@ -280,7 +278,7 @@ async def _check_files(
             "into another volume with --to"
         )
     is_exclusive = job.is_exclusive or job.access is Access.REVERT
-    if is_exclusive and (reason := await _find_foreign_use(inventory, name, found.directory)):
+    if is_exclusive and (reason := await _find_foreign_use(inventory, name, on_disk.directory)):
         raise Rejected(reason)
 
 
@@ -300,15 +298,15 @@ async def _record(
             if job.access is Access.REPLACE and not copy_id:
                 claimed = await inventory.claim(name)
                 copy_id = claimed.id if claimed else ""
-            marker, found = inventory.identify(name), inventory.find(name)
+            marker, on_disk = inventory.identify(name), inventory.find(name)
             copy = inventory.copies.get(name)
             is_read = job.access in (Access.READ, Access.NONE)
             if copy_id and is_read and (copy is None or copy.id != copy_id):
                 return None
-            if marker and found and copy and marker.id == copy_id and not copy.live_directory:
+            if marker and on_disk and copy and marker.id == copy_id and not copy.live_directory:
                 changed = mark_after(marker, job, saved_id, staged_id)
                 if changed != marker:
-                    changed = changed if changed.is_replacing else rules.bind(changed, found)
+                    changed = changed if changed.is_replacing else rules.bind(changed, on_disk)
                     await inventory.write(name, changed)
     return copy_id
 

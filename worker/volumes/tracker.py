@@ -244,15 +244,15 @@ class CopyTracker:
         expected = {copy.name: copy for copy in assignment.copies}
         async with self._verify(inventory, assignment, mounts):
             for name, mount in mounts.items():
-                found, is_new = inventory.find(name), inventory.identify(name) is None
+                on_disk, is_new = inventory.find(name), inventory.identify(name) is None
                 is_unexpected = name not in expected
-                if is_unexpected and found is None:
+                if is_unexpected and on_disk is None:
                     await inventory.store.create(mount)
                     await inventory.scan((name,))
-                elif is_unexpected and found and is_new:
-                    await _take_over(inventory, found, assignment)
+                elif is_unexpected and on_disk and is_new:
+                    await _take_over(inventory, on_disk, assignment)
                 await inventory.claim(name)
-                if found is None and is_in_own_volume(mount):
+                if on_disk is None and is_in_own_volume(mount):
                     await inventory.protect(name)  # No other task can be using it yet.
             await self._protect(inventory, assignment.task.id)
 
@@ -519,27 +519,29 @@ async def _check_foreign_writers(
             raise CopyBlocked(reason)
 
 
-async def _take_over(inventory: Inventory, found: rules.FoundCopy, assignment: Assignment) -> None:
+async def _take_over(
+    inventory: Inventory, on_disk: rules.FoundCopy, assignment: Assignment
+) -> None:
     """Claim a volume that no deploy has seen, as on a new node, if that is safe."""
     # The engine applies its own rules to volumes with a device or a plugin.
-    if found.is_empty or found.is_external:
+    if on_disk.is_empty or on_disk.is_external:
         return
     if not assignment.principal.is_admin:
         raise Rejected(
-            f"volume {found.name} already has files on this node that Skep does not know, which "
+            f"volume {on_disk.name} already has files on this node that Skep does not know, which "
             "only admins may adopt; use a different volume name, or ask an admin"
         )
-    mounts = await inventory.store.list_foreign_mounts((found.name,))
-    if reason := rules.find_foreign_use(mounts, found.name):
+    mounts = await inventory.store.list_foreign_mounts((on_disk.name,))
+    if reason := rules.find_foreign_use(mounts, on_disk.name):
         raise CopyBlocked(reason)
-    await inventory.write(found.name, replace(await inventory.renew(found), is_adopted=True))
+    await inventory.write(on_disk.name, replace(await inventory.renew(on_disk), is_adopted=True))
 
 
 async def _add_writer(
     inventory: Inventory, name: str, assignment: Assignment, *, is_new: bool = True
 ) -> None:
-    task, known, found = assignment.task, inventory.known.get(name), inventory.find(name)
-    if found is None:
+    task, known, on_disk = assignment.task, inventory.known.get(name), inventory.find(name)
+    if on_disk is None:
         return
     if not is_new and known and (task.id in known.writers or inventory.copies[name].live_directory):
         return
@@ -559,7 +561,7 @@ async def _add_writer(
     last_task = _describe_writer(assignment)
     recorded = (copy.starts for copy in assignment.copies if copy.name == name)
     starts = max((marker.starts or 0, *recorded)) + 1
-    marker = replace(rules.bind(marker, found), starts=starts, handover=None)
+    marker = replace(rules.bind(marker, on_disk), starts=starts, handover=None)
     await inventory.write(name, marker, writers=(*others, task.id), last_task=last_task)
 
 

@@ -50,30 +50,30 @@ def test_volume_is_handed_from_the_engine_to_a_waiting_task(
         old, new, volumes = TaskId("old"), TaskId("new"), bench.engine.volumes
         script = "echo old >/data/f; until test -e /data/stop; do sleep 0.1; done"
         await bench.engine.prepare(assignment(old, "sh", "-c", script, mounts=(NAMED,)), NODE)
-        (found,) = await volumes.find(("data",), is_complete=False)
-        await volumes.protect(found, (old,))
+        (on_disk,) = await volumes.find(("data",), is_complete=False)
+        await volumes.protect(on_disk, (old,))
         await bench.engine.start(old)
         command = ("sh", "-c", "echo new >>/data/f")
         await bench.engine.prepare(assignment(new, *command, mounts=(RELATIVE,)), NODE)
-        await volumes.protect(found, (new,))
-        Path(found.directory, "stop").touch()
+        await volumes.protect(on_disk, (new,))
+        Path(on_disk.directory, "stop").touch()
         await bench.wait_for_final_exit(old)
 
-        await volumes.protect(found, (new,))
+        await volumes.protect(on_disk, (new,))
         await bench.engine.start(new)
         await bench.wait_for_final_exit(new)
         prune(docker)
         docker.kill(signal.SIGTERM)
         docker.start()
         prune(docker)
-        (found,) = await volumes.find((), is_complete=True)
+        (on_disk,) = await volumes.find((), is_complete=True)
         reader = await bench.run("reader", "cat", "/data/f", mounts=(NAMED,))
         await bench.wait_for_final_exit(reader)
         assert bench.output(reader) == "old\nnew\n"
         for task_id in (old, new):
             await bench.engine.remove(task_id)
         await bench.engine.remove_volume("data")
-        assert not Path(found.directory).parent.exists()
+        assert not Path(on_disk.directory).parent.exists()
 
     on_bench(tmp_path, docker, body)
 
@@ -84,8 +84,8 @@ def test_volume_can_be_created_again_after_its_data_was_moved_away(
     async def body(bench: Bench) -> None:
         volumes = bench.engine.volumes
         await volumes.create(RELATIVE)
-        (found,) = await volumes.find(("data",), is_complete=False)
-        await volumes.protect(found, ())
+        (on_disk,) = await volumes.find(("data",), is_complete=False)
+        await volumes.protect(on_disk, ())
         data = Path(await volumes.locate("data"))
         (data / "old").touch()
         saved = data.rename(data.with_name("saved"))

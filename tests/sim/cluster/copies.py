@@ -40,7 +40,7 @@ class SimCopyStore:
     async def scan(self, names: Collection[str], *, is_complete: bool) -> Mapping[str, FoundCopy]:
         if is_complete or not all(name.startswith("/") for name in names):
             await self._reach()
-        found = {
+        on_disk = {
             name: FoundCopy(name=name, directory=name, fingerprint=None)
             for name in names
             if name.startswith("/")
@@ -48,9 +48,9 @@ class SimCopyStore:
         for name, directory in self._volumes.local.items():
             is_own = (directory.engine or self._default_engine) == self._engine
             is_listed = name in names or (is_complete and not is_engine_generated(name))
-            if name in found or (is_own and is_listed and not name.startswith("/")):
-                found[name] = self._describe(directory, self._volumes.locate(name, self._engine))
-        return found
+            if name in on_disk or (is_own and is_listed and not name.startswith("/")):
+                on_disk[name] = self._describe(directory, self._volumes.locate(name, self._engine))
+        return on_disk
 
     async def list_foreign_mounts(self, volumes: Collection[str] = ()) -> Sequence[ForeignMount]:
         await self._reach()
@@ -69,10 +69,10 @@ class SimCopyStore:
     async def is_deleted(self, known: KnownCopy) -> bool:
         return False
 
-    async def mark(self, found: FoundCopy, marker: Marker) -> None:
-        files = self._volumes.find_at(found.name, self._engine, found.directory)
-        if files is None or files.marker != found.marker:
-            raise Retryable(f"{found.directory} has changed")
+    async def mark(self, on_disk: FoundCopy, marker: Marker) -> None:
+        files = self._volumes.find_at(on_disk.name, self._engine, on_disk.directory)
+        if files is None or files.marker != on_disk.marker:
+            raise Retryable(f"{on_disk.directory} has changed")
         files.marker = marker
 
     async def create(self, mount: Mount) -> None:
@@ -80,9 +80,9 @@ class SimCopyStore:
         new = Directory(self._volumes.machine, mount.source, engine=self._engine)
         self._volumes.local.setdefault(mount.source, new)
 
-    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+    async def protect(self, on_disk: FoundCopy, waiting: Collection[TaskId]) -> None:
         await self._reach()
-        if (files := self._volumes.local.get(found.name)) and not files.foreign_user:
+        if (files := self._volumes.local.get(on_disk.name)) and not files.foreign_user:
             files.is_protected = True
 
     def _describe(self, files: Directory, path: str) -> FoundCopy:

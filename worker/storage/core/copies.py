@@ -170,13 +170,13 @@ class CopyStore(Protocol):
     async def is_deleted(self, known: KnownCopy) -> bool:
         """Return True only if the directory that a task has mounted is certainly deleted."""
 
-    async def mark(self, found: FoundCopy, marker: Marker) -> None:
-        """Store a marker durably. Raises Retryable if it is no longer `found.marker`."""
+    async def mark(self, on_disk: FoundCopy, marker: Marker) -> None:
+        """Store a marker durably. Raises Retryable if it is no longer `on_disk.marker`."""
 
     async def create(self, mount: Mount) -> None:
         """Create a missing volume, unless only the preparation of a task can do that."""
 
-    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+    async def protect(self, on_disk: FoundCopy, waiting: Collection[TaskId]) -> None:
         """Take a listed volume away from its engine, so that no prune can delete it.
 
         This changes its directory, but not its identity. It has no effect while the engine needs
@@ -184,57 +184,57 @@ class CopyStore(Protocol):
         """
 
 
-def identify(found: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
+def identify(on_disk: FoundCopy | None, known: KnownCopy | None) -> Marker | None:
     """Return the marker that applies to a directory, or None if Skep has not used it."""
-    if found is None:
+    if on_disk is None:
         return None
-    if is_path(found.name):
-        return None if known is None or find_path_problem(found, known) else known.marker
-    if found.can_mark:
-        marker = found.marker
-    elif found.label_id and (known is None or known.marker.id != found.label_id):
-        marker = Marker(id=found.label_id, fingerprint=found.label_id, starts=None)
+    if is_path(on_disk.name):
+        return None if known is None or find_path_problem(on_disk, known) else known.marker
+    if on_disk.can_mark:
+        marker = on_disk.marker
+    elif on_disk.label_id and (known is None or known.marker.id != on_disk.label_id):
+        marker = Marker(id=on_disk.label_id, fingerprint=on_disk.label_id, starts=None)
     else:
         marker = None if known is None or known.is_marked else known.marker
     if marker is None or marker.is_replacing:
         return marker
-    if found.fingerprint is None or (
-        known and known.marker.id == marker.id and list_unmounted(found, known)
+    if on_disk.fingerprint is None or (
+        known and known.marker.id == marker.id and list_unmounted(on_disk, known)
     ):
         return None
     # If the parent differs too, the directory was copied along with its marker.
-    is_copied = found.can_mark and marker.parent != found.parent
-    is_same = found.fingerprint == marker.fingerprint
+    is_copied = on_disk.can_mark and marker.parent != on_disk.parent
+    is_same = on_disk.fingerprint == marker.fingerprint
     return marker if is_copied or is_same else None
 
 
-def find_path_problem(found: FoundCopy, known: KnownCopy) -> str:
+def find_path_problem(on_disk: FoundCopy, known: KnownCopy) -> str:
     """Return why tasks must wait for a host path that they have used, or "" if they need not."""
-    if is_volatile(found.name) and found.boot.id != known.boot.id:
+    if is_volatile(on_disk.name) and on_disk.boot.id != known.boot.id:
         return ""
-    if known.place.mount_point and known.place.mount_point not in found.mount_points:
+    if known.place.mount_point and known.place.mount_point not in on_disk.mount_points:
         return f"{known.place.mount_point} is no longer a mount point"
-    if found.fingerprint is None:
+    if on_disk.fingerprint is None:
         return "it is missing"
-    below = (ascii(f"{found.name}/{point}") for point in list_unmounted(found, known))
+    below = (ascii(f"{on_disk.name}/{point}") for point in list_unmounted(on_disk, known))
     return next((f"{point} is no longer a mount point" for point in below), "")
 
 
-def list_unmounted(found: FoundCopy | None, known: KnownCopy | None) -> list[str]:
+def list_unmounted(on_disk: FoundCopy | None, known: KnownCopy | None) -> list[str]:
     """Return the mount points below a copy's directory that have lost their disks."""
-    if found is None or known is None:
+    if on_disk is None or known is None:
         return []
-    return [point for point in known.place.mounts if point not in found.place.mounts]
+    return [point for point in known.place.mounts if point not in on_disk.place.mounts]
 
 
-def is_stale(found: FoundCopy, marker: Marker, known: KnownCopy | None) -> bool:
+def is_stale(on_disk: FoundCopy, marker: Marker, known: KnownCopy | None) -> bool:
     """Return whether a directory was copied from `known.directory` before its last writes."""
     if known is None or known.marker.id != marker.id or marker.is_replacing:
         return False
-    if found.directory == known.directory and _is_copied_machine(found.boot, known.boot):
+    if on_disk.directory == known.directory and _is_copied_machine(on_disk.boot, known.boot):
         return False
-    is_moved = found.fingerprint != known.marker.fingerprint or (
-        not found.can_mark and found.directory != known.directory
+    is_moved = on_disk.fingerprint != known.marker.fingerprint or (
+        not on_disk.can_mark and on_disk.directory != known.directory
     )
     return is_moved and (bool(known.writers) or marker.generation < known.generation)
 
@@ -248,47 +248,47 @@ def _is_copied_machine(now: Boot, then: Boot) -> bool:
     return bool(then.disk) and now.disk != then.disk and now.id != then.id
 
 
-def bind(marker: Marker, found: FoundCopy) -> Marker:
+def bind(marker: Marker, on_disk: FoundCopy) -> Marker:
     """Return a marker that applies only to the directory that was found."""
-    fingerprint = found.fingerprint or ""
-    return replace(marker, fingerprint=fingerprint, parent=found.parent, is_replacing=False)
+    fingerprint = on_disk.fingerprint or ""
+    return replace(marker, fingerprint=fingerprint, parent=on_disk.parent, is_replacing=False)
 
 
 def describe(
-    engine: str, found: FoundCopy | None, known: KnownCopy | None, running: Collection[TaskId]
+    engine: str, on_disk: FoundCopy | None, known: KnownCopy | None, running: Collection[TaskId]
 ) -> LocalCopy | None:
     """Return what the node reports about a copy, or None if it does not have the copy.
 
     `running` are the node's running tasks.
     """
-    marker, live_directory = identify(found, known), ""
-    if found is not None and is_path(found.name):
-        path = LocalCopy(name=found.name, engine=engine, id=marker.id if marker else "")
-        return path if marker or found.fingerprint is not None else None
+    marker, live_directory = identify(on_disk, known), ""
+    if on_disk is not None and is_path(on_disk.name):
+        path = LocalCopy(name=on_disk.name, engine=engine, id=marker.id if marker else "")
+        return path if marker or on_disk.fingerprint is not None else None
     if known is not None and (marker is None or marker.id != known.marker.id):
         # A disk that was unmounted below the directory keeps its files without the task.
-        is_in_place = found is not None and found.fingerprint == known.marker.fingerprint
-        is_safe = is_in_place and bool(list_unmounted(found, known))
+        is_in_place = on_disk is not None and on_disk.fingerprint == known.marker.fingerprint
+        is_safe = is_in_place and bool(list_unmounted(on_disk, known))
         if not is_safe and any(task_id in running for task_id in known.writers):
             # The directory was hidden or removed, but the task's mount still refers to it.
             marker, live_directory = known.marker, known.directory
-            found = found or FoundCopy(name=known.name, directory=known.directory)
-        elif found and known.is_marked and not (found.can_mark or found.is_external):
+            on_disk = on_disk or FoundCopy(name=known.name, directory=known.directory)
+        elif on_disk and known.is_marked and not (on_disk.can_mark or on_disk.is_external):
             return None  # The engine still lists a volume on a disk that has been unmounted.
-    elif found and marker and known and is_stale(found, marker, known):
+    elif on_disk and marker and known and is_stale(on_disk, marker, known):
         live_directory = known.directory
-    if found is None or (marker is None and found.fingerprint is None):
+    if on_disk is None or (marker is None and on_disk.fingerprint is None):
         return None
     return LocalCopy(
-        name=found.name,
+        name=on_disk.name,
         engine=engine,
         id=marker.id if marker else "",
-        is_empty=found.is_empty and not live_directory,
-        is_remote=found.is_remote,
-        is_admin_only=found.is_admin_only,
+        is_empty=on_disk.is_empty and not live_directory,
+        is_remote=on_disk.is_remote,
+        is_admin_only=on_disk.is_admin_only,
         is_adopted=marker is not None and marker.is_adopted,
-        foreign_user=found.foreign_user,
-        directory=found.directory,
+        foreign_user=on_disk.foreign_user,
+        directory=on_disk.directory,
         live_directory=live_directory,
         last_writer=marker.last_writer if marker else None,
         backup_ids=marker.backup_ids if marker else (),

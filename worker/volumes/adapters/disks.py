@@ -68,7 +68,7 @@ class EngineVolumes(Protocol):
     async def create(self, mount: Mount) -> None:
         """Create a volume if it does not exist."""
 
-    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+    async def protect(self, on_disk: FoundCopy, waiting: Collection[TaskId]) -> None:
         """See `CopyStore.protect`."""
 
 
@@ -117,21 +117,21 @@ class DiskCopies:
         await asyncio.wait([search], timeout=READ_DEADLINE_S)
         return search.done() and search.result()
 
-    async def mark(self, found: FoundCopy, marker: Marker) -> None:
+    async def mark(self, on_disk: FoundCopy, marker: Marker) -> None:
         """See `CopyStore.mark`."""
-        path = self._locate_marker(found)
-        assert path is not None, found
-        await self._run(partial(write_marker, path, found.marker, marker), found.directory)
+        path = self._locate_marker(on_disk)
+        assert path is not None, on_disk
+        await self._run(partial(write_marker, path, on_disk.marker, marker), on_disk.directory)
 
     async def create(self, mount: Mount) -> None:
         """See `CopyStore.create`. The process engine creates its volumes, with their owners."""
         if not isinstance(self._volumes, Path):
             await self._volumes.create(mount)
 
-    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+    async def protect(self, on_disk: FoundCopy, waiting: Collection[TaskId]) -> None:
         """See `CopyStore.protect`."""
         assert not isinstance(self._volumes, Path)
-        await self._volumes.protect(found, waiting)
+        await self._volumes.protect(on_disk, waiting)
 
     async def _list_process_volumes(self, directory: Path) -> list[str]:
         try:
@@ -139,33 +139,33 @@ class DiskCopies:
         except FileNotFoundError:
             return []
 
-    def _locate_marker(self, found: FoundCopy) -> Path | None:
-        if found.name.startswith("/"):
+    def _locate_marker(self, on_disk: FoundCopy) -> Path | None:
+        if on_disk.name.startswith("/"):
             return None
         is_process = isinstance(self._volumes, Path)
-        name = marker_name(found.name) if is_process else MARKER
-        return Path(found.directory).with_name(name)
+        name = marker_name(on_disk.name) if is_process else MARKER
+        return Path(on_disk.directory).with_name(name)
 
     async def _inspect_all(
         self, listed: Sequence[FoundCopy], *, is_deep: bool = False
     ) -> dict[str, FoundCopy]:
         """Inspect directories in one thread. If it hangs, use a thread for each of the rest."""
-        results = {found.name: found for found in listed if found.is_external}
+        results = {on_disk.name: on_disk for on_disk in listed if on_disk.is_external}
         read_table = cache(_MountTable)
 
         def inspect(batch: Sequence[FoundCopy]) -> None:
-            for found in batch:
-                if found.name in results or found.directory in self._blocked:
+            for on_disk in batch:
+                if on_disk.name in results or on_disk.directory in self._blocked:
                     continue
-                self._blocked.add(found.directory)
+                self._blocked.add(on_disk.directory)
                 with contextlib.suppress(OSError, ValueError):
-                    result = inspect_directory(found, self._locate_marker(found))
-                    place, points = read_table().locate(found), read_table().points
+                    result = inspect_directory(on_disk, self._locate_marker(on_disk))
+                    place, points = read_table().locate(on_disk), read_table().points
                     result = replace(result, place=place, mount_points=points, boot=self._boot)
                     if is_deep:
-                        result = replace(result, is_empty=not _has_files(found.directory))
-                    results[found.name] = result
-                self._blocked.discard(found.directory)
+                        result = replace(result, is_empty=not _has_files(on_disk.directory))
+                    results[on_disk.name] = result
+                self._blocked.discard(on_disk.directory)
 
         if len(results) < len(listed):
             await asyncio.wait(
@@ -173,7 +173,7 @@ class DiskCopies:
             )
         rest = [f for f in listed if f.name not in results and f.directory not in self._blocked]
         if rest:
-            threads = [in_daemon_thread(partial(inspect, (found,))) for found in rest]
+            threads = [in_daemon_thread(partial(inspect, (on_disk,))) for on_disk in rest]
             await asyncio.wait(threads, timeout=READ_DEADLINE_S)
         return {f.name: results.get(f.name) or replace(f, is_unreadable=True) for f in listed}
 
@@ -199,21 +199,21 @@ def read_fingerprint(path: str) -> str | None:
     return f"{birth_time} root" if status.st_ino == _TMPFS_ROOT_INODE else birth_time
 
 
-def inspect_directory(found: FoundCopy, marker_path: Path | None) -> FoundCopy:
-    """Add what is on the disk to `found`, unless the agent has no access to its directory."""
+def inspect_directory(on_disk: FoundCopy, marker_path: Path | None) -> FoundCopy:
+    """Add what is on the disk to `on_disk`, unless the agent has no access to its directory."""
     try:
         parent = ""
         if marker_path is not None:
             parent = read_fingerprint(str(marker_path.parent)) or ""
             if not parent:
-                return found
-        fingerprint = read_fingerprint(found.directory)
+                return on_disk
+        fingerprint = read_fingerprint(on_disk.directory)
     except PermissionError:
-        return found
+        return on_disk
     is_empty, marker = False, None
     with (
         contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError),
-        os.scandir(found.directory) as entries,
+        os.scandir(on_disk.directory) as entries,
     ):
         is_empty = next(entries, None) is None
     can_mark = False
@@ -224,9 +224,9 @@ def inspect_directory(found: FoundCopy, marker_path: Path | None) -> FoundCopy:
         is_root = os.geteuid() == 0
         can_mark = is_root or os.access(marker_path if marker else marker_path.parent, os.W_OK)
         if not can_mark:
-            return replace(found, is_empty=is_empty)
+            return replace(on_disk, is_empty=is_empty)
     return replace(
-        found,
+        on_disk,
         fingerprint=fingerprint,
         parent=parent,
         marker=marker,
@@ -316,18 +316,18 @@ class _MountTable:
             and point.isprintable()
         )
 
-    def locate(self, found: FoundCopy) -> Place:
+    def locate(self, on_disk: FoundCopy) -> Place:
         """Return the place of a copy's directory, which need not exist or be accessible."""
-        if not found.directory:
+        if not on_disk.directory:
             return Place()
-        path, inode = os.path.realpath(found.directory), 0
+        path, inode = os.path.realpath(on_disk.directory), 0
         with contextlib.suppress(OSError):
             inode = os.stat(path).st_ino
         mount_point = path
         while mount_point not in self._types and mount_point != "/":
             mount_point = os.path.dirname(mount_point)
         # A volume is itself in a runtime's directory, but no runtime mounts anything inside it.
-        is_volume = not found.name.startswith("/")
+        is_volume = not on_disk.name.startswith("/")
         mounts = tuple(
             point.removeprefix(f"{path}/")
             for point in self._lasting

@@ -11,9 +11,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from skep.domain.messages.execution import (
-    ExecOutput,
-)
+from skep.domain.messages.execution import ExecOutput
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL, SHARED

@@ -17,9 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 
-from skep.domain.messages.execution import (
-    ExecOutput,
-)
+from skep.domain.messages.execution import ExecOutput
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.rpc.peers import CHUNK_BYTES, PeerStreams, relay
 from skep.runtime.confinement.grant import Grant, confine
@@ -33,13 +31,7 @@ from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.protocol import Execution
 from skep.worker.volumes.adapters.backups.staging import has_files, reject_nested_mounts
 from skep.worker.volumes.adapters.processes import Process, Processes
-from skep.worker.volumes.core.jobs import (
-    CheckSource,
-    CheckTarget,
-    MoveStep,
-    Receive,
-    Send,
-)
+from skep.worker.volumes.core.jobs import CheckSource, CheckTarget, MoveStep, Receive, Send
 
 Report = Callable[[int], None]
 

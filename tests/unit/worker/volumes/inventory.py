@@ -75,7 +75,7 @@ class Node:
     async def create(self, mount: Mount) -> None:
         (self.root / mount.source / "_data").mkdir(parents=True)
 
-    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+    async def protect(self, on_disk: FoundCopy, waiting: Collection[TaskId]) -> None:
         self.root = self.root.rename(self.root.with_name("protected"))
 
     async def look(self, name: str = "data") -> LocalCopy:

@@ -22,9 +22,9 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 def test_identity_survives_a_crash_right_after_the_rename(node: Node) -> None:
     async def check() -> None:
-        copy_id, found = await node.claim("data", TASK), node.inventory.find("data")
-        assert found is not None
-        await node.protect(found, ())
+        copy_id, on_disk = await node.claim("data", TASK), node.inventory.find("data")
+        assert on_disk is not None
+        await node.protect(on_disk, ())
         node.restart()
         await node.stop_task()
         copy = await node.look()

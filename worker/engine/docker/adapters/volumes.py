@@ -134,25 +134,25 @@ class DockerVolumes:
         """Return whether the engine's volume with this data directory can be renamed."""
         return self._is_root and await self._run_in_root(_can_rename, data)
 
-    async def protect(self, found: FoundCopy, waiting: Collection[TaskId]) -> None:
+    async def protect(self, on_disk: FoundCopy, waiting: Collection[TaskId]) -> None:
         """See `CopyStore.protect`."""
         if not self._is_root:
             return
         try:
-            path, filters = ApiPath("containers", "json"), {"volume": [found.name]}
+            path, filters = ApiPath("containers", "json"), {"volume": [on_disk.name]}
             containers = await self._api.get(path, all=1, filters=filters)
             is_needed = any(
                 container["State"] in _ACTIVE_STATES
                 or (container.get("Labels") or {}).get(TASK_LABEL) in waiting
                 for container in containers
             )
-            if not is_needed and await self.can_protect(Path(found.directory)):
-                await self._run_in_root(_rename, Path(found.directory).parent)
+            if not is_needed and await self.can_protect(Path(on_disk.directory)):
+                await self._run_in_root(_rename, Path(on_disk.directory).parent)
             # Exited containers are kept for their logs, and hold on to the engine's record.
-            if not containers and await self._run_in_root(_is_vacated, found.name):
-                await self._api.delete(ApiPath("volumes", found.name))
+            if not containers and await self._run_in_root(_is_vacated, on_disk.name):
+                await self._api.delete(ApiPath("volumes", on_disk.name))
         except ApiError as error:
-            raise Retryable(f"failed to release volume {found.name}: {error}") from error
+            raise Retryable(f"failed to release volume {on_disk.name}: {error}") from error
 
     async def remove_protected(self, name: str) -> None:
         """Delete a protected volume if it exists. Raises Retryable or OSError on failure."""

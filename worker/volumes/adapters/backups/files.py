@@ -41,12 +41,7 @@ from skep.worker.core.archives import (
 from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
 from skep.worker.volumes.adapters.backups import attributes, staging
 from skep.worker.volumes.adapters.backups.staging import Workspace
-from skep.worker.volumes.core.jobs import (
-    Job,
-    Location,
-    SaveFiles,
-    Stage,
-)
+from skep.worker.volumes.core.jobs import Job, Location, SaveFiles, Stage
 
 # These update timestamps as described above, using this node's clock.
 _RELIABLE_FILESYSTEMS = ("ext4", "xfs", "btrfs")

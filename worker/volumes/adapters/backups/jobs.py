@@ -54,10 +54,7 @@ from skep.worker.volumes.adapters.backups.helper import (
 )
 from skep.worker.volumes.adapters.processes import Process, Processes
 from skep.worker.volumes.core import jobs
-from skep.worker.volumes.core.jobs import (
-    Job,
-    Location,
-)
+from skep.worker.volumes.core.jobs import Job, Location
 
 log = logging.getLogger(__name__)
 
