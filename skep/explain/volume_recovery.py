@@ -22,6 +22,7 @@ from skep.explain import copies
 from skep.explain.operations import display_id
 
 ANY_NODE = "NODE"
+_ADMINS = " (admins only)"
 
 
 class Case(NamedTuple):
@@ -80,7 +81,7 @@ def list_choices(case: Case) -> list[Choice]:
         effect = "stop the services that use another copy and switch to it"
         return [
             _choose(case, RecoveryAction.EXISTING, effect, node),
-            Choice("delete it", f"skep volume rm {name} --retained {node}"),
+            Choice(f"delete it{_ADMINS}", f"skep volume rm {name} --retained {node}"),
         ]
     steps = Choice(
         "see how to keep the latest writes",
@@ -155,7 +156,16 @@ def _choose(case: Case, action: RecoveryAction, effect: str, node: str = "") -> 
     if case.is_stranded and case.node_name and len(case.volume.ledger.current) > 1:
         words += ["--from", case.node_name]
     words += ["--node", node] if node else []
-    return Choice(effect, " ".join(words), action, node)
+    return Choice(effect + _ADMINS * _needs_admin(case, action), " ".join(words), action, node)
+
+
+def _needs_admin(case: Case, action: RecoveryAction) -> bool:
+    """Return whether a choice concerns files that are not known to be the volume's data."""
+    copy = case.copy
+    if not case.is_stranded:
+        return copy.role is not CopyRole.PARTIAL
+    is_known = bool(copy.id) and any(other.id == copy.id for other in case.volume.ledger.survivors)
+    return action is RecoveryAction.EXISTING and case.volume.is_per_node and not is_known
 
 
 def name_command(ref: str) -> str:

@@ -12,6 +12,7 @@ from skep.errors import CallError, Code, Retryable
 from skep.manager.cluster.nodeproxy.client_link import ClientLink
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.operations.archives.core.exports import start_export
 from skep.manager.operations.archives.core.imports import start_import
@@ -31,7 +32,10 @@ async def serve(execs: ExecProxy, stream: Stream, request: VolumeRequest) -> Non
 
     def start(tx: Transaction) -> None:
         tx.caller = caller
-        (start_import if is_import else start_export)(tx, request, operation_id, env.ids.new_id)
+        try:
+            (start_import if is_import else start_export)(tx, request, operation_id, env.ids.new_id)
+        except CallError as error:
+            raise CallError(error.code, display_volumes(tx, error.message), error.details) from None
 
     # Once this entry is gone, the controller fails an operation that still needs it.
     link = execs.clients[operation_id] = ClientLink(env, stream, is_upload=is_import)

@@ -12,7 +12,7 @@ from skep.domain.principal import DataRestriction, merge_restrictions
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.operations import Operation, OperationClaim, OperationPhase, OperationWait
-from skep.domain.tasktext import Text
+from skep.domain.tasktext import Text, join_text
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -93,8 +93,13 @@ class Step(Generic[S]):
     def write(self, **changes: Any) -> None:
         """Change fields of the row. Nothing is written if they already have these values."""
         operation = self.operation
+        changes |= {key: self._to_stored(changes[key]) for key in {"error", "warning"} & {*changes}}
         if (changed := replace(operation, **changes)) != operation:
             self.tx.update(changed)
+
+    def warn(self, warning: Text) -> None:
+        """Add a line to what the user is told when the operation ends."""
+        self.write(warning=join_text("\n", filter(None, (self.operation.warning, warning))))
 
     def restrict(self, *restrictions: DataRestriction | None) -> None:
         """Add to `Operation.restriction`."""
@@ -137,7 +142,7 @@ class Step(Generic[S]):
         claims.request(self.tx, self.operation, ())
         failure = OperationPhase.CANCELED if self.operation.canceled_by else OperationPhase.FAILED
         self.enter(failure if error else OperationPhase.COMPLETED)
-        self.write(error=self._to_stored(error), warning=self._to_stored(warning))
+        self.write(error=error, warning=warning)
 
     def _to_stored(self, message: Text) -> Text:
         return display_volumes(self.tx, message[:TEXT_LIMIT])[:TEXT_LIMIT]

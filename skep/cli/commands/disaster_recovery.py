@@ -97,10 +97,10 @@ def _print_contents(database: Database) -> None:
     backups = sorted(view.all(Backup), key=lambda row: row.taken_at_ns)
     latest = {r.series_id: r for r in backups if not (r.repository.node_id or r.is_corrupt)}
     for series in sorted(view.all(BackupSeries), key=lambda row: (row.volume, row.slot)):
-        if (row := latest.get(series.id)) and view.get(Volume, series.volume_id):
+        if (row := latest.get(series.id)) and (volume := view.get(Volume, series.volume_id)):
             note = ", possibly inconsistent" if row.is_possibly_inconsistent else ""
             print(
-                f"  volume {series.display_name}: backup of {_format_time(row.taken_at_ns)}{note}"
+                f"  volume {volume.display_name}: backup of {_format_time(row.taken_at_ns)}{note}"
             )
 
 

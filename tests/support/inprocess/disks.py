@@ -9,12 +9,20 @@ from skep.api import codec
 from skep.domain.base import TaskId, replace
 from skep.domain.messages import session
 from skep.domain.messages.backups import BackupAction, BackupJob
+from skep.domain.messages.execution import (
+    ExecInput,
+    ExecMessage,
+    ExecOutput,
+    ExecStreamRequest,
+    VolumeAction,
+)
 from skep.domain.messages.paths import HostPathState, PathResponse, PathStatus
 from skep.domain.rows.copies import CopyReport, LocalCopy
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import STORAGE_ATTRIBUTE
+from skep.errors import CallError, Code
 from skep.runtime.env import Stream
 from tests.support.inprocess.agents import Agent
 from tests.support.restores import NODE_ATTRIBUTES
@@ -72,6 +80,24 @@ class DiskAgent(Agent):
             self.write(job.volume, self._staged[job.volume], handover=None)
         elif job.action is BackupAction.LOAD_DUMP:
             self.write(job.volume, SAVED)
+
+    async def transfer(self, client: Stream, request: ExecStreamRequest) -> None:
+        """Export a volume, or stage an import. An archive consists of the content."""
+        await client.send(codec.encode(ExecOutput()))
+        if request.volume is not None and request.volume.action is VolumeAction.EXPORT:
+            content = self.disk[request.volume.name].content
+            await client.send(codec.encode(ExecOutput(data=content.encode())))
+        elif request.backup is not None and request.backup.action is BackupAction.STAGE_ARCHIVE:
+            data, chunk = b"", ExecInput()
+            while not chunk.is_end:
+                chunk = (
+                    codec.decode(ExecMessage, await client.receive() or b"").input or ExecInput()
+                )
+                data += chunk.data
+            self._staged[request.backup.volume] = data.decode()
+        else:
+            raise CallError(Code.UNAVAILABLE, "this node only transfers archives")
+        await client.send(codec.encode(ExecOutput(exit_code=0)))
 
     async def _handle(self, message: session.LeaderMessage, stream: Stream, address: str) -> None:
         self._stream = stream

@@ -87,6 +87,11 @@ class ClientStream:
         self._loop = asyncio.get_running_loop()
         self._frames: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether `receive` would have to wait."""
+        return self._frames.empty()
+
     def inject(self, item: Struct | bytes | Exception | None) -> None:
         """Deliver a message, a raw frame, an error, or the end of the stream (None)."""
         frame = codec.encode(item) if isinstance(item, Struct) else item

@@ -1,7 +1,6 @@
 """Every command that consults volumes, and every printed choice, in every condition of a copy.
 
-The CLI and the managers are real. The tests in tests/backups follow the choices that need real
-disks, such as imports.
+The CLI and the managers are real. The tests in tests/backups follow the choices on real disks.
 """
 
 from __future__ import annotations
@@ -9,21 +8,33 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple, cast
 from unittest import mock
 
 import pytest
 
+from skep.cli.commands import disaster_recovery
+from skep.cli.commands.cluster_restore import print_manual_steps
 from skep.cli.errors import Failure
 from skep.cli.parser import command_line
+from skep.domain.base import ClusterId
 from skep.domain.messages.backups import BackupJob, BackupResult
+from skep.domain.messages.execution import ExecStreamRequest
+from skep.domain.project import parse_volume
 from skep.domain.rows.backups import BackupKind
 from skep.domain.rows.copies import Handover
 from skep.domain.rows.ledger import CopyCondition, CopyRole
 from skep.domain.rows.objects import Volume
+from skep.errors import CallError, Code
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.controllers.notifications.core.copies import observe_copies
+from skep.manager.database.store.core.command import Database
+from skep.manager.operations.recovery.core.database import ClusterBackup, build_database
 from skep.manager.operations.restores import jobs
 from skep.manager.orchestration import ledger
+from skep.runtime.env import Stream
+from tests.support.fake_repositories import FakeRepositories
 from tests.support.inprocess import Run
 from tests.support.inprocess.disks import SAVED, DiskAgent
 from tests.support.inprocess.shell import Shell, fail, succeed
@@ -147,16 +158,23 @@ def _disks(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
         cast("DiskAgent", shell.cluster.agents.by_name[node_id.removesuffix("-id")]).run_job(job)
         return BackupResult()
 
-    send = ClientStream.send
+    async def transfer(
+        _: object, link: Stream, node_id: str, request: ExecStreamRequest, sessions: object
+    ) -> None:
+        agent = cast("DiskAgent", shell.cluster.agents.by_name[node_id.removesuffix("-id")])
+        await agent.transfer(link, request)
 
-    async def send_and_disconnect(stream: ClientStream, frame: bytes) -> None:
-        await send(stream, frame)
-        # These nodes transfer no archives, so an export or import ends once it is admitted.
-        if b"shop_" in frame or PATH.encode() in frame:
-            stream.cut()
+    receive = ClientStream.receive
+
+    async def receive_while_time_passes(stream: ClientStream) -> bytes | None:
+        is_transfer = re.search(b"import|export", b"".join(stream.sent[:1]))
+        while is_transfer and stream.is_idle:
+            await shell.cluster.env.clock.sleep(0.5)
+        return await receive(stream)
 
     monkeypatch.setattr("tests.support.inprocess.cluster.Agent", DiskAgent)
-    monkeypatch.setattr(ClientStream, "send", send_and_disconnect)
+    monkeypatch.setattr(ClientStream, "receive", receive_while_time_passes)
+    monkeypatch.setattr(ExecProxy, "run_on_node", transfer)
     monkeypatch.setattr(jobs, "run_job", run_job)
 
 
@@ -313,8 +331,8 @@ OTHERS = (
     "start -p shop -d",
     "backup verify -d {name}",
     "backup run -d {name}",
-    "volume export {name} {file}.tar --raw",
-    "volume import {name} {file}",
+    "cluster restore -d",
+    "cluster resume",
     "volume move -d {name} {other}",
     "node reboot -d {home}",
     "service create -d --name second --mount source={name},target=/data,readonly -- serve",
@@ -330,8 +348,12 @@ UNRELATED = re.compile(
     r"|node (ps|add|promote|demote|resolve-duplicate|setup)|service (logs|wait|approve|stats)"
     r"|stack (unfollow|recipient|config)|backup (destination .*|policy|key|rm)"
 )
-UNTESTED = {"stack release", "stack follow", "cluster restore", "cluster resume"}
-"""The first two are deploys. For the others, see tests/sim/scenarios/reverts.py."""
+DEPLOYS = (
+    "stack release staging shop -d -c {changed}",
+    "stack follow shop https://git.example.com/shop -y",
+)
+"""Deploys of new storage that need another stack or a repository."""
+EXPORT, IMPORT = "volume export {name} {file}.tar --raw", "volume import {name} {file}.tar"
 
 
 def enter(shell: Shell, name: str) -> Shop:
@@ -349,7 +371,7 @@ def test_every_condition_and_command_is_covered() -> None:
     assert {state.covers for state in STATES.values()} | WITHOUT_DATA == {*CopyCondition, *CopyRole}
     groups = command_line.names()
     commands = {f"{group} {name}".strip() for group in groups for name in groups[group]}
-    lines = [f"{line} " for line in (*GUARDS, *VIEWS, *OTHERS, *UNTESTED)]
+    lines = [f"{line} " for line in (*GUARDS, *VIEWS, *OTHERS, *DEPLOYS, EXPORT, IMPORT)]
     related = (name for name in commands - groups.keys() if not UNRELATED.fullmatch(name))
     assert [name for name in related if not any(at.startswith(f"{name} ") for at in lines)] == []
 
@@ -370,6 +392,50 @@ def test_no_guard_is_weaker_than_for_a_healthy_copy(shell: Shell, state: str) ->
         assert before.ledger.services <= shop.volume.ledger.services, line
         assert set(shop.list_starts()) <= {LATEST}, line
         assert contents <= shop.list_contents(), line
+
+
+@pytest.mark.parametrize("state", STATES)
+def test_other_deploys_need_the_confirmation_too(
+    shell: Shell, state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    FakeRepositories(monkeypatch).push({"compose.yaml": STACK % "new:/data"})
+    shop = enter(shell, state)
+    succeed(shell, f"stack deploy staging -c {shell.file(STACK % '', 'staging.yml')}")
+    before = shell.cluster.service("shop_db").spec
+    for line in DEPLOYS:
+        assert shop.run(line) != 0, line
+        assert "--accept-new-storage" in shell.err or "stale copy" in shell.err, shell.err
+        assert shell.cluster.service("shop_db").spec == before
+
+
+@pytest.mark.parametrize("state", [name for name in STATES if STATES[name].source != PATH])
+def test_archives_have_the_latest_data_and_replace_it_without_loss(
+    shell: Shell, state: str
+) -> None:
+    shop = enter(shell, state)
+    contents, archive = shop.list_contents(), Path(f"{shop.file}.tar")
+    assert (shop.run(EXPORT) == 0) == (state in ("healthy", "unknown", "shared")), shell.err
+    assert not archive.exists() or archive.read_text() == LATEST
+    archive.write_text("imported")
+    if state in ("healthy", "unknown"):
+        succeed(shell, "stop -p shop")
+    is_imported = shop.run(IMPORT) == 0
+    assert is_imported == (state not in ("diverged", "node down")), shell.err
+    assert shop.list_contents() == contents | ({"imported"} if is_imported else set())
+    # The nodes only pretend to share their files.
+    if is_imported and state != "shared":
+        succeed(shell, "start -p shop -d")
+        assert shop.read() == {"/data": "imported"}
+
+
+@pytest.mark.parametrize("state", STATES)
+def test_a_restored_cluster_waits_for_the_data(shell: Shell, state: str) -> None:
+    shop, database = enter(shell, state), Database()
+    database.tables = shell.cluster.tables
+    print_manual_steps(ClusterBackup(database))
+    assert find_choices(shell.capsys.readouterr().out)
+    [volume] = build_database(ClusterBackup(database), ClusterId("new"), 0, 1).tables.all(Volume)
+    assert (volume.ledger.usable, volume.ledger.services) == ([], shop.volume.ledger.services)
 
 
 @pytest.mark.parametrize("state", STATES)
@@ -440,6 +506,92 @@ def test_volumes_are_recovered_in_any_order_or_together(
         succeed(shell, f"volume recover {line} -y")
         assert bool(find_choices(shell.err)) == (line != lines[-1])
     assert shop.read() == {"/data": SAVED, "/logs": EMPTY}
+
+
+def test_existing_files_must_be_on_the_node_of_the_other_volumes(shell: Shell) -> None:
+    shop = Shop(shell, logs=True)
+    shop.enter(move)
+    assert shop.run("volume recover {name} " + ELSEWHERE) != 0
+    assert shop.volume.ledger.losses
+    for line in re.findall("'skep (volume .*?)'", shell.err):
+        succeed(shell, line.replace("FILE", f"{shop.file}.tar"))
+    assert shop.read() == {"/data": LATEST, "/logs": LATEST}
+
+
+def test_concurrent_recoveries_of_one_slot_use_one_node(shell: Shell) -> None:
+    shop = Shop(shell, logs=True)
+    shop.cluster.write(partial(add_backup, name=LOGS, backup_id="logs"))
+    shop.enter(remove)
+    with mock.patch.object(jobs, "run_job", side_effect=CallError(Code.UNAVAILABLE, "busy")):
+        for name in (DATA, LOGS):
+            succeed(shell, f"volume recover {name} --latest -y -d")
+    assert shop.read() == {"/data": SAVED, "/logs": SAVED}
+
+
+def test_a_restore_fails_if_its_slot_has_continued_elsewhere(shell: Shell) -> None:
+    shop = Shop(shell, logs=True)
+    shop.enter(prune)
+    shop.write(shop.home, OTHER, LOGS, id="new")
+    with mock.patch.object(jobs, "run_job", side_effect=CallError(Code.UNAVAILABLE, "busy")):
+        operation = succeed(shell, f"volume recover {DATA} --latest -y -d --node {shop.other}")
+        succeed(shell, f"volume recover {LOGS} --existing")
+    assert "could not start" in fail(shell, f"operation wait {operation}")
+    succeed(shell, f"volume recover {DATA} --latest -y")
+    assert shop.read() == {"/data": SAVED, "/logs": OTHER}
+
+
+def test_switching_to_unknown_copies_warns_until_all_are_on_one_node(shell: Shell) -> None:
+    shop = Shop(shell, logs=True)
+    succeed(shell, "stop -p shop")
+    for name in (DATA, LOGS):
+        shop.write(shop.other, OTHER, name)
+        succeed(shell, f"volume recover {name} --existing --node {shop.other}")
+        assert ("could not start" in shell.err) == (name == DATA)
+
+
+def act_as_deployer(shell: Shell) -> None:
+    succeed(shell, f"user create anna --role deployer --stack shop --file {shell.directory}/anna")
+    shell.cluster.act_as("anna")
+
+
+@pytest.mark.parametrize("state", ["replaced", "moved", "diverged", "unknown", "survived"])
+def test_choices_for_admins_are_labeled(shell: Shell, state: str) -> None:
+    shop = enter(shell, state)
+    act_as_deployer(shell)
+    line = shop.list_printed("volume recover {name}")[0]
+    is_labeled = f"(admins only) with 'skep {line}'" in shell.out
+    shop.run(line)
+    assert is_labeled == ("only admins" in shell.err) == (state != "survived")
+
+
+def test_services_and_volumes_need_the_same_access(shell: Shell) -> None:
+    shop = Shop(shell)
+    tool = "  tool: {image: tool, x-engine: docker, privileged: true, volumes: ['data:/data:ro']}\n"
+    text = (STACK % "data:/data").replace("  db:", tool + "  db:")
+    succeed(shell, f"stack deploy shop -c {shell.file(text)}")
+    shop.enter(survive)
+    act_as_deployer(shell)
+    for ref in (DATA, "shop_db"):
+        for flag in ("--existing", "--empty", ""):
+            error = fail(shell, f"volume recover {ref} {flag} -y")
+            assert "only admins may access service shop_tool" in error
+
+
+def test_a_relative_mount_is_called_by_its_path(shell: Shell) -> None:
+    shop, path = Shop(shell, "./data"), "shop:./data"
+    name, database = parse_volume(path), Database()
+    shell.cluster.write(partial(add_backup, name=name, backup_id="good"))
+    output = fail(shell, f"volume import {path} {shop.file}")
+    succeed(shell, "stop -p shop")
+    failures = [CallError(code, f"volume {name}") for code in (Code.NOT_FOUND, Code.UNAVAILABLE)]
+    with mock.patch.object(jobs, "run_job", side_effect=[*failures, BackupResult()]):
+        shell.watch(f"volume import {path} {shop.file}")
+    database.tables = shell.cluster.tables
+    disaster_recovery._print_contents(database)
+    output += shell.err + shell.capsys.readouterr().out
+    assert name not in output
+    assert f"reverting: volume {path}" in output
+    assert f"volume {path}: backup" in output
 
 
 def test_volumes_of_one_service_take_different_choices(shell: Shell) -> None:

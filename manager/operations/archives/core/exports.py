@@ -251,8 +251,7 @@ def record_sent(step: Step[BackupRun], had_writer: bool) -> None:
     """Record that the client has all data, and whether a task could write to it meanwhile."""
     step.update(export=replace(get_export(step.state), is_sent=True))
     if had_writer:
-        warning = "the files are possibly inconsistent, because a task was using them"
-        step.write(warning=join_text("; ", filter(None, (step.operation.warning, warning))))
+        step.warn("the files are possibly inconsistent, because a task was using them")
 
 
 def finish(step: Step[BackupRun], failure: BackupFailed | None = None) -> None:

@@ -73,8 +73,8 @@ def discard_newer_state(
         for operation in claims.list_active(tx)
         if operation.kind in (OperationKind.MOVE, OperationKind.RESTORE, OperationKind.IMPORT)
     )
-    found = sorted(_find_claims(tx, nodes), key=lambda claim: claim.held.created_at_ns)
-    effects += _follow_claims(tx, nodes, found, new_id)
+    held_claims = sorted(_find_claims(tx, nodes), key=lambda claim: claim.held.created_at_ns)
+    effects += _follow_claims(tx, nodes, held_claims, new_id)
     effects = list(dict.fromkeys(effects))
     if len(effects) > LINES_LIMIT:
         effects[LINES_LIMIT:] = [f"and {len(effects) - LINES_LIMIT} more"]
@@ -89,7 +89,7 @@ def discard_newer_state(
     save_settings(tx, replace(get_settings(tx), restored_at_ns=tx.now_ns))
     for node in nodes:
         _release_node(tx, node)
-    for claim in found:
+    for claim in held_claims:
         is_awaited = claim.held.is_live and not claim.service.spec.mode.is_job
         if is_awaited and tx.get(Task, claim.held.id) is None:
             _await_exit(tx, claim)

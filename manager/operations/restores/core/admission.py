@@ -23,7 +23,6 @@ from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.spec.preview import READ_ONLY
 from skep.domain.spec.storage import SHARED
-from skep.domain.tasktext import join_text
 from skep.errors import CallError
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -254,7 +253,6 @@ def _restrict_target(step: Step[Restore], part: RestorePart) -> None:
         return
     step.tx.update(replace(volume, restriction=restriction))
     if step.state.target is not RestoreTarget.SCRATCH:
-        warning = (
+        step.warn(
             f"like {part.source}, volume {volume.display_name} is only for {restriction.audience}"
         )
-        step.write(warning=join_text("\n", filter(None, (step.operation.warning, warning))))

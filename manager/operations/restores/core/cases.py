@@ -48,8 +48,8 @@ def offers(case: Case, action: RecoveryAction | None) -> bool:
     return action is not None and any(choice.action is action for choice in list_choices(case))
 
 
-def select(view: View, request: Request) -> tuple[Volume | Service, list[Group]]:
-    """Return what a request names, and its groups, starting with the one that it applies to.
+def select(view: View, request: Request) -> list[Group]:
+    """Return the groups of what a request names, starting with the one that it applies to.
 
     Raises:
         CallError: A reference is unknown, or there is nothing to recover.
@@ -72,16 +72,16 @@ def select(view: View, request: Request) -> tuple[Volume | Service, list[Group]]
 
     def rank(group: Group) -> tuple[bool, bool, bool, bool]:
         case = group.cases[0]
-        found = (copy.id for copy in case.volume.ledger.survivors if copy.id)
+        survivor_ids = (copy.id for copy in case.volume.ledger.survivors if copy.id)
         is_near = locate_files(view, case) == node
         return (
             not offers(case._replace(has_files=True), request.action),
-            not (is_near and case.copy.id in found),
+            not (is_near and case.copy.id in survivor_ids),
             not is_near,
             not offers(case, request.action),
         )
 
-    return target, sorted(groups, key=rank)
+    return sorted(groups, key=rank)
 
 
 def list_groups(view: View, target: Volume | Service) -> list[Group]:

@@ -7,26 +7,25 @@ from skep.domain.messages.backups import RetainedFiles
 from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.ledger import Binding
-from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
+from skep.domain.rows.nodes import Node, RemovedVolume
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.operations import OperationPhase, OperationWait
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState
-from skep.domain.tasktext import Text, join_text
+from skep.domain.tasktext import Text
 from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
-from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import (
     record_restore,
     record_succession,
     record_verification,
 )
-from skep.manager.operations.core.step import TEXT_LIMIT, Step
+from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import retained, runs
 from skep.manager.operations.restores.core.admission import drop_claims
-from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.operations.restores.core.placement import describe_split, get_volume, is_node_down
 from skep.manager.operations.restores.core.startup import get_held_node
 from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core import holds
@@ -38,19 +37,6 @@ def enter(step: Step[Restore], phase: OperationPhase, part_index: int = 0) -> No
     step.enter(phase)
     step.update(part_index=part_index)
     drop_claims(step)
-
-
-def warn(step: Step[Restore], warning: Text) -> None:
-    """Add to what the user is told when the restore ends."""
-    step.write(
-        warning=join_text("\n", filter(None, (step.operation.warning, warning)))[:TEXT_LIMIT]
-    )
-
-
-def is_node_down(view: View, restore: Restore) -> bool:
-    """Return whether the node that was chosen for a restore is down."""
-    node = view.get(Node, restore.node_id or "")
-    return node is not None and node.state is NodeState.DOWN
 
 
 def find_hold_blocker(step: Step[Restore]) -> OperationWait | None:
@@ -89,7 +75,11 @@ def hold_users(step: Step[Restore], *, force: bool = False) -> None:
 
 
 def activate(step: Step[Restore]) -> None:
-    """Make the restored volumes available, and let their services start."""
+    """Make the restored volumes available, and let their services start.
+
+    Raises:
+        CallError: A slot's other volumes have been recovered on another node.
+    """
     tx, restore = step.tx, step.state
     assert restore.node_id is not None, step.id
     for part in restore.parts:
@@ -116,13 +106,16 @@ def activate(step: Step[Restore]) -> None:
             record_restore(tx, backup, volume, restore.node_id)
         elif backup is not None:
             record_succession(tx, backup, volume)
+    for part in restore.parts if restore.target is RestoreTarget.LOST else ():
+        if problem := describe_split(tx, part.volume_id, restore.node_id):
+            raise failed_precondition(f"{problem}; recover it again")
     step.update(is_activated=True)
     holds.release(tx, step.id)
 
 
 def revert(step: Step[Restore], error: Text) -> None:
     """Start undoing a restore. Services whose data is untouched start again immediately."""
-    step.write(error=error[:TEXT_LIMIT])
+    step.write(error=error)
     if step.phase is OperationPhase.QUEUED:
         finish(step)
         return
@@ -164,10 +157,10 @@ def abandon(step: Step[Restore], reason: Text) -> None:
     if step.operation.error and step.state.has_displaced_data:
         _mark_partial(step.tx, step.state, step.state.parts[0])
         _stop_users(step.tx, step.state)
-        warn(step, "the previous data was not put back, so restore the volume again: " + reason)
+        step.warn("the previous data was not put back, so restore the volume again: " + reason)
         finish(step, is_reverted=False)
     else:
-        warn(step, "temporary files may remain on the node: " + reason)
+        step.warn("temporary files may remain on the node: " + reason)
         finish(step)
 
 
@@ -180,7 +173,7 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
     part, has_started = restore.parts[0], step.phase is not OperationPhase.QUEUED
     runs.remove_run(tx, restore)
     if is_reverted or not error:
-        warn(step, _describe_data(step))
+        step.warn(_describe_data(step))
     step.update(load_command="")
     step.finish(error, step.operation.warning)
     backup, is_canceled = tx.get(Backup, part.backup_id), error and step.operation.canceled_by

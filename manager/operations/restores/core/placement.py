@@ -7,7 +7,7 @@ from collections.abc import Container, Mapping
 
 from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.messages.backups import why_cannot_back_up
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.operations import (
     ClaimResource,
@@ -29,12 +29,15 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.restores.core.runs import needs_run
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks, find_incompatibility
+from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.members import as_root_task, name_root
 from skep.manager.orchestration.scheduler.core.requirements import (
     Rejection,
     RequirementsReader,
     find_rejections,
 )
+from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import volume_views
 
 # Maximum number of nodes for which an error explains why they are not eligible.
@@ -65,22 +68,60 @@ def choose_node(step: Step[Restore]) -> tuple[NodeId, OperationWait | None]:
     rejections = find_rejections(tx, tasks) if tasks else {}
     others = [(row, state) for row, state in list_states(tx, Restore) if row.id != step.id]
     blockers = _find_outages(tx, restore)
+    started = [(row, other) for row, other in others if row.phase is not OperationPhase.QUEUED]
+    # The ledger ties a slot to a node only once the restore of its first volume has succeeded.
+    tied = {other.node_id for _, other in started if _shares_slot(tx, restore, other)}
     reasons: dict[str, Rejection | str | None] = {}
     for node in (node for node in nodes if node.id not in blockers):
         unfit = (_why_unfit(step, part, node) for part in restore.parts)
         reasons[node.name] = next(filter(None, unfit), rejections.get(node.id))
+        if tied and node.id not in tied:
+            reasons[node.name] = "the service's other data is being restored on another node"
     candidates = [node for node in nodes if not reasons.get(node.name)]
     if not candidates:
         raise failed_precondition(
             f"no eligible node for volume {restore.parts[0].volume} {_explain(tx, reasons)}"
         )
-    for row, other in others:
-        has_started = row.phase is not OperationPhase.QUEUED
-        if has_started and other.node_id and _may_compete(tx, tasks, other):
+    for row, other in started:
+        if other.node_id and _may_compete(tx, tasks, other):
             blockers.setdefault(other.node_id, row)
     node = _select_best(step, candidates, [other for _, other in others], blockers)
     blocker = blockers.get(node.id)
     return node.id, None if blocker is None else claims.wait_for(blocker, step.operation)
+
+
+def _shares_slot(view: View, restore: Restore, other: Restore) -> bool:
+    """Return whether another restore, whose node is up, replaces lost data of the same slot."""
+    own, others = (
+        {(name_root(view, task.service_name), task.slot) for task in _list_lost_slots(view, row)}
+        for row in (restore, other)
+    )
+    is_same_origin = restore.parts[0].lost_node == other.parts[0].lost_node
+    return is_same_origin and bool(own & others) and not is_node_down(view, other)
+
+
+def describe_split(view: View, volume_id: str, node_id: NodeId) -> str:
+    """Describe a slot that has a volume on a node but other data elsewhere, or return ""."""
+    nodes, volume = {node.id: node for node in view.all(Node)}, find(view, Volume, volume_id)
+    places, reader = (
+        VolumeLocations(view.all(Volume), loads_by_node(nodes)),
+        RequirementsReader(view),
+    )
+    for at in volume.ledger.usable:
+        service = view.named(Service, at.service_name)
+        if at.node_id != node_id or service is None or not service.spec.mode.is_counted:
+            continue
+        requirements = reader.read(as_root_task(view, task := _build_task(service, at.slot)))
+        pins = places.restrict(requirements).data_nodes if requirements else ()
+        others = (nodes[id_] for pin in pins if node_id not in pin for id_ in pin)
+        # The data on a node that is down can still be recovered to this one.
+        names = [node.name for node in others if node.state is not NodeState.DOWN]
+        if names and any(node_id in pin for pin in pins):
+            return (
+                f"{task.name} could not start with {volume.display_name} on node "
+                f"{nodes[node_id].name}, because its other data is on node {min(names)}"
+            )
+    return ""
 
 
 def _explain(view: View, reasons: Mapping[str, Rejection | str | None]) -> str:
@@ -261,7 +302,8 @@ def _list_lost_slots(view: View, restore: Restore) -> list[Task]:
     return [
         _build_task(service, place.slot)
         for part in (restore.parts if restore.target is RestoreTarget.LOST else ())
-        for place in get_volume(view, part).ledger.waiting
+        if (volume := view.get(Volume, part.volume_id))
+        for place in volume.ledger.waiting
         if place.copy.node_name == part.lost_node
         and (service := view.named(Service, place.service_name))
     ]
@@ -275,3 +317,9 @@ def _build_task(service: Service, slot: int) -> Task:
         revision=service.task_revision,
         slot=slot,
     )
+
+
+def is_node_down(view: View, restore: Restore) -> bool:
+    """Return whether the node that was chosen for a restore is down."""
+    node = view.get(Node, restore.node_id or "")
+    return node is not None and node.state is NodeState.DOWN

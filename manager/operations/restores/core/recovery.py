@@ -40,7 +40,13 @@ from skep.manager.operations.restores.core.cases import (
     offers,
     select,
 )
-from skep.manager.operations.restores.core.lost import StrandedCopy, mark_lost, start_restore
+from skep.manager.operations.restores.core.lost import (
+    StrandedCopy,
+    list_current_slots,
+    mark_lost,
+    start_restore,
+)
+from skep.manager.operations.restores.core.placement import describe_split
 from skep.manager.operations.restores.core.requests import launch
 from skep.manager.operations.restores.core.selection import (
     check_usable,
@@ -66,14 +72,19 @@ def build_plan(view: View, request: PlanRecoveryRequest, user: User | None) -> R
     """Return the choices for a volume or service. Raises CallError if it has nothing to recover."""
     if user is not None:
         permissions.check_rows(view, user, (find_volume_or_service(view, request.ref),))
-    target, (group, *others) = select(view, request)
+    group, *others = select(view, request)
+    notes = []
     if user is not None:
-        permissions.check_rows(view, user, (target, *(case.volume for case in group.cases)))
+        permissions.check_rows(view, user, (case.volume for case in group.cases))
+        try:
+            _authorize(view, user, group)
+        except CallError as error:
+            notes.append(f"ask an admin to recover it: {error.message}")
     first = group.cases[0]
     backups = {copy.volume.display_name: _list_backups(view, copy, user) for copy in group.selected}
     reasons = {row.id: why_unusable(view, row) for rows in backups.values() for row in rows}
     usable = {name: [row for row in rows if not reasons[row.id]] for name, rows in backups.items()}
-    notes = [note for copy in group.selected for note in _describe_other_copies(view, copy)]
+    notes += [note for copy in group.selected for note in _describe_other_copies(view, copy)]
     notes += [
         f"the latest backup of {name} is suspect: {anomaly}; select that with --backup"
         for name, rows in usable.items()
@@ -125,7 +136,7 @@ def list_probes(view: View, request: RecoverVolumeRequest) -> dict[NodeId, list[
     probes: dict[NodeId, list[str]] = {}
     # The transaction reports the error, unless the request is a retry of one that has succeeded.
     with contextlib.suppress(CallError):
-        _, (group, *_) = select(view, request)
+        group, *_ = select(view, request)
         for case in group.cases:
             if case.is_stranded and (node := _find_node(view, case, request)):
                 probes.setdefault(node.id, []).append(case.volume.name)
@@ -156,19 +167,21 @@ def recover_volume(
     if bool(request.backups) != (request.action is RecoveryAction.BACKUP):
         raise invalid_field("backups", "specify either backups or another action")
     user = permissions.limited_user(tx, tx.caller)
-    target, (group, *_) = select(tx, request)
+    group, *_ = select(tx, request)
     if user is not None:
-        _authorize(tx, user, target, group, request.action)
+        _authorize(tx, user, group)
     for case in group.cases:
         _admit(tx, case, request, findings)
+    nodes = [(case, _find_node(tx, case, request)) for case in group.cases]
     operation, notes = None, tuple[str, ...]()
     if not group.stranded:
         notes = _decide(tx, group.cases[0], request, survey)
     elif request.action is RecoveryAction.EXISTING:
-        for case in group.cases:
-            _use_files(tx, case, _find_node(tx, case, request))
+        for case, node in nodes:
+            _use_files(tx, case, node)
     else:
         operation = _replace_data(tx, group, request, new_id, findings)
+    splits = _check_splits(tx, nodes) if request.action is RecoveryAction.EXISTING else []
     done = {(case.volume.id, case.node_name) for case in group.cases}
     services = [row for name in sorted(group.services) if (row := tx.named(Service, name))]
     cases = (case for row in services for other in list_groups(tx, row) for case in other.cases)
@@ -179,21 +192,45 @@ def recover_volume(
     return RecoveryResult(
         volumes=tuple(case.volume.name for case in group.cases),
         operation=operation,
-        starting=() if waiting or request.action is RecoveryAction.STOP else tuple(starting),
+        starting=()
+        if waiting or splits or request.action is RecoveryAction.STOP
+        else tuple(starting),
         notes=notes,
-        problems=_explain(tx, waiting.values(), user),
+        problems=(*splits, *_explain(tx, waiting.values(), user)),
     )
 
 
-def _authorize(
-    view: View, user: User, target: Volume | Service, group: Group, action: RecoveryAction
-) -> None:
-    for copy in group.stranded if group.is_node_down else group.cases:
+def _authorize(view: View, user: User, group: Group) -> None:
+    """Raise CallError unless a user may access all volumes and services that a choice affects."""
+    given_up = group.stranded if group.is_node_down else []
+    for copy in given_up or group.cases:
         permissions.check_volume(view, user, copy.volume)
-    affected = set() if action is RecoveryAction.EXISTING else group.services
-    names = {target.name} if isinstance(target, Service) else affected
-    for name in sorted(names):
-        permissions.check_access(view, user, find(view, Service, name), f"access service {name}")
+    stopped = {name for copy in given_up for name, _ in list_current_slots(view, copy)}
+    for name in sorted(group.services | stopped):
+        if service := view.named(Service, name):
+            permissions.check_access(view, user, service, f"access service {name}")
+
+
+def _check_splits(view: View, chosen: Iterable[tuple[Case, Node | None]]) -> list[str]:
+    """Raise CallError if the files for a lost copy leave a slot with data on two nodes.
+
+    Other copies can only be chosen one at a time, so they get warnings, which are returned.
+    """
+    warnings = []
+    for case, node in chosen:
+        name = case.volume.display_name
+        if node is None or not (problem := describe_split(view, case.volume.id, node.id)):
+            continue
+        if not case.is_stranded:
+            warnings.append(f"{problem}; recover or move that data to {node.name} too")
+        elif case.volume.is_bind:
+            raise failed_precondition(f"{problem}; copy the files there, and select it with --node")
+        else:
+            raise failed_precondition(
+                f"{problem}; copy the files there with 'skep volume export {name} FILE --raw "
+                f"--node {node.name}' and 'skep volume import {name} FILE'"
+            )
+    return warnings
 
 
 def _admit(tx: Transaction, case: Case, request: RecoverVolumeRequest, findings: Findings) -> None:

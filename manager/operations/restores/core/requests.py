@@ -22,7 +22,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, Step, list_states
 from skep.manager.operations.restores.core import admission, lost, outcomes, retained, startup
-from skep.manager.operations.restores.core.placement import choose_node, get_volume
+from skep.manager.operations.restores.core.placement import choose_node, get_volume, is_node_down
 from skep.manager.operations.restores.core.selection import build_part, count_copies, select_backup
 from skep.manager.operations.restores.core.steps import check_holds
 from skep.manager.orchestration.services.previews import find_offers
@@ -107,7 +107,7 @@ def _find_duplicates(view: View, restore: Restore, row: Operation, other: Restor
     if restore.target is not RestoreTarget.LOST:
         return {part.volume for part in restore.parts} & {part.volume for part in other.parts}
     is_unplaced = row.waiting_for is not None and row.waiting_for.reason is WaitReason.PLACEMENT
-    if other.target is not RestoreTarget.LOST or is_unplaced or outcomes.is_node_down(view, other):
+    if other.target is not RestoreTarget.LOST or is_unplaced or is_node_down(view, other):
         return set()
     copies = {(part.volume, part.lost_node) for part in other.parts}
     return {part.volume for part in restore.parts if (part.volume, part.lost_node) in copies}

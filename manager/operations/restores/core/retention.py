@@ -127,8 +127,8 @@ def apply_listing(
     known = {"", *(copy.id for copy in copies)}
     for copy_id, size_bytes in sizes.items():
         if size_bytes and copy_id not in known and len(copies) < RETAINED_COPIES_LIMIT:
-            found = RetainedCopy(node_id=store.node_id, engine=store.engine, retained_at_ns=now_ns)
-            copies.append(replace(found, id=copy_id, size_bytes=size_bytes, restriction=ADMIN_ONLY))
+            new = RetainedCopy(node_id=store.node_id, engine=store.engine, retained_at_ns=now_ns)
+            copies.append(replace(new, id=copy_id, size_bytes=size_bytes, restriction=ADMIN_ONLY))
     return ledger.set_retained(volume, copies)
 
 

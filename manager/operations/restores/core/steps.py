@@ -27,8 +27,8 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import mark_damaged
 from skep.manager.operations.core.step import TEXT_LIMIT, Step, list_states
 from skep.manager.operations.restores.core import admission, outcomes, retained, runs, startup
-from skep.manager.operations.restores.core.outcomes import enter, is_node_down
-from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.operations.restores.core.outcomes import enter
+from skep.manager.operations.restores.core.placement import get_volume, is_node_down
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
@@ -365,7 +365,7 @@ def _await_start(step: Step[Restore]) -> None:
     else:
         gone = tuple(sorted(set(restore.unconfirmed) - startup.list_user_names(tx, restore)))
         if gone:
-            outcomes.warn(step, f"{gone[0]} stopped before it was healthy with the restored data")
+            step.warn(f"{gone[0]} stopped before it was healthy with the restored data")
         step.update(unconfirmed=gone)
         enter(step, OperationPhase.COMMITTING)
 
