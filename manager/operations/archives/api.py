@@ -15,7 +15,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.operations.archives.core.exports import start_export
-from skep.manager.operations.archives.core.imports import start_import
+from skep.manager.operations.restores.core.requests import start_import
 from skep.runtime.env import Stream
 
 POLL_S = 0.1

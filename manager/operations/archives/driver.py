@@ -30,8 +30,6 @@ from skep.manager.operations.backups.core.steps import find_job
 from skep.manager.operations.backups.jobs import JOB_LIMIT_S, MESSAGE_LIMIT
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.driver import CLIENT_LOST, Driver, Job
-from skep.manager.operations.restores import jobs as restore_jobs
-from skep.manager.operations.restores.core import steps as restore_steps
 from skep.manager.operations.restores.driver import RESTORE, run_restore_job
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.workloads.resources.core.volume_access import build_job
@@ -93,36 +91,18 @@ def _build_retained_job(job: Job[BackupRun], files: VolumeJob, copy: RetainedCop
     )
 
 
-async def _upload_archive(job: Job[Restore], stage: BackupJob) -> None:
-    """Stage the client's archive; see `skep.manager.operations.restores.jobs.Upload`."""
+async def _upload(job: Job[Restore], work: BackupJob, principal: Principal) -> None:
+    """Send the client's file; see `skep.manager.operations.restores.jobs.Upload`."""
     assert job.state.node_id is not None, job.operation.id
-    if job.state.is_load_started:
+    is_archive = work.action is BackupAction.STAGE_ARCHIVE
+    if is_archive and job.state.is_load_started:
         # If the node has not staged it after all, it rejects the swap.
         return
+    before_end = partial(job.commit, lambda step: step.update(is_load_started=True))
     try:
-        before_end = partial(job.commit, lambda step: step.update(is_load_started=True))
-        await _transfer(
-            job, job.state.node_id, stage, principal_of(job.operation.author), before_end
-        )
+        await _transfer(job, job.state.node_id, work, principal, before_end if is_archive else None)
     except BackupFailed as error:
         raise failed_precondition(_describe(job, error)) from None
-
-
-async def _load_dump(job: Job[Restore]) -> None:
-    """Load the client's dump into the isolated run of a restore."""
-    assert job.state.node_id is not None, job.operation.id
-    if not await job.commit(restore_steps.start_load):
-        return
-    result = restore_steps.JobResult()
-    try:
-        view, operation = job.execs.store.tables, job.operation
-        load = restore_jobs.build_job(view, operation, job.state)
-        load = replace(load, action=BackupAction.IMPORT_DUMP)
-        principal = restore_jobs.derive_job_principal(view, operation, job.state)
-        await _transfer(job, job.state.node_id, load, principal)
-    except (BackupFailed, CallError) as error:
-        result = restore_steps.JobResult(error=_describe(job, error))
-    await job.commit(lambda step: restore_steps.record_result(step, result))
 
 
 def _describe(job: Job[Any], error: BackupFailed | CallError) -> Text:
@@ -171,13 +151,6 @@ def _needs_client(step: Step[Restore]) -> bool:
     return step.phase in RESTORE.phases[: last + 1] and (is_dump or not step.state.is_load_started)
 
 
-async def _run_import(job: Job[Restore]) -> None:
-    if job.operation.phase is OperationPhase.LOADING:
-        await _load_dump(job)
-    else:
-        await run_restore_job(job, partial(_upload_archive, job))
-
-
 EXPORT = Driver(
     phases=exports.PHASES,
     advance=exports.advance,
@@ -187,4 +160,8 @@ EXPORT = Driver(
     run_job=_run_export,
     needs_client=exports.needs_client,
 )
-IMPORT = dataclasses.replace(RESTORE, run_job=_run_import, needs_client=_needs_client)
+IMPORT = dataclasses.replace(
+    RESTORE,
+    run_job=lambda job: run_restore_job(job, partial(_upload, job)),
+    needs_client=_needs_client,
+)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from skep.api import codec
 from skep.domain.base import NodeId, replace
@@ -53,9 +52,6 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import require_holder
 from skep.restic.errors import Failure
 
-if TYPE_CHECKING:
-    from skep.manager.cluster.nodeproxy.exec import ExecProxy
-
 # A check that hangs must not keep its scratch volume forever.
 CHECK_LIMIT_S = 6 * 3600.0
 
@@ -69,8 +65,8 @@ _ACTIONS = {
 }
 
 
-Upload = Callable[[BackupJob], Awaitable[None]]
-"""Runs a job with the client's archive as its input. Raises the errors of `run_job`."""
+Upload = Callable[[BackupJob, Principal], Awaitable[None]]
+"""Runs a job with the client's file as its input. Raises the errors of `run_job`."""
 
 Work = tuple[NodeId, BackupJob]
 
@@ -90,6 +86,9 @@ async def run_current_job(
             if await _must_discard(execs, restore, job, principal):
                 return JobResult(must_discard=True)
             await _stage(execs, restore, job, principal, upload)
+            return JobResult()
+        if operation.phase is OperationPhase.LOADING and upload is not None:
+            await upload(replace(job, action=BackupAction.IMPORT_DUMP), principal)
             return JobResult()
         if operation.phase is OperationPhase.SWAPPING and part.discards_previous:
             staging = replace(operation, phase=OperationPhase.STAGING)
@@ -127,7 +126,7 @@ async def _stage(
     archive = replace(job, action=BackupAction.STAGE_ARCHIVE)
     if part.is_archive:
         assert upload is not None, job.operation_id
-        await upload(archive)
+        await upload(archive, principal)
     elif (copy := part.retained) is not None and not job.retained_id:
         holder = require_holder(view, get_volume(view, part), copy)
         action = BackupAction.EXPORT_RETAINED

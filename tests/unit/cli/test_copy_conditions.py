@@ -625,6 +625,12 @@ def test_a_printed_choice_affects_only_its_replica(shell: Shell) -> None:
     assert [at.slot for at in shell.cluster.all(Volume)[0].ledger.waiting] == [1]
 
 
+def test_a_lost_copy_is_not_imported_over_other_replicas(shell: Shell) -> None:
+    succeed(shell, "service create --name kv --replicas 3 --mount source=kv,target=/data -- serve")
+    succeed(shell, f"node rm --force {shell.cluster.task('kv.1').node_id}")
+    assert "another replica's data" in fail(shell, f"volume import kv {shell.file(SAVED)}")
+
+
 def test_a_choice_for_a_volume_spares_the_service_with_its_name(shell: Shell) -> None:
     mounts = "--mount source=kv,target=/cache --mount source=rows,target=/data"
     succeed(shell, f"service create --name kv {mounts} -- serve")

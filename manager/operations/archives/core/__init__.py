@@ -1,1 +1,1 @@
-"""The pure steps of exports and imports."""
+"""The pure steps of exports."""

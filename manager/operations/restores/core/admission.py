@@ -29,7 +29,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, Step, create
-from skep.manager.operations.restores.core import retained, runs
+from skep.manager.operations.restores.core import runs
 from skep.manager.operations.restores.core.mounts import check_replaceable, find_service
 from skep.manager.operations.restores.core.placement import choose_node, get_volume
 from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
@@ -37,32 +37,31 @@ from skep.manager.orchestration.services.previews import is_offered
 from skep.manager.orchestration.services.principals import is_in_preview
 from skep.manager.workloads.authorization.core import data
 from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.resources.core.retained import find_retained
 
 # Covers the time that nodes take to reconnect. Only lost data waits for a node indefinitely.
 PLACEMENT_LIMIT_NS = 300 * SECOND_NS
 
-_PRIORITIES = {
-    RestoreTarget.EXISTING: OperationPriority.PROTECTIVE,
-    RestoreTarget.NEW: OperationPriority.PROTECTIVE,
-    RestoreTarget.LOST: OperationPriority.RECOVERY,
-    RestoreTarget.SCRATCH: OperationPriority.NORMAL,
-}
-_CLEANUP_PHASES = (OperationPhase.COMMITTING, OperationPhase.REVERTING)
+CLEANUP_PHASES = (OperationPhase.COMMITTING, OperationPhase.REVERTING)
 
 
 def enqueue(
     tx: Transaction, operation_id: str, restore: Restore, new_id: NewId, parent_id: str = ""
 ) -> Step[Restore]:
-    """Store a restore or verification that has no claims yet."""
+    """Store a restore, verification or import that has no claims yet."""
     is_verification, first = restore.target is RestoreTarget.SCRATCH, restore.parts[0]
+    is_import = first.is_archive or (first.is_dump and not first.backup_id)
+    kind = OperationKind.IMPORT if is_import else OperationKind.RESTORE
+    is_recovery = restore.target is RestoreTarget.LOST and not is_import
+    priority = OperationPriority.RECOVERY if is_recovery else OperationPriority.PROTECTIVE
     names = ", ".join(part.volume for part in restore.parts)
     operation = Operation(
         id=operation_id,
-        kind=OperationKind.VERIFICATION if is_verification else OperationKind.RESTORE,
+        kind=OperationKind.VERIFICATION if is_verification else kind,
         subject=first.replaces if is_verification else names,
         stack=get_volume(tx, first).stack,
         parent_id=parent_id,
-        priority=_PRIORITIES[restore.target],
+        priority=OperationPriority.NORMAL if is_verification else priority,
         restore=restore,
     )
     return create(tx, operation, new_id)
@@ -140,7 +139,7 @@ def drop_claims(step: Step[Restore]) -> None:
 def _list_claims(step: Step[Restore]) -> list[OperationClaim]:
     view, restore, phase = step.tx, step.state, step.phase
     node_ids: list[NodeId | None] = [restore.node_id]
-    is_loaded = phase is OperationPhase.STARTING or phase in _CLEANUP_PHASES
+    is_loaded = phase is OperationPhase.STARTING or phase in CLEANUP_PHASES
     # Files are staged again if another operation has borrowed the volume while services stopped.
     is_staged = is_loaded or (restore.is_swapped and not restore.discards_previous)
     for part in restore.parts:
@@ -152,7 +151,7 @@ def _list_claims(step: Step[Restore]) -> list[OperationClaim]:
         if volume and volume.driver == SHARED and (pool := view.get(StoragePool, POOL_ID)):
             node_ids += (brick.node_id for brick in pool.bricks)
     is_stopping = phase is OperationPhase.REVERTING and restore.has_displaced_data
-    services = restore.services if is_stopping or phase not in _CLEANUP_PHASES else ()
+    services = restore.services if is_stopping or phase not in CLEANUP_PHASES else ()
     return [
         *(claims.on_volume(part.volume) for part in restore.parts),
         *map(claims.on_node, filter(None, node_ids)),
@@ -164,7 +163,7 @@ def _revalidate(step: Step[Restore]) -> None:
     restore = step.state
     for part in restore.parts:
         volume = get_volume(step.tx, part)
-        retained.check_source(step.tx, volume, part)
+        _check_source(step.tx, volume, part)
         if restore.target is RestoreTarget.LOST:
             if not volume.ledger.lost_on(part.lost_node):
                 raise failed_precondition(f"volume {part.volume} has been recovered in another way")
@@ -256,3 +255,11 @@ def _restrict_target(step: Step[Restore], part: RestorePart) -> None:
         step.warn(
             f"like {part.source}, volume {volume.display_name} is only for {restriction.audience}"
         )
+
+
+def _check_source(view: View, volume: Volume, part: RestorePart) -> None:
+    """Raise CallError if the retained copy that a part restores is no longer available."""
+    if (source := part.retained) is not None:
+        copy = find_retained(view, volume, source.id or source.node_id)
+        if copy.retained_at_ns != source.retained_at_ns:
+            raise failed_precondition(f"the retained copy of {volume.name} has been replaced")

@@ -10,7 +10,7 @@ from skep.domain.rows.backups import Backup
 from skep.domain.rows.ledger import Copy, Location
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
+from skep.domain.rows.restores import Restore, RestoreTarget
 from skep.domain.rows.states import DesiredState
 from skep.explain.volume_recovery import Case
 from skep.manager.database.store.core.tables import View
@@ -21,6 +21,7 @@ from skep.manager.operations.restores.core.selection import (
     Slot,
     build_part,
     list_copy_backups,
+    new_part,
     why_unusable,
 )
 from skep.manager.operations.restores.core.survivors import is_survived
@@ -133,9 +134,7 @@ def start_restore(
     restore_id, parts = new_id(), []
     for copy, backup in sources:
         mark_lost(tx, copy)
-        part = RestorePart(
-            volume=copy.volume.name, volume_id=copy.volume.id, project_path=copy.volume.project_path
-        )
+        part = new_part(copy.volume)
         if copy.reported_loss or part.volume in occupied:
             engine = copy.as_case().copy.engine
             part = replace(part, engine=engine, is_emptied=part.volume in occupied)

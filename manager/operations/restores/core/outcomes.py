@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.messages.backups import RetainedFiles
-from skep.domain.principal import Principal
 from skep.domain.rows.backups import Backup
 from skep.domain.rows.ledger import Binding
 from skep.domain.rows.nodes import Node, RemovedVolume
@@ -25,8 +24,12 @@ from skep.manager.operations.backups.core.catalog import (
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import retained, runs
 from skep.manager.operations.restores.core.admission import drop_claims
-from skep.manager.operations.restores.core.placement import describe_split, get_volume, is_node_down
-from skep.manager.operations.restores.core.startup import get_held_node
+from skep.manager.operations.restores.core.placement import (
+    describe_split,
+    get_replaced,
+    get_volume,
+    is_node_down,
+)
 from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
@@ -42,8 +45,7 @@ def enter(step: Step[Restore], phase: OperationPhase, part_index: int = 0) -> No
 def find_hold_blocker(step: Step[Restore]) -> OperationWait | None:
     """Return why the users of an existing volume may not be stopped now, or None if they may."""
     tx, restore = step.tx, step.state
-    volume = get_volume(tx, restore.parts[0])
-    node_id = get_held_node(volume, restore)
+    volume, node_id = get_replaced(tx, restore)
     return holds.find_hold_blocker(
         tx,
         volume,
@@ -61,12 +63,12 @@ def hold_users(step: Step[Restore], *, force: bool = False) -> None:
     Raises:
         CallError: They cannot be stopped now, and `force` is not set.
     """
-    volume = get_volume(step.tx, step.state.parts[0])
+    volume, node_id = get_replaced(step.tx, step.state)
     holds.hold_volume(
         step.tx,
         volume.id,
         step.id,
-        node_id=get_held_node(volume, step.state),
+        node_id=node_id,
         with_dependents=True,
         ignore_budget=step.state.ignore_budget,
         is_restore=True,
@@ -186,10 +188,8 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
         # The volume was not reserved, so it may have been put to use.
         if not (volume.lock or volume.ledger.bound or VolumeUsers(tx).find(volume.name)):
             tx.remove(Volume, volume.id)
-    elif restore.target is RestoreTarget.SCRATCH:
-        _remove_scratch_volume(tx, restore, part, principal_of(step.operation.author))
-    elif error and restore.target is RestoreTarget.NEW:
-        _discard_new_volume(tx, restore, part, principal_of(step.operation.author))
+    elif restore.target is RestoreTarget.SCRATCH or (error and restore.target is RestoreTarget.NEW):
+        _discard_volume(step, volume)
     elif error and part.was_partial:
         _mark_partial(tx, restore, part)
 
@@ -230,53 +230,37 @@ def _mark_partial(tx: Transaction, restore: Restore, part: RestorePart) -> None:
 
 def _stop_users(tx: Transaction, restore: Restore) -> None:
     """Stop the tasks on incomplete files. The holds may end before the orchestrator sees them."""
-    volume = get_volume(tx, restore.parts[0])
-    for task in holds.find_users(tx, volume, get_held_node(volume, restore)):
+    for task in holds.find_users(tx, *get_replaced(tx, restore)):
         if task.is_wanted and task.node_id is not None and not (task.run or task.origin):
             tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
 
 
-def _remove_scratch_volume(
-    tx: Transaction, restore: Restore, part: RestorePart, principal: Principal
-) -> None:
-    volume = get_volume(tx, part)
+def _discard_volume(step: Step[Restore], volume: Volume) -> None:
+    """Remove a volume that the restore has created.
+
+    A new volume keeps any files, because the node may have had a volume with this name.
+    """
+    tx, restore = step.tx, step.state
+    is_new, node = restore.target is RestoreTarget.NEW, tx.get(Node, restore.node_id or "")
+    services = (tx.named(Service, name) for name in sorted(VolumeUsers(tx).find(volume.name)))
+    user = next((row for row in services if row is not None and row.one_off is None), None)
+    if is_new and user is not None:
+        # A service that was deployed in the meantime expects the data.
+        name = node.name if node else str(restore.node_id)
+        slot = Binding(service_name=user.name, slot=1)
+        tx.update(
+            ledger.await_data(volume) if volume.driver else ledger.await_data(volume, slot, name)
+        )
+        return
     tx.remove(Volume, volume.id)
-    if (node := tx.get(Node, restore.node_id or "")) is not None:
+    if node is not None and not volume.driver:
         removed = RemovedVolume(
             id=volume.id,
             name=volume.name,
-            principal=principal,
-            engine=part.engine,
+            principal=principal_of(step.operation.author),
+            engine=restore.parts[0].engine,
             owner=volume.owner,
+            spares_retained=is_new,
+            requires_empty=is_new,
         )
         tx.update(replace(node, removed_volumes=(*node.removed_volumes, removed)))
-
-
-def _discard_new_volume(
-    tx: Transaction, restore: Restore, part: RestorePart, principal: Principal
-) -> None:
-    """Remove the row, and no files, because the node may have had a volume with this name."""
-    volume = get_volume(tx, part)
-    services = (tx.named(Service, name) for name in sorted(VolumeUsers(tx).find(volume.name)))
-    user = next((row for row in services if row is not None and row.one_off is None), None)
-    node = tx.get(Node, restore.node_id or "")
-    if user is None:
-        tx.remove(Volume, volume.id)
-        if node is not None and not volume.driver:
-            removed = RemovedVolume(
-                id=volume.id,
-                name=volume.name,
-                principal=principal,
-                engine=part.engine,
-                owner=volume.owner,
-                spares_retained=True,
-                requires_empty=True,
-            )
-            tx.update(replace(node, removed_volumes=(*node.removed_volumes, removed)))
-        return
-    # A service that was deployed in the meantime expects the data.
-    if volume.driver:
-        tx.update(ledger.await_data(volume))
-    else:
-        name = node.name if node else str(restore.node_id)
-        tx.update(ledger.await_data(volume, Binding(service_name=user.name, slot=1), name))

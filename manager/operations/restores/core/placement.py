@@ -323,3 +323,9 @@ def is_node_down(view: View, restore: Restore) -> bool:
     """Return whether the node that was chosen for a restore is down."""
     node = view.get(Node, restore.node_id or "")
     return node is not None and node.state is NodeState.DOWN
+
+
+def get_replaced(view: View, restore: Restore) -> tuple[Volume, NodeId | None]:
+    """Return the volume of an in-place restore, and its node unless all nodes share the files."""
+    volume = get_volume(view, restore.parts[0])
+    return volume, restore.node_id if volume.ledger.usable else None

@@ -178,7 +178,7 @@ def recover_volume(
         notes = _decide(tx, group.cases[0], request, survey)
     elif request.action is RecoveryAction.EXISTING:
         for case, node in nodes:
-            _use_files(tx, case, node)
+            resolve_loss(tx, _get_unlocked(case), case.node_name, node)
     else:
         operation = _replace_data(tx, group, request, new_id, findings)
     splits = _check_splits(tx, nodes) if request.action is RecoveryAction.EXISTING else []
@@ -265,8 +265,7 @@ def _decide(
     if copy.role is not CopyRole.PARTIAL:
         # A lock does not prevent this decision, because its operation may be waiting for it.
         return divergence.decide(tx, volume, copy, stop=request.action is RecoveryAction.STOP)
-    _check_unlocked(volume)
-    volume = ledger.mark_complete(volume, copy.node_id)
+    volume = ledger.mark_complete(_get_unlocked(case), copy.node_id)
     tx.update(volume)
     # A restore on a node that has its own copy does not apply to the lost slots.
     if volume.ledger.losses and not volume.ledger.is_usable_on(copy.node_id):
@@ -275,14 +274,10 @@ def _decide(
     return ()
 
 
-def _use_files(tx: Transaction, case: Case, node: Node | None) -> None:
-    _check_unlocked(case.volume)
-    resolve_loss(tx, case.volume, case.node_name, node)
-
-
-def _check_unlocked(volume: Volume) -> None:
-    if reason := locked_reason(volume):
+def _get_unlocked(case: Case) -> Volume:
+    if reason := locked_reason(case.volume):
         raise failed_precondition(reason)
+    return case.volume
 
 
 def _replace_data(
@@ -306,7 +301,7 @@ def _replace_data(
     ]
     if not (request.backups or request.node or occupied or group.is_node_down):
         for case in group.cases:
-            _use_files(tx, case, None)
+            resolve_loss(tx, _get_unlocked(case), case.node_name, None)
         return None
     for copy in group.stranded if group.is_node_down else ():
         # Otherwise, the other volumes would tie the slots to that node.

@@ -1,43 +1,70 @@
-"""Validates and authorizes requests to restore or verify a backup."""
+"""Validates and authorizes requests to restore, verify or import data."""
 
 from __future__ import annotations
 
 from skep.domain.base import NodeId, VolumeId, replace
+from skep.domain.messages.execution import VolumeRequest
 from skep.domain.messages.restores import RestoreBackupRequest
 from skep.domain.project import parse_volume
 from skep.domain.rows.backups import Backup, BackupSeries
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.operations import Operation, OperationPhase, WaitReason
+from skep.domain.rows.operations import (
+    Operation,
+    OperationKind,
+    OperationPhase,
+    WaitReason,
+)
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.spec.preview import READ_ONLY, is_allowed
+from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import volume_name_problem
 from skep.errors import invalid_field
+from skep.explain.retained import advise_use
 from skep.explain.volume_recovery import explain
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
 from skep.manager.operations.core.step import NewId, Step, list_states
-from skep.manager.operations.restores.core import admission, lost, outcomes, retained, startup
-from skep.manager.operations.restores.core.placement import choose_node, get_volume, is_node_down
-from skep.manager.operations.restores.core.selection import build_part, count_copies, select_backup
+from skep.manager.operations.restores.core import admission, lost, outcomes
+from skep.manager.operations.restores.core.placement import (
+    choose_node,
+    get_replaced,
+    get_volume,
+    is_node_down,
+)
+from skep.manager.operations.restores.core.selection import (
+    build_part,
+    choose_engine,
+    count_copies,
+    new_part,
+    select_backup,
+)
 from skep.manager.operations.restores.core.steps import check_holds
 from skep.manager.orchestration.services.previews import find_offers
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.naming import check_name
 from skep.manager.workloads.authorization.core.ownership import Owners, denied
-from skep.manager.workloads.resources.core import holds
+from skep.manager.workloads.resources.core import holds, volume_access
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import check_retained_quota, why_cannot_retain
+from skep.manager.workloads.resources.core.retained import (
+    check_retained_quota,
+    find_retained,
+    require_holder,
+    why_cannot_retain,
+)
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
+from skep.manager.workloads.resources.core.volumes import describe_usage
 
 # Active restores per deployer. Each takes a stream, and disk space that no quota covers.
 ACTIVE_LIMIT = 4
 CHECK_LIMIT = 8192
+_SIZE_LIMIT = 1 << 60
 
 
 def restore_backup(tx: Transaction, request: RestoreBackupRequest, new_id: NewId) -> Operation:
@@ -54,12 +81,11 @@ def restore_backup(tx: Transaction, request: RestoreBackupRequest, new_id: NewId
     attempt = Transaction(tx, tx.now_ns)
     attempt.caller = tx.caller
     if request.retained:
-        step = admission.enqueue(attempt, new_id(), retained.plan_restore(tx, request), new_id)
-        step.update(ignore_budget=request.ignore_budget)
+        step = admission.enqueue(attempt, new_id(), _plan_retained(tx, request), new_id)
     else:
         backup = select_backup(tx, _find_series(tx, request, user), request)
         step = _create(attempt, request, backup, new_id)
-    step.update(no_retain=request.no_retain)
+    step.update(no_retain=request.no_retain, ignore_budget=request.ignore_budget)
     operation = launch(step, request.node)
     if not request.dry_run:
         tx.merge(attempt)
@@ -92,8 +118,7 @@ def launch(step: Step[Restore], node: str) -> Operation:
     if step.state.target is RestoreTarget.EXISTING:
         if blocker := outcomes.find_hold_blocker(step):
             raise failed_precondition(blocker.detail)
-        volume = get_volume(tx, step.state.parts[0])
-        services = holds.list_affected(tx, volume, startup.get_held_node(volume, step.state))
+        services = holds.list_affected(tx, *get_replaced(tx, step.state))
         step.update(services=tuple(sorted(service.name for service in services)))
         check_holds(step, services)
     admission.start_on(step, node_id, wait)
@@ -221,7 +246,6 @@ def _create(
         parts=(replace(part, volume=volume.name, volume_id=volume.id),),
         node_id=node_id,
         check=(request.check or _get_default_check(tx, part)) if request.verify else "",
-        ignore_budget=request.ignore_budget,
     )
     return admission.enqueue(tx, id_, restore, new_id)
 
@@ -289,22 +313,23 @@ def _find_lost_copy(view: View, volume: Volume, series: BackupSeries) -> lost.St
     return None
 
 
-def _find_node(view: View, volume: Volume, series: BackupSeries, ref: str) -> NodeId | None:
+def _find_node(view: View, volume: Volume, series: BackupSeries | None, ref: str) -> NodeId | None:
     """Return the node with the copy to replace, or None if all nodes share the volume."""
     if not volume.ledger.usable:
         if not volume.is_per_node:
             return None
         raise failed_precondition(
-            f"volume {volume.name} is not on any node yet; deploy its service first, or use --to"
+            f"volume {volume.name} is not on any node yet; deploy its service first"
+            + (", or use --to" if series else "")
         )
     places = [at for at in volume.ledger.usable if not at.is_read_only] or volume.ledger.usable
     nodes = {at.node_id for at in places}
     if ref:
         nodes = {at.node_id for at in volume.ledger.usable} & {find(view, Node, ref).id}
-    elif len(nodes) > 1:
+    elif series and len(nodes) > 1:
         slot = series.service, series.slot
         nodes = {at.node_id for at in places if (at.service_name, at.slot) == slot}
-    else:
+    elif series:
         _check_same_replica(view, volume, series)
     if len(nodes) != 1:
         raise failed_precondition(
@@ -325,3 +350,99 @@ def _check_same_replica(view: View, volume: Volume, series: BackupSeries) -> Non
                 f"only the data of another replica; start replica {series.slot} first, select "
                 f"--index {other.slot}, or use --node to replace that data"
             )
+
+
+def _plan_retained(view: View, request: RestoreBackupRequest) -> Restore:
+    """Return the restore of a retained copy. Raises CallError if it cannot be restored now."""
+    volume = find(view, Volume, request.volume)
+    copy = find_retained(view, volume, request.retained)
+    holder = require_holder(view, volume, copy)
+    if copy.is_partial:
+        advice = advise_use(volume.name, copy, holder.name)
+        raise failed_precondition(f"that copy of {volume.name} is incomplete; {advice}")
+    part = replace(new_part(volume), retained=copy, engine=copy.engine, replaces=volume.name)
+    part = replace(part, size_bytes=copy.size_bytes or 0)
+    if _is_for_loss(volume, find(view, Node, request.node or holder.id)):
+        return _plan_loss(volume, part, holder.name)
+    ref = request.node or (holder.id if volume.ledger.is_usable_on(holder.id) else "")
+    return _plan_in_place(volume, part, _find_node(view, volume, None, ref))
+
+
+def _is_for_loss(volume: Volume, node: Node | None) -> bool:
+    """Return whether data for a node replaces a lost copy, and not that of another slot."""
+    writers = {at.node_id for at in volume.ledger.usable if not at.is_read_only}
+    return bool(volume.ledger.losses) and not (node and node.id in writers)
+
+
+def _plan_loss(volume: Volume, part: RestorePart, node_name: str) -> Restore:
+    """Return the restore of the copy that a node has lost, or else of the first lost copy."""
+    copy = min(volume.ledger.losses, key=lambda copy: copy.node_name != node_name)
+    owner = copy.owner
+    part = replace(part, service=owner.service_name, slot=owner.slot, lost_node=copy.node_name)
+    return Restore(target=RestoreTarget.LOST, parts=(part,))
+
+
+def _plan_in_place(volume: Volume, part: RestorePart, node_id: NodeId | None) -> Restore:
+    if place := next((at for at in volume.ledger.usable if at.node_id == node_id), None):
+        engine = place.copy.engine or part.engine
+        part = replace(part, service=place.service_name, slot=place.slot, engine=engine)
+    return Restore(target=RestoreTarget.EXISTING, parts=(part,), node_id=node_id)
+
+
+def start_import(tx: Transaction, request: VolumeRequest, operation_id: str, new_id: NewId) -> None:
+    """Start restoring a tar archive or a dump that the client uploads.
+
+    Raises:
+        CallError: The import cannot work, or the caller may not start it.
+    """
+    volume = find(tx, Volume, request.volume)
+    for other, state in list_states(tx, Restore):
+        if other.kind is OperationKind.IMPORT and state.parts[0].volume_id == volume.id:
+            raise failed_precondition(
+                f"volume {volume.name} is being imported (operation {other.id})"
+            )
+    restore = replace(_plan_import(tx, volume, request), no_retain=request.no_retain)
+    launch(admission.enqueue(tx, operation_id, restore, new_id), request.node)
+
+
+def _plan_import(view: View, volume: Volume, request: VolumeRequest) -> Restore:
+    part = replace(new_part(volume), size_bytes=min(max(request.size_bytes, 0), _SIZE_LIMIT))
+    # Shared volumes are created by Skep's own storage drivers.
+    is_shared = volume.driver == SHARED or volume.ledger.is_lost_entirely
+    files = replace(part, is_archive=True, engine=PROCESS if is_shared else "")
+    node = find(view, Node, request.node) if request.node else None
+    if _is_for_loss(volume, node):
+        name = node.name if node else ""
+        if request.is_dump:
+            return _plan_dump(part, Coverage(view).find_lost_copy(volume, name))
+        restore = _plan_loss(volume, files, name)
+        engine = files.engine or choose_engine(view, volume, restore.parts[0].service)
+        return replace(restore, parts=(replace(restore.parts[0], engine=engine),))
+    node = volume_access.choose_node(view, volume, request, lambda node_id: True)
+    copy = Coverage(view).find_copy(volume, node.id)
+    if request.is_dump:
+        return _plan_dump(part, copy)
+    can_stop = volume.lock is not None or (copy is not None and copy.spec.stop)
+    if not can_stop and (usage := describe_usage(view, volume)):
+        raise failed_precondition(usage)
+    return _plan_in_place(volume, files, node.id)
+
+
+def _plan_dump(part: RestorePart, copy: VolumeCopy | None) -> Restore:
+    if copy is None or not copy.spec.restore:
+        raise failed_precondition(
+            f"the file is a dump, but no service that uses volume {part.display_name} has a "
+            "command that loads it; set x-backup.restore and deploy the stack"
+        )
+    service = copy.service
+    part = replace(
+        part,
+        is_dump=True,
+        engine=service.spec.task.engine,
+        service=service.name,
+        slot=min((slot for name, slot in copy.slots if name == service.name), default=0),
+        replaces=part.volume,
+        lost_node=copy.node_name if copy.is_lost else "",
+    )
+    target = RestoreTarget.LOST if copy.is_lost else RestoreTarget.EXISTING
+    return Restore(target=target, parts=(part,), node_id=copy.node_id, services=(service.name,))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from skep.domain.base import matches_id
+from skep.domain.base import matches_id, replace
 from skep.domain.messages.restores import RestoreBackupRequest
 from skep.domain.rows.backups import Backup, BackupKind, BackupSeries
 from skep.domain.rows.objects import Cluster, Service, Volume
@@ -99,12 +99,8 @@ def build_part(view: View, backup: Backup, volume: Volume, slots: Sequence[Slot]
         return service is None, slot != original, not can_load
 
     name, slot = min((slot for slot in slots if slot[0]), key=rank, default=original)
-    service = view.named(Service, name)
-    engines = (copy.engine for copy in volume.ledger.current if copy.engine)
-    return RestorePart(
-        volume=volume.name,
-        volume_id=volume.id,
-        project_path=volume.project_path,
+    return replace(
+        new_part(volume),
         backup_id=backup.id,
         taken_at_ns=backup.taken_at_ns,
         is_dump=backup.kind in (BackupKind.DUMP, BackupKind.MIXED),
@@ -112,12 +108,21 @@ def build_part(view: View, backup: Backup, volume: Volume, slots: Sequence[Slot]
         size_bytes=backup.size_bytes,
         anomaly=describe_anomaly(view, backup),
         is_possibly_inconsistent=backup.is_possibly_inconsistent,
-        engine=service.spec.task.engine if service else next(engines, _default_engine(view)),
+        engine=choose_engine(view, volume, name),
         service=name,
         slot=slot,
         replaces=volume.name,
     )
 
 
-def _default_engine(view: View) -> str:
-    return next((row.default_engine for row in view.all(Cluster)), DOCKER)
+def new_part(volume: Volume) -> RestorePart:
+    """Return a part for a volume that has no source yet."""
+    return RestorePart(volume=volume.name, volume_id=volume.id, project_path=volume.project_path)
+
+
+def choose_engine(view: View, volume: Volume, service_name: str) -> str:
+    """Return the engine in which a service, which may have been removed, needs a volume."""
+    if service := view.named(Service, service_name):
+        return service.spec.task.engine
+    default = next((row.default_engine for row in view.all(Cluster)), DOCKER)
+    return next((copy.engine for copy in volume.ledger.current if copy.engine), default)

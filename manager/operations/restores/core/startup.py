@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from skep.domain.base import SECOND_NS, NodeId, replace
-from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.states import TaskState
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step
-from skep.manager.operations.restores.core.placement import get_volume
+from skep.manager.operations.restores.core.placement import get_replaced, get_volume
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.resources.core.volumes import volume_views
@@ -25,22 +25,15 @@ WAKE_LIMIT_NS = 120 * SECOND_NS
 FAILURES_LIMIT = 3
 
 
-def get_held_node(volume: Volume, restore: Restore) -> NodeId | None:
-    """Return the node whose copy is being replaced, or None if all nodes share the files."""
-    return restore.node_id if volume.ledger.usable else None
-
-
 def list_user_names(view: View, restore: Restore) -> set[str]:
     """Return the services that should currently be running on the copy that is being replaced."""
-    volume = get_volume(view, restore.parts[0])
-    tasks = holds.find_users(view, volume, get_held_node(volume, restore))
+    tasks = holds.find_users(view, *get_replaced(view, restore))
     return {task.service_name for task in tasks if task.is_wanted}.intersection(restore.services)
 
 
 def list_sleeper_names(view: View, restore: Restore) -> set[str]:
     """Return the services that must be woken to try the restored data."""
-    volume = get_volume(view, restore.parts[0])
-    return {row.name for row in holds.find_sleepers(view, volume, get_held_node(volume, restore))}
+    return {row.name for row in holds.find_sleepers(view, *get_replaced(view, restore))}
 
 
 def list_failed_names(view: View, restore: Restore) -> set[str]:
@@ -62,8 +55,7 @@ def find_starting_service(step: Step[Restore]) -> str:
         CallError: A service keeps failing, or has not become healthy in time.
     """
     view, restore = step.tx, step.state
-    volume = get_volume(view, restore.parts[0])
-    node_id = get_held_node(volume, restore)
+    volume, node_id = get_replaced(view, restore)
     users = [task for task in holds.find_users(view, volume, node_id) if task.is_wanted]
     # If a quota keeps a service from waking, it remains unconfirmed, and the previous files stay.
     waking = list_sleeper_names(view, restore).intersection(restore.unconfirmed)

@@ -28,7 +28,7 @@ from skep.manager.operations.backups.core.catalog import mark_damaged
 from skep.manager.operations.core.step import TEXT_LIMIT, Step, list_states
 from skep.manager.operations.restores.core import admission, outcomes, retained, runs, startup
 from skep.manager.operations.restores.core.outcomes import enter
-from skep.manager.operations.restores.core.placement import get_volume, is_node_down
+from skep.manager.operations.restores.core.placement import get_replaced, get_volume, is_node_down
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
@@ -62,7 +62,6 @@ _FILE_PHASES = (
     OperationPhase.COMMITTING,
     OperationPhase.REVERTING,
 )
-_CLEANUP_PHASES = (OperationPhase.COMMITTING, OperationPhase.REVERTING)
 
 
 class Work(NamedTuple):
@@ -142,7 +141,7 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
         fail(step, result.error)
     elif step.phase in _FILE_PHASES:
         parts, index = list(restore.parts), restore.part_index
-        if step.phase in _CLEANUP_PHASES:
+        if step.phase in admission.CLEANUP_PHASES:
             retained.record(step, parts[index], result.retained)
         elif result.must_discard and restore.no_retain:
             parts[index] = replace(parts[index], discards_previous=True)
@@ -160,7 +159,7 @@ def fail(step: Step[Restore], error: Text) -> None:
     """Respond to an error. Putting the previous data back is retried until it succeeds."""
     if step.phase is OperationPhase.REVERTING and step.state.has_displaced_data:
         _wait(step, OperationWait(reason=WaitReason.RETRY, detail=error))
-    elif step.phase in _CLEANUP_PHASES:
+    elif step.phase in admission.CLEANUP_PHASES:
         outcomes.abandon(step, error)
     else:
         outcomes.revert(step, error)
@@ -224,8 +223,7 @@ def _find_writer(step: Step[Restore]) -> str:
         tasks += holds.running_tasks(view, step.id)
         if restore.target is RestoreTarget.EXISTING:
             # A task on an unreachable node may still be writing.
-            volume = get_volume(view, restore.parts[0])
-            tasks += holds.find_users(view, volume, startup.get_held_node(volume, restore))
+            tasks += holds.find_users(view, *get_replaced(view, restore))
     return min((task.name for task in tasks if task.node_id is not None), default="")
 
 

@@ -287,17 +287,12 @@ class RequirementsReader:
         return requirements
 
 
-def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
-    """Return the nodes that could run all of these tasks once their lost volumes are restored.
+def find_rejections(view: View, tasks: Iterable[Task]) -> dict[NodeId, Rejection | None]:
+    """Return why each node could not run these tasks after their recovery, or None if it could.
 
     Volumes that are not lost still restrict the nodes. A member of a group needs a node for its
     whole instance.
     """
-    return frozenset(id_ for id_, failed in find_rejections(view, tasks).items() if failed is None)
-
-
-def find_rejections(view: View, tasks: Iterable[Task]) -> dict[NodeId, Rejection | None]:
-    """Return why each node that runs tasks is not in `nodes_for`, or None for a node that is."""
     tasks = [as_root_task(view, task) for task in tasks]
     own = {old.id for new in tasks for old in list_instance_tasks(view, new.service_name, new.slot)}
     reader = RequirementsReader(view)

@@ -19,7 +19,7 @@ from skep.domain.volumes import is_node_local
 from skep.errors import CallError
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.scheduler.core.requirements import nodes_for
+from skep.manager.orchestration.scheduler.core.requirements import find_rejections
 from skep.manager.workloads.nodes.core.nodes import remove_node
 from tests.support.ledger import build_ledger, copy_on, lost_with, partial_on, with_copies
 from tests.support.restores import recover
@@ -345,9 +345,11 @@ def test_lost_volume_is_restored_on_the_node_of_its_slots_other_volumes() -> Non
     web_service = web(volume_mount(), volume_mount("logs"))
     for row in (*NODES, web_service, replace(placed_at("data"), ledger=build_ledger(*lost))):
         tables.put(row)
-    assert nodes_for(tables, [waiting("a")]) == {"n1", "n2", "n3"}
+    rejections = find_rejections(tables, [waiting("a")])
+    assert {node_id for node_id, why in rejections.items() if why is None} == {"n1", "n2", "n3"}
     tables.put(placed_at("logs", ("web", 1, "n2")))
-    assert nodes_for(tables, [waiting("a")]) == {"n2"}
+    rejections = find_rejections(tables, [waiting("a")])
+    assert {node_id for node_id, why in rejections.items() if why is None} == {"n2"}
 
 
 @pytest.mark.parametrize(("node", "where"), [("", "n1"), ("n3", "n3")])

@@ -19,7 +19,10 @@ from skep.manager.orchestration import ledger
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.place import place
-from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, nodes_for
+from skep.manager.orchestration.scheduler.core.requirements import (
+    RequirementsReader,
+    find_rejections,
+)
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
 from tests.support.ledger import build_ledger, lost_with
@@ -123,7 +126,8 @@ def test_lost_volumes_of_members_are_restored_together_where_the_group_can_run()
     assert [copy.volume.name for copy in copies] == ["shop_conf", "shop_data"]
     db = cluster.service("shop_db")
     waiting = task(service_id=db.id, service_name=db.name, revision=db.task_revision)
-    assert nodes_for(cluster.tables, [waiting]) == {"n1", "n3"}
+    rejections = find_rejections(cluster.tables, [waiting])
+    assert {node_id for node_id, why in rejections.items() if why is None} == {"n1", "n3"}
 
 
 def test_rebalancing_leaves_a_group_with_the_reason() -> None:
