@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
 from skep.manager.operations.driver import Driver, Job
-from skep.manager.operations.restores.core import outcomes, steps
+from skep.manager.operations.restores.core import steps
 from skep.manager.operations.restores.jobs import Upload, run_current_job
 
 # An interrupted job is retried for about a minute, which covers the restart of an agent.
@@ -27,7 +27,7 @@ RESTORE = Driver(
     phases=steps.PHASES,
     advance=steps.advance,
     fail=steps.fail,
-    cancel=outcomes.cancel,
+    cancel=steps.cancel,
     find_job=steps.find_job,
     run_job=run_restore_job,
     is_urgent=steps.is_urgent,

@@ -42,10 +42,9 @@ from skep.manager.operations.backups.jobs import (
 )
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.operations.restores.core import runs
-from skep.manager.operations.restores.core.mounts import list_mounted_paths
-from skep.manager.operations.restores.core.placement import get_volume
-from skep.manager.operations.restores.core.retained import is_renamed
-from skep.manager.operations.restores.core.steps import JobResult
+from skep.manager.operations.restores.core.admission import get_volume
+from skep.manager.operations.restores.core.runs import list_mounted_paths
+from skep.manager.operations.restores.core.steps import JobResult, is_renamed
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.workloads.resources.core.find import find

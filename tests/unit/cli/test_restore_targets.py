@@ -12,7 +12,7 @@ from skep.domain.rows.nodes import RemovedVolume
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.restores.core import outcomes
+from skep.manager.operations.restores.core import steps
 from tests.support.inprocess.restores import (
     Nodes,
     get_volume,
@@ -57,7 +57,7 @@ def test_new_volumes_must_be_empty(shell: Shell, nodes: Nodes) -> None:
 
 def test_failed_restore_removes_its_empty_volume(shell: Shell, nodes: Nodes) -> None:
     nodes.failing["stage"] = Code.FAILED_PRECONDITION
-    with mock.patch.object(outcomes, "RemovedVolume", wraps=RemovedVolume) as removals:
+    with mock.patch.object(steps, "RemovedVolume", wraps=RemovedVolume) as removals:
         fail(shell, "backup restore shop_data --to shop_copy --node w1")
     fields = removals.call_args.kwargs
     assert (fields["name"], fields["requires_empty"]) == ("shop_copy", True)

@@ -27,9 +27,9 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import Step, list_children, list_states
 from skep.manager.operations.recovery.core import status, survivors
-from skep.manager.operations.restores.core import outcomes
+from skep.manager.operations.restores.core import steps
+from skep.manager.operations.restores.core.admission import wait_for_reports
 from skep.manager.operations.restores.core.lost import restore_lost_volumes
-from skep.manager.operations.restores.core.survivors import wait_for_reports
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.storage import enable_storage
 
@@ -99,7 +99,7 @@ def cancel(step: Step[Recovery], force: bool) -> None:
         if not (child.is_finished or child.phase is OperationPhase.COMMITTING):
             restore = step.for_other(child.id)
             restore.write(canceled_by=child.canceled_by or author)
-            outcomes.cancel(restore, force)
+            steps.cancel(restore, force)
     step.finish(f"canceled by {author}")
 
 

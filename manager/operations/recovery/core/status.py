@@ -26,7 +26,7 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step, list_states
 from skep.manager.operations.recovery.core import survivors
 from skep.manager.operations.recovery.core.database import list_active_nodes
-from skep.manager.operations.restores.core.survivors import wait_for_reports
+from skep.manager.operations.restores.core.admission import wait_for_reports
 from skep.manager.orchestration import ledger
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers

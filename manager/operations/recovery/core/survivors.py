@@ -14,8 +14,8 @@ from skep.explain.text import join_names
 from skep.explain.volume_recovery import Case, advise
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core.step import Step, list_children
-from skep.manager.operations.restores.core import outcomes
-from skep.manager.operations.restores.core.survivors import has_survivor, wait_for_reports
+from skep.manager.operations.restores.core import steps
+from skep.manager.operations.restores.core.admission import has_survivor, wait_for_reports
 from skep.manager.orchestration import ledger
 
 # If some machines have survived, the others are probably being rejoined one after the other.
@@ -56,7 +56,7 @@ def use_survivors(step: Step[Recovery]) -> None:
         if is_reversible and has_survivor(tx, child.restore):
             restore = step.for_other(child.id)
             restore.write(canceled_by="the recovery, because a copy has survived")
-            outcomes.cancel(restore, False)
+            steps.cancel(restore, False)
         if not step.for_other(child.id).operation.is_finished:
             busy.update(part.volume_id for part in child.restore.parts)
     for volume in tx.all(Volume):

@@ -16,7 +16,7 @@ from skep.explain.volume_recovery import Case
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import NewId, Step
-from skep.manager.operations.restores.core.admission import enqueue
+from skep.manager.operations.restores.core.admission import enqueue, is_survived
 from skep.manager.operations.restores.core.selection import (
     Slot,
     build_part,
@@ -24,7 +24,6 @@ from skep.manager.operations.restores.core.selection import (
     new_part,
     why_unusable,
 )
-from skep.manager.operations.restores.core.survivors import is_survived
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.members import name_root
 from skep.manager.orchestration.volumes.copies import stop_lost_tasks

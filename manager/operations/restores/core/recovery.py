@@ -33,6 +33,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import describe_anomaly
 from skep.manager.operations.core.step import NewId
+from skep.manager.operations.restores.core.admission import describe_split
 from skep.manager.operations.restores.core.cases import (
     Group,
     list_groups,
@@ -46,7 +47,6 @@ from skep.manager.operations.restores.core.lost import (
     mark_lost,
     start_restore,
 )
-from skep.manager.operations.restores.core.placement import describe_split
 from skep.manager.operations.restores.core.requests import launch
 from skep.manager.operations.restores.core.selection import (
     check_usable,

@@ -30,8 +30,8 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.coverage import Coverage, VolumeCopy
 from skep.manager.operations.core.step import NewId, Step, list_states
-from skep.manager.operations.restores.core import admission, lost, outcomes
-from skep.manager.operations.restores.core.placement import (
+from skep.manager.operations.restores.core import admission, lost, steps
+from skep.manager.operations.restores.core.admission import (
     choose_node,
     get_replaced,
     get_volume,
@@ -116,7 +116,7 @@ def launch(step: Step[Restore], node: str) -> Operation:
     node_id, wait = choose_node(step)
     step.update(node_id=node_id)
     if step.state.target is RestoreTarget.EXISTING:
-        if blocker := outcomes.find_hold_blocker(step):
+        if blocker := steps.find_hold_blocker(step):
             raise failed_precondition(blocker.detail)
         services = holds.list_affected(tx, *get_replaced(tx, step.state))
         step.update(services=tuple(sorted(service.name for service in services)))

@@ -19,7 +19,7 @@ from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import Step
-from skep.manager.operations.restores.core import outcomes
+from skep.manager.operations.restores.core import steps
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.volumes import copies
 from skep.manager.workloads.resources.core.losses import lose_volumes
@@ -56,7 +56,7 @@ def test_import_that_cannot_be_reverted_blocks_the_volume(name: str) -> None:
 
         def give_up(tx: Transaction) -> None:
             (row,) = claims.list_active(tx)
-            outcomes.cancel(Step(tx, row.id, harness.env.ids.new_id), True)
+            steps.cancel(Step(tx, row.id, harness.env.ids.new_id), True)
 
         async def fail_halfway() -> None:
             harness.failing = {BackupAction.SWAP, BackupAction.REVERT}

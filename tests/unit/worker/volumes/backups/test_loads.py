@@ -11,7 +11,7 @@ import pytest
 from skep.domain.messages.backups import BackupAction
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.manager.operations.restores.core.scratch import watch_scratch
+from skep.manager.operations.restores.core.runs import watch_scratch
 from tests.support.tasktext import raises_revealed
 from tests.unit.worker.volume_jobs import backup_job, create_jobs, run_job
 
