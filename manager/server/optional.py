@@ -81,7 +81,7 @@ def list_optional_children(
 
 async def serve_archive(execs: ExecProxy, stream: Stream, request: VolumeRequest) -> None:
     """Export or import a volume. The code for it is imported on first use."""
-    from skep.manager.operations.archives.api import serve
+    from skep.manager.operations.archives.driver import serve
 
     await serve(execs, stream, request)
 

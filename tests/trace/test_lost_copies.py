@@ -26,8 +26,8 @@ from skep.manager.operations.core.step import Step
 from skep.manager.operations.restores.core import steps as restore_steps
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.workloads.nodes.core.nodes import delete_node
-from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status_cache import with_data_problems
 from skep.manager.workloads.resources.core.volumes import remove_volume
 from tests.support.restores import recover
 from tests.trace.support import moves

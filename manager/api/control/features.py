@@ -92,9 +92,9 @@ def _load_restores() -> Sequence[Handler]:
 
 
 def _load_recovery() -> Sequence[Handler]:
-    from skep.manager.operations.recovery.core import api
+    from skep.manager.operations.recovery.core import progress
 
-    return api.continue_recovery, api.resume_cluster
+    return progress.continue_recovery, progress.resume_cluster
 
 
 def _load_notifications() -> Sequence[Handler]:

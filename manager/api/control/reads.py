@@ -46,13 +46,12 @@ from skep.manager.workloads.resources.core import (
     storage,
     volumes,
 )
-from skep.manager.workloads.resources.core.data_problems import with_data_problems
 from skep.manager.workloads.resources.core.datapaths import list_path_problems
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.quotas import UsageIndex
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.status import with_phase
-from skep.manager.workloads.resources.core.status_cache import StatusCache
+from skep.manager.workloads.resources.core.status_cache import StatusCache, with_data_problems
 from skep.manager.workloads.resources.core.urls import UrlFinder
 from skep.manager.workloads.stacks.core import oneoffs
 from skep.manager.workloads.stacks.core.deploy_scope import plan_undo

@@ -2,25 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
 from skep.domain.base import NodeId, replace
+from skep.domain.identity import current_caller
 from skep.domain.messages.backups import BackupAction, BackupJob
-from skep.domain.messages.execution import ExecStreamRequest, VolumeAction, VolumeJob
+from skep.domain.messages.execution import (
+    ExecOutput,
+    ExecStreamRequest,
+    VolumeAction,
+    VolumeJob,
+    VolumeRequest,
+)
 from skep.domain.principal import Principal
 from skep.domain.rows.backups import BackupRun
 from skep.domain.rows.copies import RetainedCopy
-from skep.domain.rows.operations import OperationPhase
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.restores import Restore
-from skep.domain.tasktext import Text, edit_text, error_text
-from skep.errors import CallError, Rejected, StreamBroken
+from skep.domain.tasktext import Text, edit_text, error_text, reveal
+from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.explain.text import printable
+from skep.manager.cluster.nodeproxy.client_link import ClientLink
+from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.volume_names import display_volumes
+from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.operations.archives.core import exports
+from skep.manager.operations.archives.core.exports import start_export
 from skep.manager.operations.backups.adapters.backend import create_context
 from skep.manager.operations.backups.capture import VolumeCapture
 from skep.manager.operations.backups.core import sources
@@ -30,9 +44,13 @@ from skep.manager.operations.backups.core.steps import find_job
 from skep.manager.operations.backups.jobs import JOB_LIMIT_S, MESSAGE_LIMIT
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.driver import CLIENT_LOST, Driver, Job
+from skep.manager.operations.restores.core.requests import start_import
 from skep.manager.operations.restores.driver import RESTORE, run_restore_job
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.workloads.resources.core.volume_access import build_job
+from skep.runtime.env import Stream
+
+POLL_S = 0.1
 
 
 async def _run_export(job: Job[BackupRun]) -> None:
@@ -165,3 +183,55 @@ IMPORT = dataclasses.replace(
     run_job=lambda job: run_restore_job(job, partial(_upload, job)),
     needs_client=_needs_client,
 )
+
+
+async def serve(execs: ExecProxy, stream: Stream, request: VolumeRequest) -> None:
+    """Run an export or import. The exit code 0 means that the file or the volume is complete.
+
+    Raises:
+        CallError: The request was rejected, the operation has failed, or the leader has changed.
+    """
+    env, caller, term = execs.env, current_caller.get(), execs.leader.term
+    operation_id, is_import = env.ids.new_id(), request.action is VolumeAction.IMPORT
+
+    def start(tx: Transaction) -> None:
+        tx.caller = caller
+        try:
+            (start_import if is_import else start_export)(tx, request, operation_id, env.ids.new_id)
+        except CallError as error:
+            raise CallError(error.code, display_volumes(tx, error.message), error.details) from None
+
+    # Once this entry is gone, the controller fails an operation that still needs it.
+    link = execs.clients[operation_id] = ClientLink(env, stream, is_upload=is_import)
+    reading = env.spawn(f"operation/{operation_id}/client", link.read_client())
+    try:
+        await execs.store.update(start)
+        await link.write(ExecOutput(), ExecOutput(operation_id=operation_id))
+        await _follow(execs, operation_id, term, reading)
+    except (Retryable, OutcomeUnknown) as error:
+        raise CallError(Code.UNAVAILABLE, str(error)) from None
+    finally:
+        del execs.clients[operation_id]
+        reading.cancel()
+        await asyncio.wait([reading])
+
+
+async def _follow(
+    execs: ExecProxy, operation_id: str, term: int, reading: asyncio.Task[None]
+) -> None:
+    link, reported = execs.clients[operation_id], None
+    while not reading.done():
+        operation = execs.store.tables.get(Operation, operation_id)
+        if operation is None or not execs.leader.is_leader or execs.leader.term != term:
+            raise CallError(Code.UNKNOWN, "the leader has changed")
+        if (status := (operation.phase, operation.waiting_for)) != reported:
+            reported = status
+            await link.notify(operation_id)
+        export = operation.backup and operation.backup.export
+        if (export and export.is_sent) or (operation.is_finished and not operation.error):
+            await link.write(ExecOutput(exit_code=0))
+            return
+        if operation.error:
+            details = {"output": reveal(link.detail)}
+            raise CallError(Code.FAILED_PRECONDITION, operation.error, details)
+        await asyncio.wait([reading], timeout=POLL_S)

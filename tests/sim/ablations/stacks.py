@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.crashes import CrashFinder
-from skep.manager.operations.recovery.core import status
+from skep.manager.operations.recovery.core import progress
 from skep.manager.orchestration.orchestrator.core import downgrades
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core.previews import admission
@@ -57,7 +57,7 @@ def _blaming_dependents(patch: pytest.MonkeyPatch) -> None:
 
 def _releasing_all(patch: pytest.MonkeyPatch) -> None:
     """After a cluster restore, start services even if their dependencies have no data."""
-    patch.setattr(status, "find_waiting_services", lambda *_: set())
+    patch.setattr(progress, "find_waiting_services", lambda *_: set())
 
 
 def _counting_separately(patch: pytest.MonkeyPatch) -> None:

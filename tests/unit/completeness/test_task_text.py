@@ -23,7 +23,7 @@ ALLOWED = {
     "manager/api/dockerapi/core/container_state.py": "containers in the Docker API",
     # These readers have been authorized to reach the task or its files.
     "manager/cluster/leader/client.py": "the error that ends a stream, such as exec",
-    "manager/operations/archives/api.py": "the output of a failed dump, for the exporting client",
+    "manager/operations/archives/driver.py": "the output of a failed dump, for its client",
     "worker/volumes/adapters/backups/jobs.py": "the same output, as a frame of the export",
     # Only admins read these errors of restic, which are not about a volume.
     "manager/operations/backups/adapters/probes.py": "the test of a destination",

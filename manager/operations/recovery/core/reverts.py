@@ -7,20 +7,21 @@ from typing import NamedTuple
 
 from skep.domain.base import VolumeId, replace
 from skep.domain.release_digest import release_digest
-from skep.domain.rows.ledger import Location
+from skep.domain.rows.ledger import Copy, CopyCondition, CopyRole, Location
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, TaskStatus, Volume
 from skep.domain.rows.operations import OperationKind
 from skep.domain.rows.positions import HeldTask
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.storage import is_engine_generated, may_be_anonymous_volume_of
+from skep.explain.copies import name_storage
 from skep.explain.operations import display_id
+from skep.explain.volume_recovery import Case, advise
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.settings import get_settings, save_settings
 from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId
-from skep.manager.operations.recovery.core.survivors import describe_bypassed
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.filters import incompatibility
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
@@ -232,3 +233,13 @@ def _release_node(tx: Transaction, node: Node) -> None:
     # A volume that was waiting for deletion may have been deleted and created again.
     position = node.newer_state.position
     tx.update(replace(node, newer_state=None, discarded_position=position, removed_volumes=()))
+
+
+def describe_bypassed(volume: Volume, node: Node, *, is_original: bool = False) -> str:
+    """Describe a node's copy that no slot uses, and the commands that use or delete it."""
+    text = (
+        f"node {node.name} has {'the original' if is_original else 'another'} copy of "
+        f"{name_storage(volume.display_name)}, which may be newer than the data in use"
+    )
+    copy = Copy(role=CopyRole.UNKNOWN, condition=CopyCondition.PRESENT, node_id=node.id)
+    return text if volume.is_bind else f"{text}; {advise(Case(volume, copy, node.name))}"

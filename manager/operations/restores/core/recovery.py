@@ -1,11 +1,16 @@
-"""Plans and carries out the choices of `skep.explain.volume_recovery`."""
+"""Plans and carries out the choices of `skep.explain.volume_recovery`.
+
+Reports lag behind the disk, and a user may have just copied the files, so the node is probed.
+"""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import MappingProxyType
+from typing import NamedTuple
 
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.paths import HostPathState
 from skep.domain.messages.restores import (
     PlanRecoveryRequest,
@@ -17,16 +22,18 @@ from skep.domain.messages.restores import (
 )
 from skep.domain.project import parse_volume
 from skep.domain.rows.backups import Backup, BackupSeries
-from skep.domain.rows.ledger import CopyRole
+from skep.domain.rows.ledger import Copy, CopyDecision, CopyRole
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.operations import Operation
+from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.rows.users import User
-from skep.errors import CallError, invalid_field
+from skep.errors import CallError, Code, invalid_field
 from skep.explain import volume_recovery
+from skep.explain.copies import name_storage
 from skep.explain.retained import advise_use
 from skep.explain.text import format_time
-from skep.explain.volume_recovery import Case
+from skep.explain.volume_recovery import Case, list_cases, list_choices, list_steps, name_command
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import is_limited
 from skep.manager.database.store.core.tables import View
@@ -34,45 +41,132 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.catalog import describe_anomaly
 from skep.manager.operations.core.step import NewId
 from skep.manager.operations.restores.core.admission import describe_split
-from skep.manager.operations.restores.core.cases import (
-    Group,
-    list_groups,
-    locate_files,
-    offers,
-    select,
-)
 from skep.manager.operations.restores.core.lost import (
     StrandedCopy,
+    check_usable,
+    find_groups,
+    list_copy_backups,
     list_current_slots,
     mark_lost,
     start_restore,
-)
-from skep.manager.operations.restores.core.requests import launch
-from skep.manager.operations.restores.core.selection import (
-    check_usable,
-    list_copy_backups,
     why_unusable,
 )
+from skep.manager.operations.restores.core.requests import launch
 from skep.manager.orchestration import ledger
-from skep.manager.orchestration.volumes.copies import locked_reason
+from skep.manager.orchestration.volumes.copies import list_task_copies, locked_reason
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.mounts.core.adoption import switch_copy
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
-from skep.manager.workloads.resources.core import divergence, lost_files
 from skep.manager.workloads.resources.core.find import find, find_volume_or_service
 from skep.manager.workloads.resources.core.losses import resolve_loss
-from skep.manager.workloads.resources.core.lost_files import NO_FINDINGS, Findings
+from skep.manager.workloads.resources.core.volumes import volume_views
 
 # These bound the size of a plan.
 BACKUPS_LIMIT = 2000
 NOTES_LIMIT = 8
+
+Request = PlanRecoveryRequest | RecoverVolumeRequest
+
+Findings = Mapping[tuple[NodeId, str], HostPathState]
+"""What nodes have under the name of a volume or host path. A node that did not respond has none."""
+
+NO_FINDINGS: Findings = MappingProxyType({})
+
+
+class Group(NamedTuple):
+    """The cases on one node that one choice resolves. Only stranded copies are ever combined."""
+
+    cases: list[Case]
+    services: set[str]
+    stranded: list[StrandedCopy]
+    """The stranded copies of the cases, and all others that must be on the same node."""
+
+    @property
+    def volumes(self) -> tuple[str, ...]:
+        """The display names of the cases' volumes."""
+        return tuple(case.volume.display_name for case in self.cases)
+
+    @property
+    def is_node_down(self) -> bool:
+        """Whether replacing the cases' data gives up copies on a node that is down."""
+        return any(copy.down_node_id for copy in self.stranded)
+
+    @property
+    def selected(self) -> list[StrandedCopy]:
+        """The stranded copies of the cases."""
+        return [copy for copy in self.stranded if copy.volume.display_name in self.volumes]
+
+
+def _offers(case: Case, action: RecoveryAction | None) -> bool:
+    """Return whether an action is among the choices of a case."""
+    return action is not None and any(choice.action is action for choice in list_choices(case))
+
+
+def _select(view: View, request: Request) -> list[Group]:
+    """Return the groups of what a request names, starting with the one that it applies to.
+
+    Raises:
+        CallError: A reference is unknown, or there is nothing to recover.
+    """
+    target = find_volume_or_service(view, request.ref)
+    groups = _list_groups(view, target)
+    if not groups and (service := view.named(Service, request.ref)) and _list_groups(view, service):
+        raise failed_precondition(
+            f"volume {target.name} needs no recovery; for the other volumes of the service with "
+            f"that name, run '{name_command(service.id)}'"
+        )
+    groups = [group for group in groups if request.source in ("", group.cases[0].node_name)]
+    if not groups:
+        where = " on that node" if request.source else ""
+        raise failed_precondition(
+            f"{target.name} has no data that is lost or needs a decision{where}; to replace its "
+            "current data, use 'skep backup restore'"
+        )
+    node = find(view, Node, request.node).name if request.node else ""
+
+    def rank(group: Group) -> tuple[bool, bool, bool, bool]:
+        case = group.cases[0]
+        survivor_ids = (copy.id for copy in case.volume.ledger.survivors if copy.id)
+        is_near = _locate_files(view, case) == node
+        return (
+            not _offers(case._replace(has_files=True), request.action),
+            not (is_near and case.copy.id in survivor_ids),
+            not is_near,
+            not _offers(case, request.action),
+        )
+
+    return sorted(groups, key=rank)
+
+
+def _list_groups(view: View, target: Volume | Service) -> list[Group]:
+    """Return the groups with a volume's copies, or with all copies that a service waits for."""
+    groups = []
+    for stranded in find_groups(view):
+        own = [c for c in stranded if isinstance(target, Service) or c.volume.id == target.id]
+        services = {name for copy in own for name, _ in list_current_slots(view, copy)}
+        if target.name in services if isinstance(target, Service) else own:
+            groups.append(Group([copy.as_case() for copy in own], services, stranded))
+    names = {node.id: node.name for node in view.all(Node)}
+    for volume in view.all(Volume) if isinstance(target, Service) else [target]:
+        for case in (case for case in list_cases(volume, names) if not case.is_stranded):
+            services = set(volume_views(view, [volume])[0].services)
+            is_needed = target.name in services and case.copy.role is not CopyRole.UNKNOWN
+            if is_needed or volume is target:
+                groups.append(Group([case], services, []))
+    return groups
+
+
+def _locate_files(view: View, case: Case) -> str:
+    """Return the name of the node that is most likely to have the files of a case."""
+    finding = ledger.find_survivor(view, case.volume, case.node_name)
+    return finding.node.name if finding else case.node_name
 
 
 def build_plan(view: View, request: PlanRecoveryRequest, user: User | None) -> RecoveryPlan:
     """Return the choices for a volume or service. Raises CallError if it has nothing to recover."""
     if user is not None:
         permissions.check_rows(view, user, (find_volume_or_service(view, request.ref),))
-    group, *others = select(view, request)
+    group, *others = _select(view, request)
     notes = []
     if user is not None:
         permissions.check_rows(view, user, (case.volume for case in group.cases))
@@ -110,13 +204,13 @@ def _list_choices(
     group: Group, backups: Mapping[str, Sequence[Backup]]
 ) -> Iterator[RecoveryChoice]:
     """Yield the choices that all cases of a group have, with one for each set of backups."""
-    may_be_empty = {c.volume.display_name for c in group.cases if offers(c, RecoveryAction.EMPTY)}
+    may_be_empty = {c.volume.display_name for c in group.cases if _offers(c, RecoveryAction.EMPTY)}
     # A host path has no backups.
     first = min(group.cases, key=lambda case: case.volume.is_bind)
     for effect, _, action, node in volume_recovery.list_choices(first):
         if action is RecoveryAction.BACKUP:
             yield from (c for c in _list_backup_sets(backups) if may_be_empty.issuperset(c.empty))
-        elif action is None or not all(offers(case, action) for case in group.cases):
+        elif action is None or not all(_offers(case, action) for case in group.cases):
             continue
         elif action is RecoveryAction.EMPTY:
             yield RecoveryChoice(action=action, effect=effect, empty=group.volumes, loss="all data")
@@ -136,7 +230,7 @@ def list_probes(view: View, request: RecoverVolumeRequest) -> dict[NodeId, list[
     probes: dict[NodeId, list[str]] = {}
     # The transaction reports the error, unless the request is a retry of one that has succeeded.
     with contextlib.suppress(CallError):
-        group, *_ = select(view, request)
+        group, *_ = _select(view, request)
         for case in group.cases:
             if case.is_stranded and (node := _find_node(view, case, request)):
                 probes.setdefault(node.id, []).append(case.volume.name)
@@ -147,7 +241,7 @@ def _find_node(view: View, case: Case, request: RecoverVolumeRequest) -> Node | 
     """Return the node whose files the slots of a case would find, if it is known."""
     if request.node:
         return find(view, Node, request.node)
-    return None if case.is_node_down else view.named(Node, locate_files(view, case))
+    return None if case.is_node_down else view.named(Node, _locate_files(view, case))
 
 
 def recover_volume(
@@ -167,7 +261,7 @@ def recover_volume(
     if bool(request.backups) != (request.action is RecoveryAction.BACKUP):
         raise invalid_field("backups", "specify either backups or another action")
     user = permissions.limited_user(tx, tx.caller)
-    group, *_ = select(tx, request)
+    group, *_ = _select(tx, request)
     if user is not None:
         _authorize(tx, user, group)
     for case in group.cases:
@@ -184,7 +278,7 @@ def recover_volume(
     splits = _check_splits(tx, nodes) if request.action is RecoveryAction.EXISTING else []
     done = {(case.volume.id, case.node_name) for case in group.cases}
     services = [row for name in sorted(group.services) if (row := tx.named(Service, name))]
-    cases = (case for row in services for other in list_groups(tx, row) for case in other.cases)
+    cases = (case for row in services for other in _list_groups(tx, row) for case in other.cases)
     waiting = {key: c for c in cases if (key := (c.volume.id, c.node_name)) not in done}
     starting = [row.name for row in services if not row.holds]
     if operation and operation.restore:
@@ -240,7 +334,7 @@ def _admit(tx: Transaction, case: Case, request: RecoverVolumeRequest, findings:
     action = RecoveryAction.EMPTY if is_empty else request.action
     problem = ""
     # The probe decides whether there are files, because the ledger lags behind the disk.
-    if not offers(case._replace(has_files=True), action):
+    if not _offers(case._replace(has_files=True), action):
         problem = "that choice is not available"
     elif not case.is_stranded:
         # Otherwise, repeating an earlier recovery could switch to an unknown copy.
@@ -249,8 +343,8 @@ def _admit(tx: Transaction, case: Case, request: RecoverVolumeRequest, findings:
             problem = f"that choice requires --node {case.node_name}"
     elif request.action is RecoveryAction.EXISTING and case.node_name:
         if node is not None and is_limited(tx.caller):
-            lost_files.check_known_files(volume, node)
-        problem = lost_files.why_unusable(findings, volume, case.copy, node)
+            _check_known_files(volume, node)
+        problem = _why_files_unusable(findings, volume, case.copy, node)
     if problem:
         raise failed_precondition(f"{problem}; {volume_recovery.explain(case, tx.all(Operation))}")
 
@@ -264,7 +358,7 @@ def _decide(
         return switch_copy(tx, volume, copy, survey)
     if copy.role is not CopyRole.PARTIAL:
         # A lock does not prevent this decision, because its operation may be waiting for it.
-        return divergence.decide(tx, volume, copy, stop=request.action is RecoveryAction.STOP)
+        return _decide_divergence(tx, volume, copy, stop=request.action is RecoveryAction.STOP)
     volume = ledger.mark_complete(_get_unlocked(case), copy.node_id)
     tx.update(volume)
     # A restore on a node that has its own copy does not apply to the lost slots.
@@ -390,3 +484,89 @@ def _describe_loss(backups: Sequence[Backup], empty: Sequence[str]) -> str:
     if any(backup.anomaly for backup in backups):
         loss += " (suspect)"
     return loss
+
+
+def _decide_divergence(
+    tx: Transaction, volume: Volume, copy: Copy, *, stop: bool
+) -> tuple[str, ...]:
+    """Stop the tasks on a diverged copy, or accept its new directory. Return notes for the user.
+
+    There are two steps, so that the live files can be copied in between: stop the tasks, and then
+    accept the directory that the engine now uses. The node starts no task until the second step.
+
+    Raises:
+        CallError: The caller is not an admin, or a task still uses the live directory.
+    """
+    node = find(tx, Node, copy.node_id)
+    if is_limited(tx.caller):
+        raise CallError(
+            Code.PERMISSION_DENIED, f"only admins may decide which files of {volume.name} to use"
+        )
+    tasks = _list_started(tx, volume, node)
+    if stop:
+        for task in tasks:
+            if task.is_wanted:
+                tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+        tx.update(ledger.decide(volume, copy, CopyDecision.STOP))
+        return tuple(list_steps(Case(volume, replace(copy, decision=CopyDecision.STOP), node.name)))
+    if tasks:
+        raise failed_precondition(
+            f"{tasks[0].name} is still using {copy.live_directory}; wait until it has stopped"
+        )
+    tx.update(ledger.decide(volume, copy, CopyDecision.ACCEPT))
+    return (f"note: tasks now use the files in {copy.directory}, and Skep has deleted nothing",)
+
+
+def _list_started(tx: Transaction, volume: Volume, node: Node) -> list[Task]:
+    """Return the tasks that may have a process with the volume on a node."""
+    return [
+        task
+        for task in tx.tasks_of_node(node.id)
+        if order(task.status.state) >= order(TaskState.STARTING)
+        and not task.is_terminal
+        and volume.name in list_task_copies(tx, task, node)
+    ]
+
+
+def _check_known_files(volume: Volume, node: Node) -> None:
+    """Deny a deployer a node's files, unless they are known to be an earlier copy of the volume."""
+    lost_ids = {lost.id for lost in volume.ledger.losses} - {""}
+    is_own = any(
+        copy.node_id == node.id and copy.id in lost_ids for copy in volume.ledger.survivors
+    )
+    is_old = (
+        volume.ledger.old_copy_on(node.id) is not None and volume.ledger.unknown_on(node.id) is None
+    )
+    if volume.is_per_node and not (is_own or is_old or volume.ledger.is_usable_on(node.id)):
+        raise CallError(
+            Code.PERMISSION_DENIED,
+            f"Skep does not know the files of {name_storage(volume.name)} on node {node.name}, so "
+            "only admins can use them",
+        )
+
+
+def _why_files_unusable(findings: Findings, volume: Volume, lost: Copy, node: Node | None) -> str:
+    """Return why the slots of a lost copy cannot continue with a node's files, or ""."""
+    if node is None:
+        return "specify the node that has the files with --node"
+    ledger, subject = volume.ledger, name_storage(volume.name)
+    if (old := ledger.old_copy_on(node.id)) and old.is_partial:
+        advice = advise_use(volume.name, old, node.name)
+        return f"node {node.name} has only an incomplete copy from a failed move; {advice}"
+    waiting = {binding.service_name for binding in lost.bindings}
+    for at in () if volume.is_bind else ledger.bound:
+        is_other = at.node_id == node.id and at.copy.node_name != lost.node_name
+        if is_other and at.service_name in waiting and not at.is_read_only:
+            owner = f"{at.service_name}.{at.slot}"
+            return f"the files on node {node.name} belong to another replica, {owner}"
+    state = findings.get((node.id, volume.name), HostPathState.UNKNOWN)
+    if state is HostPathState.UNKNOWN:
+        if volume.is_bind and node.is_responsive:
+            # An engine may be able to mount a path that the agent cannot inspect.
+            return ""
+        return f"node {node.name} could not inspect {subject}, so try again"
+    # The application may not have written anything to its copy.
+    known = (*ledger.survivors, *([lost] if lost.is_stale or volume.is_bind else []))
+    is_own = state is HostPathState.EMPTY and any(copy.node_id == node.id for copy in known)
+    has_files = is_own or state is HostPathState.CONTENT
+    return "" if has_files else f"node {node.name} has no files in {subject}"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from skep.domain.base import NodeId, VolumeId, replace
+from collections.abc import Sequence
+
+from skep.domain.base import NodeId, VolumeId, matches_id, replace
 from skep.domain.messages.execution import VolumeRequest
 from skep.domain.messages.restores import RestoreBackupRequest
 from skep.domain.project import parse_volume
@@ -22,7 +24,7 @@ from skep.domain.spec.preview import READ_ONLY, is_allowed
 from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import volume_name_problem
-from skep.errors import invalid_field
+from skep.errors import CallError, Code, invalid_field
 from skep.explain.retained import advise_use
 from skep.explain.volume_recovery import explain
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
@@ -37,12 +39,13 @@ from skep.manager.operations.restores.core.admission import (
     get_volume,
     is_node_down,
 )
-from skep.manager.operations.restores.core.selection import (
+from skep.manager.operations.restores.core.lost import (
     build_part,
+    check_usable,
     choose_engine,
     count_copies,
+    list_backups,
     new_part,
-    select_backup,
 )
 from skep.manager.operations.restores.core.steps import check_holds
 from skep.manager.orchestration.services.previews import find_offers
@@ -83,7 +86,7 @@ def restore_backup(tx: Transaction, request: RestoreBackupRequest, new_id: NewId
     if request.retained:
         step = admission.enqueue(attempt, new_id(), _plan_retained(tx, request), new_id)
     else:
-        backup = select_backup(tx, _find_series(tx, request, user), request)
+        backup = _select_backup(tx, _find_series(tx, request, user), request)
         step = _create(attempt, request, backup, new_id)
     step.update(no_retain=request.no_retain, ignore_budget=request.ignore_budget)
     operation = launch(step, request.node)
@@ -446,3 +449,33 @@ def _plan_dump(part: RestorePart, copy: VolumeCopy | None) -> Restore:
     )
     target = RestoreTarget.LOST if copy.is_lost else RestoreTarget.EXISTING
     return Restore(target=target, parts=(part,), node_id=copy.node_id, services=(service.name,))
+
+
+def _select_backup(
+    view: View, series: Sequence[BackupSeries], request: RestoreBackupRequest
+) -> Backup:
+    """Return the requested backup. Raises CallError unless exactly one usable backup matches."""
+    series = [row for row in series if request.slot in (None, row.slot)]
+    backups = [
+        backup
+        for backup in list_backups(view, series)
+        if (not request.backup or matches_id(request.backup, backup.id))
+        and (request.at_ns is None or backup.taken_at_ns <= request.at_ns)
+    ]
+    if not backups:
+        raise CallError(
+            Code.NOT_FOUND,
+            f"volume {request.volume[:80]!r} has no matching backup; see 'skep backup ls'",
+        )
+    if request.backup and len(backups) > 1:
+        raise failed_precondition(f"backup {request.backup!r} is ambiguous; use a longer ID")
+    volume = view.named(Volume, request.volume)
+    copies = {(row.service, row.slot) for row in series}
+    if not request.backup and len(copies) > 1 and (volume is None or count_copies(volume) > 1):
+        raise failed_precondition(
+            f"several replicas have separate copies of volume {request.volume}; select one with "
+            "--index or --backup"
+        )
+    # Falling back to an older backup would lose more data than the user expects.
+    check_usable(view, backups[0])
+    return backups[0]

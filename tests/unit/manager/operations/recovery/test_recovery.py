@@ -31,13 +31,13 @@ from skep.manager.operations import transitions
 from skep.manager.operations.core.claims import list_active
 from skep.manager.operations.core.step import list_states
 from skep.manager.operations.recovery.core import progress
-from skep.manager.operations.recovery.core.api import continue_recovery, resume_cluster
 from skep.manager.operations.recovery.core.database import (
     OPERATION_ID,
     ClusterBackup,
     build_database,
     resolve_destination,
 )
+from skep.manager.operations.recovery.core.progress import continue_recovery, resume_cluster
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.resources.core.find import find
 from tests.support.restores import NODE_ATTRIBUTES

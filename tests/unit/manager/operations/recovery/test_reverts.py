@@ -19,7 +19,7 @@ from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.backups.maintenance import why_cleanup_waits
-from skep.manager.operations.recovery.core.api import resume_cluster
+from skep.manager.operations.recovery.core.progress import resume_cluster
 from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.endpoints.core.routers import Routers

@@ -20,7 +20,7 @@ from skep.manager.operations.recovery.core.database import (
     ClusterBackup,
     build_database,
 )
-from skep.manager.operations.recovery.core.survivors import list_bypassed_copies
+from skep.manager.operations.recovery.core.progress import list_bypassed_copies
 from skep.manager.operations.restores.core.recovery import build_plan
 from skep.manager.orchestration.volumes.copies import read_report, record_comparison
 from skep.manager.workloads.resources.core.find import find
