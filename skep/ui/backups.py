@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from urllib.parse import quote
 
 from skep.client import Cluster
 from skep.domain.messages.catalog import ListBackupsResponse
@@ -21,7 +22,6 @@ from skep.explain.text import data_size, join_names, printable, short_id, to_sec
 from skep.ui.backup_setup import describe_setup
 from skep.ui.calls import Params, Read
 from skep.ui.offers import Offer
-from skep.ui.volume_changes import get_volume_path
 
 # `skep backup ls` and the Operations page list more.
 MAX_BACKUPS = 200
@@ -232,3 +232,8 @@ def _offer_reversal(operation: Operation, volumes: dict[str, Volume]) -> list[Of
 
 
 READS = (Read("backups", "Control/ListBackups", backups),)
+
+
+def get_volume_path(name: str) -> str:
+    """Return the path of a volume's page."""
+    return f"/volume/{quote(name, safe='')}"

@@ -59,7 +59,6 @@ _AREAS = (
     "setup",
     "stacks",
     "user_admin",
-    "volume_changes",
     "volumes",
 )
 _MODULES = [importlib.import_module(f"skep.ui.{name}") for name in _AREAS]

@@ -9,7 +9,7 @@ import sys
 
 from skep import client
 from skep.cli.cluster import session
-from skep.cli.commands import cluster_restore, disaster_recovery
+from skep.cli.commands import cluster_restore
 from skep.cli.commands.autolock import format_unlock_key
 from skep.cli.commands.manual_steps import print_settings, print_start_commands
 from skep.cli.commands.volume import SHARED_TRUST
@@ -109,7 +109,7 @@ def init(options: InitOptions) -> None:
             await cluster.volumes.enable_shared()
         if options.autolock:
             print(f"\n{format_unlock_key(await cluster.autolock.enable())}")
-        await disaster_recovery.follow_if_restored(cluster, restored)
+        await cluster_restore.follow_if_restored(cluster, restored)
 
     _run_as_manager(machine, script)
 
@@ -167,7 +167,7 @@ def _external_address(mesh_mtu: int) -> str:
 def _load_backup(options: InitOptions) -> ClusterBackup | None:
     """Return the database to restore, or None without --restore. Raises Failure."""
     if options.restore is None:
-        disaster_recovery.reject_destination_flags(options)
+        cluster_restore.reject_destination_flags(options)
         if options.key_file is not None:
             raise Failure("--key-file requires --restore", Exit.USAGE)
         return None
@@ -184,7 +184,7 @@ def _load_backup(options: InitOptions) -> ClusterBackup | None:
             "restore, run 'skep init' without --restore",
             Exit.REFUSED,
         )
-    return disaster_recovery.load(options.restore, options)
+    return cluster_restore.load(options.restore, options)
 
 
 def _check_not_member(machine: Layout, command: str) -> None:

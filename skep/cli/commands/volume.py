@@ -2,29 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from typing import Any, BinaryIO
 
 from skep import client
-from skep.cli.cluster import deletion, session
+from skep.cli.cluster import deletion, operation_wait, session
+from skep.cli.commands.cluster_backup import open_atomic
+from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import (
     VolumeCreateOptions,
+    VolumeExportOptions,
+    VolumeImportOptions,
     VolumeInspectOptions,
     VolumeListOptions,
     VolumeRemoveOptions,
 )
 from skep.cli.terminal import output
+from skep.cli.terminal.streams import read_chunks
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.client.storage import measure_copies
 from skep.domain.messages.files import VolumeView
 from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.objects import Volume
+from skep.domain.rows.operations import Operation
 from skep.domain.spec.storage import LOCAL, SHARED
 from skep.explain import volume_recovery
 from skep.explain.copies import describe_state
+from skep.explain.operations import describe_progress, display_id
 from skep.explain.retained import describe_copy, list_retained, name_copy
-from skep.explain.text import megabytes, to_seconds
+from skep.explain.text import megabytes, printable, to_seconds
 from skep.listing import filters
 from skep.listing.fields import Field, Fields
 from skep.listing.objects import labels_text, to_json_value
@@ -33,6 +44,9 @@ SHARED_TRUST = (
     "note: root on any node can read, modify and delete all shared volumes, and can take over "
     "nodes that run an unconfined GlusterFS; see docs/guides/volumes.md"
 )
+
+STDIO = "-"
+READ_BYTES = 256 * 1024
 
 
 def create(options: VolumeCreateOptions) -> None:
@@ -122,10 +136,10 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         fields = (*fields[:-1], size, fields[-1])
     show(matching, fields, options, key="name")
     if not (options.quiet or options.stale or options.format != "table"):
-        await note_choices(cluster, matching)
+        await _note_choices(cluster, matching)
 
 
-async def note_choices(cluster: Cluster, views: Iterable[VolumeView]) -> None:
+async def _note_choices(cluster: Cluster, views: Iterable[VolumeView]) -> None:
     """Print the choices for the copies of these volumes that need a decision."""
     if volumes := [view.volume for view in views if volume_recovery.list_cases(view.volume, {})]:
         names = {node.id: node.name for node in await cluster.nodes.list()}
@@ -208,3 +222,101 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
             for description in data:
                 deletion.confirm(f"Delete all data in volume {description}?")
         await deletion.remove_volume(cluster, view.volume, timeout_s)
+
+
+class _Reporter:
+    """Displays the progress of an operation while data flows through this command."""
+
+    def __init__(self) -> None:
+        self.operation: Operation | None = None
+        self._progress = output.Progress()
+
+    def update(self, operation: Operation | None) -> None:
+        if operation is None:
+            self._progress.update(operation_wait.UNREACHABLE)
+            return
+        self.operation = operation
+        if not operation.is_finished:
+            self._progress.update(describe_progress(operation))
+
+    @contextlib.contextmanager
+    def reporting(self) -> Iterator[None]:
+        try:
+            yield
+        except asyncio.CancelledError:
+            self._progress.done()
+            if (operation := self.operation) is not None:
+                raise Failure(
+                    f"interrupted; the {printable(operation.title)} is undone unless all data was "
+                    f"transferred; follow it with 'skep operation wait {display_id(operation)}'",
+                    Exit.INTERRUPTED,
+                ) from None
+            raise
+        finally:
+            self._progress.done()
+
+
+def export(options: VolumeExportOptions) -> None:
+    """Save a volume's files as a tar archive, or its service's dump."""
+    if options.file != STDIO and os.path.lexists(options.file) and not options.overwrite:
+        raise Failure(
+            f"{options.file} already exists; choose another file or use --overwrite", Exit.REFUSED
+        )
+
+    async def script(cluster: Cluster) -> None:
+        reporter = _Reporter()
+        chunks = cluster.volumes.export(
+            options.name,
+            node=options.node or "",
+            files=options.raw,
+            retained=options.retained or "",
+            progress=reporter.update,
+        )
+        async with contextlib.aclosing(chunks):
+            with reporter.reporting(), open_atomic(options.file) as file:
+                async for data in chunks:
+                    file.write(data)
+        assert reporter.operation is not None
+        run = (await cluster.operations.get(reporter.operation.id)).backup
+        assert run is not None
+        assert run.export is not None
+        content = f"a dump of {run.service}" if run.export.is_dump else "a tar archive of its files"
+        output.note(printable(f"exported {reporter.operation.subject} as {content}"))
+        await operation_wait.follow(cluster, reporter.operation)
+
+    session.run(options, script)
+
+
+def import_(options: VolumeImportOptions) -> None:
+    """Replace a volume's data with a tar archive or an exported dump."""
+
+    async def script(cluster: Cluster, chunks: AsyncIterator[bytes], size_bytes: int) -> None:
+        reporter = _Reporter()
+        with reporter.reporting():
+            operation = await cluster.volumes.import_(
+                options.name,
+                chunks,
+                node=options.node or "",
+                size_bytes=size_bytes,
+                no_retain=options.no_retain,
+                progress=reporter.update,
+            )
+        await operation_wait.follow(cluster, operation)
+        await _note_choices(cluster, [await cluster.volumes.get(options.name)])
+
+    try:
+        with _open_input(options.file) as file:
+            chunks = read_chunks(file.fileno(), READ_BYTES)
+            size_bytes = os.fstat(file.fileno()).st_size
+            session.run(options, lambda cluster: script(cluster, chunks, size_bytes))
+    except OSError as error:
+        raise Failure(f"{options.file}: {error.strerror}", Exit.USAGE) from None
+
+
+@contextlib.contextmanager
+def _open_input(path: str) -> Iterator[BinaryIO]:
+    if path == STDIO:
+        yield sys.stdin.buffer
+    else:
+        with open(path, "rb") as file:
+            yield file

@@ -25,7 +25,7 @@ from skep.cli.parser.options import (
     target,
     waiting,
 )
-from skep.cli.parser.volume_restore import add_recover_command
+from skep.cli.parser.volume_backup import add_recover_command
 
 
 def config(config: Subparsers) -> None:
@@ -313,9 +313,9 @@ def _add_moves(volume: Subparsers) -> None:
 
 def _add_archives(volume: Subparsers) -> None:
     text = "save a volume's files as a tar archive, or its service's dump"
-    export = command(volume, "export", "volume_archive.export", VolumeExportOptions, text, target)
+    export = command(volume, "export", "volume.export", VolumeExportOptions, text, target)
     text = "replace a volume's data with a tar archive or an exported dump"
-    import_ = command(volume, "import", "volume_archive.import_", VolumeImportOptions, text, target)
+    import_ = command(volume, "import", "volume.import_", VolumeImportOptions, text, target)
     add_recover_command(volume)
     for parser in (export, import_):
         parser.argument("name", "VOLUME")

@@ -1,11 +1,21 @@
-"""Flags for `skep backup`."""
+"""Flags for `skep backup ...` and `skep volume recover`."""
 
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, ListOptions, StaleOptions
-from skep.cli.parser import volume_restore
 from skep.cli.parser.destinations import destination
-from skep.cli.parser.options import Subparsers, command, listing, report, stale, target
+from skep.cli.parser.options import (
+    Subparsers,
+    command,
+    listing,
+    nonempty,
+    report,
+    retained_copy,
+    retention_waiver,
+    stale,
+    target,
+)
+from skep.cli.parser.parser import Parser
 
 
 class BackupListOptions(ClusterOptions, ListOptions, StaleOptions):
@@ -45,7 +55,7 @@ def backup(backup: Subparsers) -> None:
         parser.argument("name", "NAME", text, nargs="?", default="")
     run.switch("--check", "also read all earlier backups, to detect corruption")
     run.switch("-d --detach", "print the IDs of the operations instead of waiting")
-    volume_restore.add_backup_commands(backup)
+    _add_restore_commands(backup)
     rm = command(backup, "rm", "volume_backup.rm", BackupRemoveOptions, "delete backups", target)
     rm.refs("ID")
     rm.switch("-f --force", "do not prompt for confirmation")
@@ -83,3 +93,96 @@ def _add_policy_commands(backup: Subparsers) -> None:
     text = "print the recovery key"
     key = command(backup, "key", "volume_backup.key", RecoveryKeyOptions, text, target, stale)
     key.switch("--confirm", "record that the key is saved outside the cluster, without printing it")
+
+
+class BackupSelectionOptions(ClusterOptions):
+    """Options that select a backup and the node that receives it."""
+
+    at: str | None
+    backup: str | None
+    node: str
+    detach: bool
+
+
+class BackupRestoreOptions(BackupSelectionOptions):
+    """Options for `skep backup restore`."""
+
+    volume: str
+    slot: int | None
+    to: str | None
+    preview: str | None
+    retained: str | None
+    no_retain: bool
+    ignore_budget: bool
+    force: bool
+
+
+class BackupVerifyOptions(BackupSelectionOptions):
+    """Options for `skep backup verify`."""
+
+    volume: str
+    slot: int | None
+    check: str
+
+
+class VolumeRecoverOptions(BackupSelectionOptions):
+    """Options for `skep volume recover`."""
+
+    ref: str
+    latest: bool
+    empty: bool
+    existing: bool
+    stop: bool
+    source: str
+    allow_empty: bool
+    no_retain: bool
+    force: bool
+
+
+def _selection(parser: Parser) -> None:
+    text = "use the latest backup at or before a time, such as '2026-01-31 12:00' or 2h"
+    parser.value("--at", "TIME", text)
+    parser.value("--backup", "ID", "use this backup", type=nonempty)
+    parser.value("--node", "NODE", "node that receives the data", default="")
+    parser.switch("-d --detach", "exit immediately instead of waiting")
+
+
+def _add_restore_commands(backup: Subparsers) -> None:
+    """Add `skep backup restore` and `verify`."""
+    text = "restore a volume from a backup, and restart its services"
+    restore = command(
+        backup, "restore", "volume_restore.restore", BackupRestoreOptions, text, target
+    )
+    text = "restore a backup into a scratch volume, and check it"
+    verify = command(backup, "verify", "volume_restore.verify", BackupVerifyOptions, text, target)
+    for parser in (restore, verify):
+        parser.argument("volume", "VOLUME")
+        _selection(parser)
+        text = "replica whose backup to use, if each has a copy"
+        parser.value("--index", "N", text, type=int, dest="slot")
+    restore.value("--to", "NAME", "restore into a new volume", type=nonempty)
+    restore.value("--preview", "NAME", "restore into a preview of the stack", type=nonempty)
+    retained_copy(restore, "bring back this retained copy instead of a backup")
+    retention_waiver(restore)
+    restore.switch("--ignore-budget", "stop the services even if a disruption budget forbids it")
+    restore.switch("-f --force -y --yes", "do not prompt before replacing data")
+    text = "shell command that checks the data (default: x-backup.verify)"
+    verify.value("--check", "LINE", text, default="")
+
+
+def add_recover_command(volume: Subparsers) -> None:
+    """Add `skep volume recover`."""
+    text = "choose how to continue when tasks wait for their data"
+    handler = "volume_restore.recover"
+    recover = command(volume, "recover", handler, VolumeRecoverOptions, text, target)
+    recover.argument("ref", "NAME", "a volume, a host path, or a service for all of its volumes")
+    text = "node that had the data, if replicas have separate copies"
+    recover.value("--from", "NODE", text, default="", dest="source")
+    recover.switch("--latest", "use the latest backup of each volume")
+    _selection(recover)
+    recover.switch("--existing", "use the files on the old node, or on --node")
+    recover.switch("--empty", "start without any data")
+    recover.switch("--stop", "stop the tasks that write to the volume's former directory")
+    recover.switch("--allow-empty", "let volumes that have no backup start empty")
+    retention_waiver(recover)
+    recover.switch("-f --force -y --yes", "do not prompt for confirmation")

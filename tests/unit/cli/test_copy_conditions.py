@@ -14,7 +14,7 @@ from unittest import mock
 
 import pytest
 
-from skep.cli.commands import disaster_recovery
+from skep.cli.commands import cluster_restore
 from skep.cli.commands.cluster_restore import print_manual_steps
 from skep.cli.errors import Failure
 from skep.cli.parser import command_line
@@ -587,7 +587,7 @@ def test_a_relative_mount_is_called_by_its_path(shell: Shell) -> None:
     with mock.patch.object(jobs, "run_job", side_effect=[*failures, BackupResult()]):
         shell.watch(f"volume import {path} {shop.file}")
     database.tables = shell.cluster.tables
-    disaster_recovery._print_contents(database)
+    cluster_restore._print_contents(database)
     output += shell.err + shell.capsys.readouterr().out
     assert name not in output
     assert f"reverting: volume {path}" in output
